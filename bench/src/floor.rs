@@ -7,14 +7,14 @@
 //! of the station's own thread.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use bytes::Bytes;
 use fan_out::{Group, JoinError, SenderError};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Clock, SetupError, SocketOptions, UdpDatapath};
 use serde::Serialize;
@@ -127,7 +127,7 @@ pub fn one_way(
     setting: &Setting,
     name: &str,
     group: &Group,
-    receivers: &[SocketAddrV4],
+    receivers: &[Address],
     ttl: u32,
 ) -> Result<Floor, FloorError> {
     let state = RunState::new(receivers.len());
@@ -238,7 +238,7 @@ impl RunState {
     }
 
     /// Counts a datagram at a receiver that does not pass it on.
-    fn arrived(&self, receiver: usize) -> Option<SocketAddrV4> {
+    fn arrived(&self, receiver: usize) -> Option<Address> {
         self.arrived[receiver].fetch_add(1, Ordering::Relaxed);
         None
     }
@@ -310,7 +310,7 @@ impl Station {
         Ok(Self { datapath, clock, received: ReceiveBatch::new(), transmit: TransmitBatch::new() })
     }
 
-    fn address(&self) -> SocketAddrV4 {
+    fn address(&self) -> Address {
         self.datapath.local_address(SOCKET)
     }
 
@@ -319,7 +319,7 @@ impl Station {
         mut self,
         cores: &[usize],
         state: &RunState,
-        next: impl Fn(&RunState, SocketAddrV4) -> Option<SocketAddrV4>,
+        next: impl Fn(&RunState, Address) -> Option<Address>,
     ) -> Result<Tally, FloorError> {
         pin(cores)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
@@ -341,7 +341,7 @@ impl Station {
     }
 
     /// Sends datagrams as fast as the window allows.
-    fn flood(mut self, setting: &Setting, to: &[SocketAddrV4], state: &RunState) -> Result<Tally, FloorError> {
+    fn flood(mut self, setting: &Setting, to: &[Address], state: &RunState) -> Result<Tally, FloorError> {
         pin(&setting.load)?;
         process::exact_timers();
         let packet = Bytes::from(vec![0x5a; setting.size]);
@@ -373,7 +373,7 @@ impl Station {
     }
 
     /// Keeps a window of datagrams in flight and measures their round-trip times.
-    fn ping(mut self, setting: &Setting, to: SocketAddrV4, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
+    fn ping(mut self, setting: &Setting, to: Address, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
         pin(&setting.load)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
         let mut latencies = Latencies::default();
@@ -445,13 +445,7 @@ mod tests {
 
     #[test]
     fn one_way_reaches_all_receivers_of_a_unicast_group() {
-        let free = || {
-            let std::net::SocketAddr::V4(address) = bind().and_then(|socket| socket.local_addr()).expect("a free port")
-            else {
-                panic!("the socket is bound to IPv4")
-            };
-            address
-        };
+        let free = || Address::from(bind().and_then(|socket| socket.local_addr()).expect("a free port"));
         let members = vec![free(), free()];
         let group = Group::Unicast { members: members.clone() };
         for runs in [false, true] {

@@ -2,11 +2,11 @@
 //! flight, and one thread serves all connections.
 
 use std::io::{self, Read, Write};
-use std::net::{SocketAddrV4, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use crate::generator::{GeneratorError, Observer};
@@ -44,7 +44,7 @@ pub struct TcpReport {
 /// # Errors
 /// If a connection fails or the server sends an unexpected reply.
 pub fn closed_loop(
-    servers: &[SocketAddrV4],
+    servers: &[Address],
     connections: usize,
     warm_up: Duration,
     duration: Duration,
@@ -62,7 +62,7 @@ pub fn closed_loop(
 }
 
 fn drive(
-    servers: &[SocketAddrV4],
+    servers: &[Address],
     connections: usize,
     warm_up: Duration,
     duration: Duration,
@@ -180,9 +180,7 @@ mod tests {
     fn replies_are_counted_and_an_unexpected_reply_ends_the_run() {
         for (answer, good) in [(&b"hi\n"[..], true), (b"no\n", false)] {
             let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-            let std::net::SocketAddr::V4(server) = listener.local_addr().expect("a bound socket has an address") else {
-                panic!("the socket is bound to IPv4")
-            };
+            let server = Address::from(listener.local_addr().expect("a bound socket has an address"));
             std::thread::spawn(move || {
                 for stream in listener.incoming().take(3) {
                     let mut stream = stream.expect("loopback connections work");

@@ -210,7 +210,7 @@ struct Run {
     shared: Shared,
     options: hovercraft_runtime::client::ClientOptions,
     history: ClientHistory,
-    replies: BTreeMap<std::net::SocketAddrV4, u64>,
+    replies: BTreeMap<r2p2::Address, u64>,
     retransmitted: u64,
     wrong: Option<String>,
     victim: u16,

@@ -1,7 +1,7 @@
 //! A whole cluster on this machine: its directory, its configuration, and one process per node.
 
 use std::io::Write as _;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{self, ClientOptions};
 use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use crate::output::Failure;
@@ -234,7 +234,7 @@ pub(crate) struct PortBlock {
 
 impl PortBlock {
     /// Address for a gateway.
-    pub(crate) fn gateway(&self) -> SocketAddrV4 {
+    pub(crate) fn gateway(&self) -> Address {
         self.ports.gateway()
     }
 

@@ -1,6 +1,5 @@
 //! `hovercraft status`: the state of every node of a configuration, and what it dropped.
 
-use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,6 +8,7 @@ use hovercraft_core::node::{PeerStatus, StatusReport};
 use hovercraft_runtime::client::{self, ClientOptions};
 use hovercraft_runtime::cluster::ClusterConfig;
 use network_roles::RoleStatus;
+use r2p2::Address;
 use serde_json::{Value, json};
 
 use crate::local;
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Names and addresses of the aggregator, the gateway and the router, if the configuration has
 /// them.
-fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, SocketAddrV4)> {
+fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
     let aggregator = config.aggregator().map(|address| ("aggregator", address));
     let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
     let router = config.router.as_ref().map(|router| ("router", router.address));

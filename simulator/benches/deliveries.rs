@@ -8,13 +8,13 @@
 #![expect(clippy::disallowed_methods, reason = "the program reads its arguments and its memory usage")]
 #![allow(missing_docs, reason = "a benchmark has no API")]
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Timing;
-use r2p2::Instant;
 use r2p2::client::Kind;
+use r2p2::{Address, Instant};
 use simulator::network::Network;
 use simulator::registers::Request;
 use simulator::schedule::Schedule;
@@ -106,8 +106,7 @@ struct Raw {
     world: World<Registers>,
 }
 
-const RAW: [SocketAddrV4; 2] =
-    [SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 1), 1), SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 2), 1)];
+const RAW: [Address; 2] = [Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1), Address::v4(Ipv4Addr::new(10, 9, 0, 2), 1)];
 
 impl Raw {
     fn new(deliveries: u64) -> Self {

@@ -9,11 +9,11 @@
 //! The format is the classic one with nanosecond timestamps and raw IPv4 packets (link type 101).
 //! All checksums are correct. Times are virtual: a run begins at the epoch.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 
 use crate::recording::{Datagram, Recording};
 
@@ -40,7 +40,7 @@ pub fn pcap(recording: &Recording) -> Vec<u8> {
     [0, 0, SNAPLEN, LINKTYPE_RAW].iter().for_each(|word: &u32| file.extend(word.to_le_bytes()));
     // The multicast written last. Its copies for the other receivers follow directly and are
     // skipped.
-    let mut last: Option<(Instant, SocketAddrV4, &Bytes)> = None;
+    let mut last: Option<(Instant, Address, &Bytes)> = None;
     for (number, datagram) in recording.datagrams().filter(|datagram| datagram.copy_of.is_none()).enumerate() {
         let is_group = datagram.via == Via::Group && !datagram.corrupted;
         if is_group {
@@ -51,7 +51,7 @@ pub fn pcap(recording: &Recording) -> Vec<u8> {
             last = Some(this);
         }
         let destination = match is_group {
-            true => SocketAddrV4::new(GROUP, datagram.destination.port()),
+            true => Address::new(GROUP, datagram.destination.port()),
             false => datagram.destination,
         };
         write(&mut file, datagram, destination, number as u16);
@@ -59,7 +59,7 @@ pub fn pcap(recording: &Recording) -> Vec<u8> {
     file
 }
 
-fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: SocketAddrV4, identification: u16) {
+fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: Address, identification: u16) {
     let packet = ip_packet(datagram.source, destination, identification, &datagram.packet);
     let (seconds, nanos) = (datagram.sent.as_nanos() / 1_000_000_000, datagram.sent.as_nanos() % 1_000_000_000);
     let len = packet.len() as u32;
@@ -67,7 +67,7 @@ fn write(file: &mut Vec<u8>, datagram: &Datagram, destination: SocketAddrV4, ide
     file.extend(packet);
 }
 
-fn ip_packet(source: SocketAddrV4, destination: SocketAddrV4, identification: u16, payload: &[u8]) -> Vec<u8> {
+fn ip_packet(source: Address, destination: Address, identification: u16, payload: &[u8]) -> Vec<u8> {
     // A UDP payload has at most 65507 bytes, so both lengths fit into 16 bits.
     let udp_len = (UDP_LEN + payload.len()) as u16;
     let mut packet = Vec::with_capacity(IP_LEN + usize::from(udp_len));
@@ -76,8 +76,8 @@ fn ip_packet(source: SocketAddrV4, destination: SocketAddrV4, identification: u1
     packet.extend(identification.to_be_bytes());
     // Do not fragment; 64 hops.
     packet.extend([0x40, 0, 64, UDP, 0, 0]);
-    packet.extend(source.ip().octets());
-    packet.extend(destination.ip().octets());
+    packet.extend(&source.ipv6().octets()[12..]);
+    packet.extend(&destination.ipv6().octets()[12..]);
     let sum = checksum(&packet);
     packet[10..12].copy_from_slice(&sum.to_be_bytes());
     for word in [source.port(), destination.port(), udp_len, 0] {
@@ -122,7 +122,7 @@ mod tests {
     /// The sum over data that includes its own checksum is zero.
     #[test]
     fn checksums_and_lengths_of_packets_are_correct() {
-        let [a, b] = [1, 2].map(|last| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, last), 9000));
+        let [a, b] = [1, 2].map(|last| Address::v4(Ipv4Addr::new(10, 0, 0, last), 9000));
         for payload in [&b""[..], b"x", b"whatever", &[0xff; 1464]] {
             let packet = ip_packet(a, b, 7, payload);
             assert_eq!(checksum(&packet[..IP_LEN]), 0);

@@ -11,7 +11,7 @@ pub mod nodes;
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use fan_out::{Group, Interface, PROBE_PATIENCE};
 use hovercraft_runtime::cluster::ClusterConfig;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use serde_json::Value;
 
@@ -189,7 +189,7 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// Whether multicast works on the loopback interface. Prints a line if it does not.
 pub fn multicast_works(test: &str) -> bool {
     let group = Group::Multicast {
-        address: SocketAddrV4::new(Ipv4Addr::new(239, 192, 255, 254), 7399),
+        address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
     match group.probe(PROBE_PATIENCE) {

@@ -2,7 +2,7 @@
 //! client together, without system calls.
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,14 +11,14 @@ use hovercraft_core::{
     Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
     QueryContext, Reply, StateMachine,
 };
-use r2p2::Instant;
 use r2p2::client::{Client, ClientConfig, ClientOutput, Kind, Outcome, Route, Target};
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 
 /// Time between two calls of [`Group::write`], chosen so that heartbeats have their usual small
 /// share.
 const STEP: Duration = Duration::from_micros(50);
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9);
+const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 /// Maximum number of rounds, each ending at the next timeout, before the group counts as stuck.
 const PATIENCE: usize = 10_000;
 
@@ -40,9 +40,9 @@ struct Member {
 }
 
 enum Datagram {
-    Answer { from: SocketAddrV4, packet: Bytes },
+    Answer { from: Address, packet: Bytes },
     Request { node: usize, via: Via, packet: Bytes },
-    Internal { node: usize, from: SocketAddrV4, packet: Bytes },
+    Internal { node: usize, from: Address, packet: Bytes },
 }
 
 /// A service that only counts requests.
@@ -220,10 +220,10 @@ impl Group {
 const PEERS: u16 = 1000;
 const REQUESTS: u16 = 2000;
 
-fn peers_at(node: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, PEERS + node)
+fn peers_at(node: u16) -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, PEERS + node)
 }
 
-fn requests_at(node: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, REQUESTS + node)
+fn requests_at(node: u16) -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, REQUESTS + node)
 }

@@ -3,7 +3,7 @@
 mod group;
 
 use std::hint::black_box;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,13 +16,13 @@ use measure::latencies::Latencies;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, Session};
-use r2p2::{Digest, DigestKey, Instant};
+use r2p2::{Address, Digest, DigestKey, Instant};
 
 /// Operations per batch.
 const BATCH: usize = 64;
 /// Maximum length of a packet to or from a client.
 const PACKET_MAX: usize = 1472;
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9);
+const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 
 /// An operation that nodes execute frequently.
 #[derive(Clone, Copy)]

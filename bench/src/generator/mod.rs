@@ -9,7 +9,6 @@ mod worker;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddrV4;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -18,7 +17,7 @@ use bytes::Bytes;
 use fan_out::{Group, SenderError};
 use hovercraft_core::client::Endpoint;
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SetupError};
 use serde::Serialize;
 
@@ -150,7 +149,7 @@ pub struct Report {
     /// Processor time of the load threads in the measured time.
     pub processor_time: Duration,
     /// Number of replies by source address, over the whole run.
-    pub replies: BTreeMap<SocketAddrV4, u64>,
+    pub replies: BTreeMap<Address, u64>,
     /// First service error that a client received, if any.
     pub failure: Option<String>,
 }
@@ -355,7 +354,7 @@ mod tests {
     }
 
     /// Runs a load of three clients on two threads.
-    fn load(server: SocketAddrV4, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
+    fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
         let options = Options {
             clock: Clock::new(),
             pace,
@@ -406,7 +405,7 @@ mod tests {
     }
 
     /// Stops the server when dropped.
-    struct Echo(SocketAddrV4);
+    struct Echo(Address);
 
     impl Drop for Echo {
         fn drop(&mut self) {
@@ -417,11 +416,9 @@ mod tests {
 
     /// Starts a server that turns every request into a response until it receives an empty
     /// datagram.
-    fn echo() -> (SocketAddrV4, Echo) {
+    fn echo() -> (Address, Echo) {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
-        let std::net::SocketAddr::V4(address) = socket.local_addr().expect("a bound socket has an address") else {
-            panic!("the socket is bound to IPv4")
-        };
+        let address = Address::from(socket.local_addr().expect("a bound socket has an address"));
         std::thread::spawn(move || {
             let mut datagram = [0; 2048];
             while let Ok((len @ 1.., from)) = socket.recv_from(&mut datagram) {

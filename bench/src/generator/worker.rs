@@ -1,7 +1,6 @@
 //! One thread of the generator.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use ahash::AHashMap;
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, Outcome, SubmitError, Ticket};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Guarded, SocketOptions, UdpDatapath};
 
@@ -27,7 +26,7 @@ pub(super) struct WorkerReport {
     pub(super) part: Part,
     pub(super) counts: Counts,
     pub(super) processor_time: Duration,
-    pub(super) replies: BTreeMap<SocketAddrV4, u64>,
+    pub(super) replies: BTreeMap<Address, u64>,
     pub(super) failure: Option<String>,
 }
 
@@ -39,7 +38,7 @@ pub(super) struct Worker<'a> {
     datapath: Guarded<UdpDatapath>,
     received: ReceiveBatch,
     transmit: TransmitBatch,
-    replies: BTreeMap<SocketAddrV4, u64>,
+    replies: BTreeMap<Address, u64>,
     failure: Option<String>,
     /// Counters and processor time at the beginning and at the end of the measured time.
     begin: Option<(Counts, Duration)>,

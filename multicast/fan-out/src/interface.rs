@@ -4,16 +4,16 @@ use std::convert::Infallible;
 use std::ffi::{CStr, CString};
 use std::fmt;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Network interface in a configuration: `loopback`, one of its IPv4 addresses, or its name.
+/// Network interface in a configuration: `loopback`, one of its IP addresses, or its name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interface {
     /// The loopback interface. All members are processes on this host.
     Loopback,
     /// The interface with this address.
-    Address(Ipv4Addr),
+    Address(IpAddr),
     /// The interface with this name, such as `eth0`.
     Named(String),
 }
@@ -22,7 +22,7 @@ impl Interface {
     /// Finds the interface among those of this host.
     ///
     /// # Errors
-    /// If it does not exist, is down, or has no IPv4 address.
+    /// If it does not exist, is down, or has no IP address.
     pub fn resolve(&self) -> Result<LocalInterface, InterfaceError> {
         self.find(interfaces().map_err(InterfaceError::List)?)
     }
@@ -84,9 +84,9 @@ pub struct LocalInterface {
     pub name: String,
     /// Number of the interface in the kernel.
     pub index: u32,
-    /// IPv4 addresses. [`Interface::resolve`] returns at least one, with the preferred address
+    /// IP addresses. [`Interface::resolve`] returns at least one, with the preferred address
     /// first.
-    pub addresses: Vec<Ipv4Addr>,
+    pub addresses: Vec<IpAddr>,
     /// Whether this is the loopback interface.
     pub loopback: bool,
     /// Whether the interface is up.
@@ -94,9 +94,10 @@ pub struct LocalInterface {
 }
 
 impl LocalInterface {
-    /// Returns the first address.
-    pub(crate) fn address(&self) -> Ipv4Addr {
-        self.addresses.first().copied().unwrap_or(Ipv4Addr::UNSPECIFIED)
+    /// Returns the first address of the same family as `other`, or else the unspecified one.
+    pub(crate) fn address_like(&self, other: IpAddr) -> IpAddr {
+        let any = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        self.addresses.iter().copied().find(|ip| ip.is_ipv4() == other.is_ipv4()).unwrap_or(any)
     }
 }
 
@@ -120,9 +121,9 @@ pub enum InterfaceError {
         /// Name of the interface.
         name: String,
     },
-    /// The interface has no IPv4 address.
+    /// The interface has no IP address.
     #[error(
-        "the network interface {name} has no IPv4 address; add one \
+        "the network interface {name} has no IP address; add one \
          (`ip addr add ... dev {name}`) or choose another"
     )]
     NoAddress {
@@ -167,7 +168,7 @@ fn describe(interfaces: &[LocalInterface]) -> String {
         if !up {
             details.push("down".to_owned());
         } else if details.is_empty() {
-            details.push("no IPv4 address".to_owned());
+            details.push("no IP address".to_owned());
         }
         format!("{name} ({})", details.join(", "))
     };
@@ -177,7 +178,7 @@ fn describe(interfaces: &[LocalInterface]) -> String {
 struct Entry {
     name: String,
     flags: libc::c_int,
-    address: Option<Ipv4Addr>,
+    address: Option<IpAddr>,
 }
 
 fn entries() -> io::Result<Vec<Entry>> {
@@ -195,12 +196,17 @@ fn entries() -> io::Result<Vec<Entry>> {
         // SAFETY: the system sets the name to a string that ends with a zero byte.
         let name = unsafe { CStr::from_ptr(entry.ifa_name) }.to_string_lossy().into_owned();
         // SAFETY: an address is null or points to a socket address whose family determines its
-        // type. The type for `AF_INET` is `sockaddr_in`.
+        // type: `sockaddr_in` for `AF_INET`, and `sockaddr_in6` for `AF_INET6`.
         let address = unsafe {
             match entry.ifa_addr.as_ref() {
                 Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET => {
                     let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
-                    Some(Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)))
+                    Some(IpAddr::from(address.sin_addr.s_addr.to_ne_bytes()))
+                }
+                Some(address) if libc::c_int::from(address.sa_family) == libc::AF_INET6 => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
+                    let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
+                    (!ip.is_unicast_link_local()).then_some(ip.into())
                 }
                 _ => None,
             }
@@ -228,7 +234,7 @@ mod tests {
     fn interfaces_are_parsed_and_printed_in_three_forms() {
         for (text, interface) in [
             ("loopback", Interface::Loopback),
-            ("192.0.2.7", Interface::Address(Ipv4Addr::new(192, 0, 2, 7))),
+            ("192.0.2.7", Interface::Address(IpAddr::from([192, 0, 2, 7]))),
             ("eth0", Interface::Named("eth0".to_owned())),
         ] {
             assert_eq!(text.parse(), Ok(interface.clone()));
@@ -241,21 +247,21 @@ mod tests {
         let loopback = Interface::Loopback.resolve().expect("every host has a loopback interface");
         assert!(loopback.loopback);
         assert!(loopback.index > 0);
-        assert!(loopback.address().is_loopback());
+        assert!(loopback.addresses[0].is_loopback());
         assert_eq!(Interface::Named(loopback.name.clone()).resolve().expect("the name exists"), loopback);
         let by_address =
-            Interface::Address(Ipv4Addr::new(127, 0, 0, 9)).resolve().expect("every address of 127.0.0.0/8 is local");
+            Interface::Address(IpAddr::from([127, 0, 0, 9])).resolve().expect("every address of 127.0.0.0/8 is local");
         assert_eq!(by_address.index, loopback.index);
-        assert_eq!(by_address.address(), Ipv4Addr::new(127, 0, 0, 9));
+        assert_eq!(by_address.addresses[0], IpAddr::from([127, 0, 0, 9]));
     }
 
     #[test]
     fn interfaces_are_found_by_name_and_address() {
         let found = Interface::Named("eth1".to_owned()).find(host()).expect("the name exists");
-        assert_eq!((found.index, found.address()), (3, Ipv4Addr::new(192, 0, 2, 1)));
-        let second = Ipv4Addr::new(192, 0, 2, 2);
+        assert_eq!((found.index, found.addresses[0]), (3, IpAddr::from([192, 0, 2, 1])));
+        let second = IpAddr::from([192, 0, 2, 2]);
         let found = Interface::Address(second).find(host()).expect("the address exists");
-        assert_eq!((found.index, found.address()), (3, second), "the requested address comes first");
+        assert_eq!((found.index, found.addresses[0]), (3, second), "the requested address comes first");
         assert_eq!(found.addresses.len(), 2);
     }
 
@@ -265,9 +271,9 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "this host has no network interface \"eth9\"; choose one of its interfaces: lo (127.0.0.1), eth0 (down), eth1 (192.0.2.1, \
-             192.0.2.2), tun0 (no IPv4 address)"
+             192.0.2.2), tun0 (no IP address)"
         );
-        let unknown = Interface::Address(Ipv4Addr::new(198, 51, 100, 1)).find(host());
+        let unknown = Interface::Address(IpAddr::from([198, 51, 100, 1])).find(host());
         assert!(matches!(unknown, Err(InterfaceError::Unknown { .. })));
         let down = Interface::Named("eth0".to_owned()).find(host());
         assert!(matches!(down, Err(InterfaceError::Down { .. })));
@@ -278,7 +284,7 @@ mod tests {
     }
 
     fn host() -> Vec<LocalInterface> {
-        let interface = |index, name: &str, addresses: &[Ipv4Addr], up| LocalInterface {
+        let interface = |index, name: &str, addresses: &[IpAddr], up| LocalInterface {
             name: name.to_owned(),
             index,
             addresses: addresses.to_vec(),
@@ -286,9 +292,9 @@ mod tests {
             up,
         };
         vec![
-            interface(1, "lo", &[Ipv4Addr::LOCALHOST], true),
+            interface(1, "lo", &[IpAddr::from([127, 0, 0, 1])], true),
             interface(2, "eth0", &[], false),
-            interface(3, "eth1", &[Ipv4Addr::new(192, 0, 2, 1), Ipv4Addr::new(192, 0, 2, 2)], true),
+            interface(3, "eth1", &[IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2])], true),
             interface(4, "tun0", &[], true),
         ]
     }

@@ -4,10 +4,11 @@
 //! of addresses, for which the sender makes them. Code that uses a group treats both kinds alike:
 //!
 //! ```
-//! use std::net::{Ipv4Addr, SocketAddrV4};
+//! use std::net::Ipv4Addr;
+//! use r2p2::Address;
 //! use fan_out::{Group, Interface, TTL_DEFAULT};
 //!
-//! let address = SocketAddrV4::new(Ipv4Addr::new(239, 77, 0, 1), 7000);
+//! let address = Address::v4(Ipv4Addr::new(239, 77, 0, 1), 7000);
 //! let group = Group::Multicast { address, interface: Interface::Loopback };
 //!
 //! // A node receives the group's datagrams on its own socket ...

@@ -1,9 +1,10 @@
 //! Test whether IP multicast works on this host.
 
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use r2p2::Address;
 use r2p2_udp::Clock;
 
 use crate::group::{Group, JoinError, SenderError, TTL_DEFAULT, join_multicast};
@@ -27,7 +28,7 @@ impl Group {
         self.validate().map_err(JoinError::from)?;
         let Self::Multicast { address, interface } = self else { return Ok(()) };
         let resolved = interface.resolve().map_err(JoinError::from)?;
-        let receiving = join_multicast(SocketAddrV4::new(*address.ip(), 0), &resolved)?;
+        let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
         let sending = self.sender_socket(TTL_DEFAULT)?;
         let failed = |source| ProbeError::Failed { address: *address, interface: resolved.name.clone(), source };
         if echoes(&sending, &receiving, patience).map_err(failed)? {
@@ -88,7 +89,7 @@ pub enum ProbeError {
     )]
     Failed {
         /// Address of the group.
-        address: SocketAddrV4,
+        address: Address,
         /// Name of the interface.
         interface: String,
         /// Error of the system.
@@ -102,7 +103,7 @@ pub enum ProbeError {
     )]
     Lost {
         /// Address of the group.
-        address: SocketAddrV4,
+        address: Address,
         /// Name of the interface.
         interface: String,
         /// Time limit of the probe.
@@ -119,7 +120,7 @@ mod tests {
 
     #[test]
     fn a_probe_succeeds_or_returns_a_remedy() {
-        let address = SocketAddrV4::new(Ipv4Addr::new(239, 77, 9, 1), 7000);
+        let address = Address::v4(Ipv4Addr::new(239, 77, 9, 1), 7000);
         match (Group::Multicast { address, interface: Interface::Loopback }).probe(PROBE_PATIENCE) {
             Ok(()) => println!("multicast works on the loopback interface"),
             Err(error) => {
@@ -131,7 +132,7 @@ mod tests {
 
     #[test]
     fn unicast_groups_are_only_validated() {
-        let members = vec![SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7000)];
+        let members = vec![Address::v4(Ipv4Addr::LOCALHOST, 7000)];
         Group::Unicast { members }.probe(Duration::ZERO).expect("the group is valid");
         let error = Group::Unicast { members: Vec::new() }.probe(Duration::ZERO).expect_err("the group has no members");
         assert!(matches!(error, ProbeError::Join(JoinError::Group(_))));

@@ -17,7 +17,7 @@
 #![expect(clippy::disallowed_methods, reason = "this benchmark uses sockets and threads")]
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
@@ -28,10 +28,10 @@ use network_roles::message::{AggCommit, AppendAck, AppendHead, Arm, ArmMember, A
 use network_roles::router::{Router, RouterConfig};
 use network_roles::shell::{RoleOptions, start};
 use network_roles::{Output, Role, To};
-use r2p2::Instant;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, Feedback, HEADER_LEN, MessageType, Policy, Session};
+use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SocketOptions};
 
 const BATCH: usize = 32;
@@ -78,15 +78,15 @@ enum Kind {
 
 /// Core that forwards every packet unchanged.
 struct Copying {
-    to: SocketAddrV4,
-    from_server: SocketAddrV4,
+    to: Address,
+    from_server: Address,
     waiting: VecDeque<bytes::Bytes>,
 }
 
 impl Role for Copying {
     const NAME: &'static str = "copying";
 
-    fn handle_packet(&mut self, _: Instant, from: SocketAddrV4, packet: &[u8]) {
+    fn handle_packet(&mut self, _: Instant, from: Address, packet: &[u8]) {
         if from != self.from_server {
             self.waiting.push_back(bytes::Bytes::copy_from_slice(packet));
         }
@@ -179,7 +179,7 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
 }
 
 /// Sends Appends and their acknowledgements to `through`, and waits for the results.
-fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: SocketAddrV4, arm: u64) -> f64 {
+fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: Address, arm: u64) -> f64 {
     let mut buffer = [0; 2048];
     let mut last = 1;
     let before = others();
@@ -239,7 +239,7 @@ fn internal(node: usize, kind: u8, write: impl FnOnce(&mut Writer)) -> bytes::By
 }
 
 /// Sends requests to `through`, receives the forwarded ones, and reports them as answered.
-fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: SocketAddrV4, policy: Policy) -> f64 {
+fn drive(requests: usize, client: &UdpSocket, server: &UdpSocket, through: Address, policy: Policy) -> f64 {
     let mut outbox = Outbox::new(1);
     let mut buffer = [0; 2048];
     let body = [7; BODY];
@@ -287,7 +287,7 @@ fn others() -> u64 {
 }
 
 /// Forwards to `to` one of `every` datagrams from other senders, until an empty datagram arrives.
-fn bare(socket: &UdpSocket, to: SocketAddrV4, every: usize) {
+fn bare(socket: &UdpSocket, to: Address, every: usize) {
     const BUFFERS: usize = 64;
     let mut seen = 0;
     let mut buffers = vec![[0_u8; 2048]; BUFFERS];
@@ -342,11 +342,11 @@ fn bare(socket: &UdpSocket, to: SocketAddrV4, every: usize) {
     }
 }
 
-fn kernel(address: SocketAddrV4) -> libc::sockaddr_in {
+fn kernel(address: Address) -> libc::sockaddr_in {
     libc::sockaddr_in {
         sin_family: libc::AF_INET as _,
         sin_port: address.port().to_be(),
-        sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(address.ip().octets()) },
+        sin_addr: libc::in_addr { s_addr: u32::from_ne_bytes(address.ipv4().expect("loopback has IPv4").octets()) },
         sin_zero: [0; 8],
     }
 }
@@ -357,9 +357,6 @@ fn bind() -> UdpSocket {
     socket
 }
 
-fn at(socket: &UdpSocket) -> SocketAddrV4 {
-    match socket.local_addr().expect("the socket is bound") {
-        SocketAddr::V4(address) => address,
-        SocketAddr::V6(_) => unreachable!("the socket is bound to an IPv4 address"),
-    }
+fn at(socket: &UdpSocket) -> Address {
+    Address::from(socket.local_addr().expect("the socket is bound"))
 }

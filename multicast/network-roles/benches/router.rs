@@ -17,14 +17,14 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::fmt::Write as _;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use network_roles::router::{Choice, Router, RouterConfig, Transmit};
-use r2p2::Instant;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
+use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -107,7 +107,7 @@ enum Event {
     /// A client sends a request.
     Send,
     /// A packet arrives at the router.
-    AtRouter { from: SocketAddrV4, packet: Vec<u8> },
+    AtRouter { from: Address, packet: Vec<u8> },
     /// A request arrives at a worker.
     AtWorker { worker: usize, request: u64 },
     /// A worker finishes its current request.
@@ -123,13 +123,13 @@ struct Worker {
     outbox: Outbox,
 }
 
-fn worker_address(worker: usize) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, worker as u8 + 1), 7400)
+fn worker_address(worker: usize) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, worker as u8 + 1), 7400)
 }
 
 /// Returns the client address and rid of a request. They are unique except for requests far apart.
-fn client_of(request: u64) -> (SocketAddrV4, u16) {
-    (SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, (request >> 16) as u8), 1000), request as u16)
+fn client_of(request: u64) -> (Address, u16) {
+    (Address::v4(Ipv4Addr::new(10, 1, 0, (request >> 16) as u8), 1000), request as u16)
 }
 
 fn run(choice: Choice, bound: usize, load: f64) -> Run {
@@ -213,7 +213,7 @@ fn run(choice: Choice, bound: usize, load: f64) -> Run {
                 continue;
             }
             let client = header.extensions.forwarded.expect("the router states the client").client;
-            let request = u64::from(client.ip().octets()[3]) << 16 | u64::from(header.rid);
+            let request = u64::from(client.ipv6().octets()[15]) << 16 | u64::from(header.rid);
             let worker =
                 (0..WORKERS).find(|worker| worker_address(*worker) == to).expect("the destination is a worker");
             push(&mut events, now + HOP, Event::AtWorker { worker, request });

@@ -1,10 +1,9 @@
 //! The trait of all roles: the interface between a core and the code that runs it.
 
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 /// Core of a role: aggregator, gateway or router.
 ///
@@ -29,7 +28,7 @@ pub trait Role: Send + 'static {
 
     /// Processes a UDP payload from `from`. No input causes a panic. Refused packets are counted by
     /// reason.
-    fn handle_packet(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]);
+    fn handle_packet(&mut self, now: Instant, from: Address, packet: &[u8]);
 
     /// Processes everything that is due at `now`. The call has no effect if nothing is due.
     fn handle_timeout(&mut self, now: Instant);
@@ -61,9 +60,9 @@ pub enum Output {
     /// `send_as_clients`.
     SendAs {
         /// Address of the stated sender.
-        from: SocketAddrV4,
+        from: Address,
         /// Destination.
-        to: SocketAddrV4,
+        to: Address,
         /// The complete UDP payload.
         packet: Bytes,
     },
@@ -76,14 +75,14 @@ pub enum Output {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum To {
     /// One address, which may be a multicast address.
-    One(SocketAddrV4),
+    One(Address),
     /// All of these addresses, with one copy each.
-    Each(Arc<[SocketAddrV4]>),
+    Each(Arc<[Address]>),
 }
 
 impl To {
     /// Returns the addresses.
-    pub fn addresses(&self) -> &[SocketAddrV4] {
+    pub fn addresses(&self) -> &[Address] {
         match self {
             Self::One(address) => std::slice::from_ref(address),
             Self::Each(addresses) => addresses,

@@ -1,10 +1,10 @@
 //! A cluster of three etcd members, used through etcd's JSON gateway.
 
-use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use measure::tcp::RequestProtocol;
+use r2p2::Address;
 use serde_json::Value;
 
 use super::placement::PlacementArgs;
@@ -60,7 +60,7 @@ impl<'a> Etcd<'a> {
     }
 
     /// Client address of each member.
-    pub(super) fn servers(&self) -> [SocketAddrV4; MEMBERS] {
+    pub(super) fn servers(&self) -> [Address; MEMBERS] {
         std::array::from_fn(|member| at(self.ports[2 * member]))
     }
 

@@ -110,7 +110,7 @@ pub(crate) fn measure_all(
 }
 
 /// The group that clients send requests to, and the address of each node in it.
-fn group_of(config: &ClusterConfig) -> (Group, Vec<std::net::SocketAddrV4>) {
+fn group_of(config: &ClusterConfig) -> (Group, Vec<r2p2::Address>) {
     let own = config.nodes.iter().filter_map(|node| node.group_requests).collect();
     (config.client_options().group, own)
 }

@@ -6,7 +6,6 @@
 //! through its JSON gateway, so its cost includes the gateway.
 
 use std::cell::RefCell;
-use std::net::SocketAddrV4;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use std::time::Duration;
 use measure::latencies::Summary;
 use measure::process;
 use measure::tcp::{self, RequestProtocol};
+use r2p2::Address;
 use serde::Serialize;
 
 use super::etcd::{Etcd, Puts, Timers};
@@ -118,7 +118,7 @@ impl Bench<'_> {
     fn measure(
         &self,
         name: &str,
-        servers: &[SocketAddrV4],
+        servers: &[Address],
         dialogue: &mut dyn RequestProtocol,
         processes: &[Server],
     ) -> Result<Peer, Failure> {

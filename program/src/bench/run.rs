@@ -1,12 +1,12 @@
 //! `hovercraft bench run`: one load on one system.
 
-use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use measure::load::Pace;
 use measure::machine::Machine;
 use measure::verdict::Demands;
+use r2p2::Address;
 use serde_json::json;
 
 use super::load::LoadArgs;
@@ -45,7 +45,7 @@ pub(crate) struct Args {
     config: Option<PathBuf>,
     /// Measure any R2P2 server that understands the requests of the workload; without sessions.
     #[arg(long, value_name = "ADDRESS:PORT", conflicts_with_all = ["mode", "nodes", "durability"])]
-    server: Option<SocketAddrV4>,
+    server: Option<Address>,
     #[command(flatten)]
     load: LoadArgs,
     #[command(flatten)]

@@ -2,12 +2,13 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use r2p2::Address;
 use r2p2_udp::Clock;
 
 use super::placement::PlacementArgs;
@@ -79,8 +80,8 @@ pub(super) fn installed(program: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-pub(super) fn at(port: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)
+pub(super) fn at(port: u16) -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, port)
 }
 
 /// TCP ports that are free now.
@@ -94,7 +95,7 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
 
 /// Reply of a server to one request on a connection of its own; empty if there is none within
 /// `patience`.
-pub(super) fn exchange_within(server: SocketAddrV4, request: &[u8], patience: Duration) -> Vec<u8> {
+pub(super) fn exchange_within(server: Address, request: &[u8], patience: Duration) -> Vec<u8> {
     let ask = || {
         let mut stream = TcpStream::connect(server)?;
         stream.set_read_timeout(Some(patience))?;
@@ -108,7 +109,7 @@ pub(super) fn exchange_within(server: SocketAddrV4, request: &[u8], patience: Du
 }
 
 /// The same with a timeout of one second.
-pub(super) fn exchange(server: SocketAddrV4, request: &[u8]) -> Vec<u8> {
+pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
     exchange_within(server, request, Duration::from_secs(1))
 }
 

@@ -2,7 +2,6 @@
 //! Also the cost of an operation at the nodes, in processor time, packets and bytes.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut};
 use measure::process;
+use r2p2::Address;
 use r2p2::client::ClientConfig;
 use serde::Serialize;
 
@@ -93,7 +93,7 @@ enum ClientKind {
     Ours(Box<ClientOptions>),
     /// Any R2P2 server; it has no sessions.
     Plain {
-        server: SocketAddrV4,
+        server: Address,
         give_up: Duration,
     },
 }
@@ -128,7 +128,7 @@ impl System {
     }
 
     /// A server without sessions.
-    pub(crate) fn plain(server: SocketAddrV4, give_up: Duration) -> Self {
+    pub(crate) fn plain(server: Address, give_up: Duration) -> Self {
         Self { name: format!("R2P2 server {server}"), client: ClientKind::Plain { server, give_up }, cluster: None }
     }
 
@@ -191,7 +191,7 @@ impl System {
     }
 
     /// The node that replies from this address.
-    pub(crate) fn node_at(&self, address: SocketAddrV4) -> Option<NodeId> {
+    pub(crate) fn node_at(&self, address: Address) -> Option<NodeId> {
         let ClientKind::Ours(options) = &self.client else { return None };
         options.nodes.iter().find(|(_, at)| *at == address).map(|(id, _)| *id)
     }

@@ -1,11 +1,11 @@
 //! `hovercraft cluster add`: adds a node to the membership.
 
-use std::net::SocketAddrV4;
 use std::process::ExitCode;
 
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, Incarnation, NodeId};
+use r2p2::Address;
 
 use super::contact::{Contact, Options, name, parse_node};
 use super::members;
@@ -32,14 +32,14 @@ pub(super) struct Args {
     node: NodeId,
     /// Address and port at which it receives requests sent to it alone.
     #[arg(long, value_name = "ADDRESS", requires = "peers")]
-    requests: Option<SocketAddrV4>,
+    requests: Option<Address>,
     /// Address and port at which it receives messages from other nodes.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
-    peers: Option<SocketAddrV4>,
+    peers: Option<Address>,
     /// Address and port at which it receives requests sent to all nodes; needed with `fan_out =
     /// "unicast"`.
     #[arg(long, value_name = "ADDRESS", requires = "requests")]
-    group_requests: Option<SocketAddrV4>,
+    group_requests: Option<Address>,
     /// Keep it a learner; do not make it a voter.
     #[arg(long)]
     learner: bool,

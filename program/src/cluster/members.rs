@@ -84,14 +84,15 @@ pub(super) fn to_json(report: &MembersReport) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
     use hovercraft_core::{Addresses, Incarnation, MemberId, Membership, NodeId};
+    use r2p2::Address;
 
     use super::*;
 
     fn report() -> MembersReport {
-        let at = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+        let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
         let addresses = |base| Addresses { peers: at(base + 2), requests: at(base), group_requests: None };
         let voters = [1, 2].map(|node| (MemberId::new(NodeId(node), Incarnation(1)), addresses(7390 + 10 * node)));
         let (_, membership) = Membership::of_voters(voters)

@@ -129,16 +129,17 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
     use hovercraft_core::membership::MemberRole;
     use hovercraft_core::{Addresses, Incarnation, NodeId};
+    use r2p2::Address;
 
     use super::*;
 
     #[test]
     fn unreachable_members_are_listed() {
-        let at = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7400);
+        let at = Address::v4(Ipv4Addr::LOCALHOST, 7400);
         let addresses = Addresses { peers: at, requests: at, group_requests: None };
         let member = Member { role: MemberRole::Voter, addresses };
         let id = |node| MemberId::new(NodeId(node), Incarnation(1));

@@ -2,14 +2,13 @@
 //! failover, and records what it observes.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
-use r2p2::Instant;
 use r2p2::client::Ticket;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use super::{CheckedClient, ClientHistory};
@@ -109,7 +108,7 @@ impl Shared {
 #[derive(Debug, Default)]
 pub(crate) struct Recording {
     pub(crate) history: ClientHistory,
-    pub(crate) replies: BTreeMap<SocketAddrV4, u64>,
+    pub(crate) replies: BTreeMap<Address, u64>,
     /// Number of retransmissions.
     pub(crate) retransmitted: u64,
     /// The first reply that cannot be right.

@@ -1,9 +1,8 @@
 //! Configuration of a node core: [`NodeConfig`] with its timings and limits.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::DigestKey;
+use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
 use crate::fetcher::FetchLimits;
@@ -100,7 +99,7 @@ pub struct NodeConfig {
     pub digest_key: DigestKey,
     /// Address of the aggregator in mode `hovercraft++`. Without one that mode works like
     /// `hovercraft`.
-    pub aggregator: Option<SocketAddrV4>,
+    pub aggregator: Option<Address>,
     /// Whether the network has no IP multicast. An armed aggregator then sends the copies of the
     /// leader's Appends.
     pub unicast: bool,
@@ -118,7 +117,7 @@ pub struct NodeConfig {
     pub fold_single: bool,
     /// Addresses of gateways and routers. Their packets count as sent by the client that they name,
     /// and the node tells them which requests are answered or refused (protocol.md §9).
-    pub forwarders: Vec<SocketAddrV4>,
+    pub forwarders: Vec<Address>,
     /// Whether this node registers as a worker with its forwarders, which are then routers.
     /// Requires [`Mode::Unreplicated`].
     pub registers: bool,

@@ -1,12 +1,9 @@
 //! Log entries: [`Entry`], a record of 80 bytes without the request's body (protocol.md §1
 //! "entry").
 
-use std::net::{Ipv4Addr, SocketAddrV4};
-
 use r2p2::wire::Session;
-use r2p2::{Digest, DigestKey, Instant};
+use r2p2::{Address, Digest, DigestKey, Instant};
 
-use crate::address::{address_bytes, parse_address};
 use crate::id::NodeId;
 use crate::membership::Membership;
 use crate::settings::Settings;
@@ -60,7 +57,7 @@ pub struct Entry {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestHead {
     /// Address of the client, to which the answer is sent.
-    pub client: SocketAddrV4,
+    pub client: Address,
     /// The client's request id, repeated in the answer.
     pub rid: u16,
     /// The client's session and the operation's seq, if the client has a session. `client == 0`
@@ -77,14 +74,8 @@ pub struct RequestHead {
 
 impl RequestHead {
     /// Head of an entry that has no request.
-    pub const NONE: Self = Self {
-        client: SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0),
-        rid: 0,
-        session: None,
-        identity: Digest(0),
-        body_len: 0,
-        key: 0,
-    };
+    pub const NONE: Self =
+        Self { client: Address::NONE, rid: 0, session: None, identity: Digest(0), body_len: 0, key: 0 };
 
     /// Whether this request asks to open a session.
     pub fn opens_session(&self) -> bool {
@@ -102,7 +93,7 @@ impl RequestHead {
 /// session, and the real one counts as a copy of it.]
 pub fn identity(
     key: &DigestKey,
-    client: SocketAddrV4,
+    client: Address,
     rid: u16,
     session: Option<&Session>,
     owner: u32,
@@ -112,10 +103,14 @@ pub fn identity(
     // 2^62, so these two bits keep the three cases apart.
     const SESSIONLESS: u64 = 1 << 63;
     const OPEN: u64 = 1 << 62;
-    let address = u64::from(u32::from(*client.ip())) << 16 | u64::from(client.port());
+    let address = || match client.ipv4() {
+        Some(_) => client.word(),
+        // The address does not fit. A client cannot choose one with the keyed hash of another.
+        None => r2p2::digest_of(key, [0; 3], &client.to_bytes()).0 as u64 >> 2,
+    };
     let scope = match session {
-        None => (SESSIONLESS | address, u64::from(rid)),
-        Some(session) if session.client == 0 => (OPEN | address, session.seq),
+        None => (SESSIONLESS | address(), u64::from(rid)),
+        Some(session) if session.client == 0 => (OPEN | address(), session.seq),
         Some(session) => (session.client, session.seq),
     };
     r2p2::digest_of(key, [1 | u64::from(owner) << 8, scope.0, scope.1], body)
@@ -213,7 +208,7 @@ impl Entry {
         if flags & !(FLAG_READ_ONLY | FLAG_SESSION) != 0 {
             return None;
         }
-        let request = parse_head(bytes[4..4 + HEAD_LEN].try_into().ok()?, flags & FLAG_SESSION != 0)?;
+        let request = parse_head(bytes[4..4 + HEAD_LEN].try_into().ok()?, flags & FLAG_SESSION != 0);
         Some(Self {
             kind,
             read_only: flags & FLAG_READ_ONLY != 0,
@@ -238,7 +233,7 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     let mut bytes = [0; HEAD_LEN];
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
-    bytes[4..20].copy_from_slice(&address_bytes(*head.client.ip()));
+    bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
     bytes[20..24].copy_from_slice(&head.body_len.to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
@@ -248,25 +243,27 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes
 }
 
-/// Decodes a [`RequestHead`]. `None` if it has an address that is not of IPv4.
-pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> Option<RequestHead> {
+/// Decodes a [`RequestHead`].
+pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHead {
     let u16_at = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
     let u32_at = |at: usize| u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
     let u64_at = |at: usize| u64::from(u32_at(at)) << 32 | u64::from(u32_at(at + 4));
     let session = has_session.then(|| Session { client: u64_at(28), seq: u64_at(36), first_unacked: u64_at(44) });
-    let ip = parse_address((u64_at(4), u64_at(12)))?;
-    Some(RequestHead {
+    let ip = u128::from(u64_at(4)) << 64 | u128::from(u64_at(12));
+    RequestHead {
         rid: u16_at(0),
-        client: SocketAddrV4::new(ip, u16_at(2)),
+        client: Address::v6(ip.into(), u16_at(2)),
         body_len: u32_at(20),
         session,
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
         key: u32_at(24),
-    })
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     fn sample() -> Entry {
@@ -275,7 +272,7 @@ mod tests {
             read_only: true,
             replier: NodeId(3),
             request: RequestHead {
-                client: SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
+                client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
                 rid: 0xabcd,
                 session: Some(Session { client: 7, seq: 9, first_unacked: 8 }),
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
@@ -320,21 +317,23 @@ mod tests {
     }
 
     #[test]
-    fn reserved_fields_are_refused() {
-        // The first byte of an IPv6 address, and the prefix of an IPv4 address.
-        for at in [8, 19] {
-            let mut bytes = sample().to_bytes();
-            bytes[at] ^= 1;
-            assert_eq!(Entry::parse(&bytes), None, "byte {at}");
-        }
+    fn an_ipv6_client_keeps_its_address_and_has_its_own_identity() {
+        let mut entry = sample();
+        entry.request.client = "[fd00::1]:9".parse().unwrap();
+        assert_eq!(Entry::parse(&entry.to_bytes()), Some(entry));
+        // These two addresses fold into the same word.
+        let [one, other] = ["[fd00::1:0:0:1]:8", "[fd00::1]:9"].map(|text| text.parse::<Address>().unwrap());
+        assert_eq!(one.word(), other.word());
+        let of = |client| identity(&DigestKey::default(), client, 1, None, 0, b"");
+        assert_ne!(of(one), of(other));
     }
 
     #[test]
     fn different_requests_have_different_identities() {
         let key = DigestKey::default();
-        let client = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+        let client = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
         let session = |client, seq, first_unacked| Session { client, seq, first_unacked };
-        let id = |address, rid, session: Option<Session>, body: &[u8]| {
+        let id = |address(), rid, session: Option<Session>, body: &[u8]| {
             identity(&key, address, rid, session.as_ref(), 0, body)
         };
         // All retransmissions of an operation have the same identity, whatever address they come

@@ -24,7 +24,6 @@ macro_rules! mutated {
     };
 }
 
-mod address;
 pub mod admin;
 pub mod applier;
 pub mod client;

@@ -2,8 +2,8 @@
 //! "bounded queue", §5.3).
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
+use r2p2::Address;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ pub struct Repliers {
 /// Successive writes of one client that the same node answers.
 #[derive(Clone, Copy, Debug)]
 struct Run {
-    client: SocketAddrV4,
+    client: Address,
     node: NodeId,
     len: usize,
 }
@@ -85,7 +85,7 @@ impl Repliers {
     pub fn choose(
         &mut self,
         leader: NodeId,
-        writer: Option<SocketAddrV4>,
+        writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let queue_max = if mutated!(QueueUnbounded) { usize::MAX } else { self.queue_max };
@@ -195,7 +195,7 @@ mod tests {
         let mut repliers = jbsq(100);
         let mut index = 0;
         let mut choose = |client: u16, count: usize| {
-            let writer = (client > 0).then(|| SocketAddrV4::new([127, 0, 0, 1].into(), client));
+            let writer = (client > 0).then(|| Address::new([127, 0, 0, 1].into(), client));
             let mut chosen = Vec::new();
             for _ in 0..count {
                 let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_run_ends_when_its_node_is_not_eligible_and_when_all_queues_are_empty() {
-        let writer = Some(SocketAddrV4::new([127, 0, 0, 1].into(), 7));
+        let writer = Some(Address::new([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
         assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
         repliers.announce(NodeId(3), 1);

@@ -5,10 +5,9 @@
 //! the execution of entries. A client that needs exactly-once semantics uses a session.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use crate::digest_map::{DigestMap, digest_map};
 
@@ -38,8 +37,8 @@ pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
     /// For each request, its number among those of the same client address.
     known: DigestMap<u64>,
-    oldest_first: VecDeque<(Instant, SocketAddrV4, Digest, u64)>,
-    clients: BTreeMap<SocketAddrV4, Client>,
+    oldest_first: VecDeque<(Instant, Address, Digest, u64)>,
+    clients: BTreeMap<Address, Client>,
 }
 
 #[derive(Debug, Default)]
@@ -55,7 +54,7 @@ impl SessionlessDedup {
     }
 
     /// Remembers that this request has been ordered.
-    pub fn remember(&mut self, now: Instant, client: SocketAddrV4, identity: Digest) {
+    pub fn remember(&mut self, now: Instant, client: Address, identity: Digest) {
         let entry = self.clients.entry(client).or_default();
         entry.requests += 1;
         entry.remembered += 1;
@@ -66,7 +65,7 @@ impl SessionlessDedup {
     }
 
     /// Whether this request is known to have been ordered.
-    pub fn knows(&mut self, now: Instant, client: SocketAddrV4, identity: &Digest) -> bool {
+    pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.forget(now);
         if mutated!(PlainCopyOrdered) {
             return false;
@@ -82,7 +81,7 @@ impl SessionlessDedup {
     }
 
     /// The newest requests, at most `count`, oldest first, each with its age.
-    pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (SocketAddrV4, Digest, Duration)> {
+    pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
         let newest = self.oldest_first.iter().skip(skipped);
         let known = newest.filter(|(_, _, identity, number)| self.known.get(identity) == Some(number));
@@ -124,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+    const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 
     #[test]
     fn newer_requests_at_the_limit_and_one_past_it() {
@@ -145,7 +144,7 @@ mod tests {
             SessionlessDedup::new(SessionlessDedupLimits { newer_max: 3, ..SessionlessDedupLimits::default() });
         memory.remember(Instant::ZERO, CLIENT, Digest(1));
         for id in 2..=9 {
-            memory.remember(Instant::ZERO, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2), Digest(id));
+            memory.remember(Instant::ZERO, Address::v4(Ipv4Addr::LOCALHOST, 2), Digest(id));
         }
         assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
     }

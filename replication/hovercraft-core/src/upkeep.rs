@@ -1,11 +1,9 @@
 //! The contents of an upkeep entry, by which the leader keeps time and sessions (protocol.md §5.9).
 
-use std::net::SocketAddrV4;
-
 use bytes::{Buf, BufMut, Bytes};
 use network_roles::message::NUMBER_MAX;
+use r2p2::Address;
 
-use crate::address::{address_bytes, parse_address};
 use crate::service::UnixTime;
 
 /// Maximum number of session updates in one entry. It fits the messages between nodes.
@@ -34,7 +32,7 @@ pub struct SessionUpdate {
     /// Whether the session ends.
     pub closes: bool,
     /// Address of the client, to which the answer and later messages are sent.
-    pub address: SocketAddrV4,
+    pub address: Address,
     /// The client's request id, repeated in the answer.
     pub rid: u16,
 }
@@ -50,7 +48,7 @@ impl Upkeep {
         for update in &self.updates {
             to.put_u64(update.client);
             to.put_u64(update.acknowledged);
-            to.put_slice(&address_bytes(*update.address.ip()));
+            to.put_slice(&update.address.ipv6().octets());
             to.put_u16(update.address.port());
             to.put_u16(update.rid);
             to.put_u32(u32::from(update.closes));
@@ -74,8 +72,8 @@ impl Upkeep {
 impl SessionUpdate {
     fn parse(mut bytes: &[u8]) -> Option<Self> {
         let (client, acknowledged) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
-        let ip = parse_address((bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?))?;
-        let address = SocketAddrV4::new(ip, bytes.try_get_u16().ok()?);
+        let ip = bytes.try_get_u128().ok()?.into();
+        let address = Address::v6(ip, bytes.try_get_u16().ok()?);
         let (rid, flags, key) = (bytes.try_get_u16().ok()?, bytes.try_get_u32().ok()?, bytes.try_get_u32().ok()?);
         let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX && flags <= 1;
         is_valid.then_some(Self { client, key, acknowledged, closes: flags == 1, address, rid })
@@ -91,7 +89,7 @@ mod tests {
     use super::*;
 
     fn update(client: u64) -> SessionUpdate {
-        let address = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 7), 4000);
+        let address = Address::v4(Ipv4Addr::new(10, 0, 0, 7), 4000);
         SessionUpdate { client, key: 7, acknowledged: 3, closes: client == 2, address, rid: 9 }
     }
 

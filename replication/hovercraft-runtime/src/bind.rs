@@ -1,7 +1,9 @@
 //! Opening UDP sockets at configured addresses.
 
 use std::io;
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::UdpSocket;
+
+use r2p2::Address;
 
 /// Reason why no socket can be opened at a configured address.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +20,7 @@ pub enum BindError {
         /// Key of the address in the configuration.
         field: &'static str,
         /// The address.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The system rejects the address for another reason.
     #[error(
@@ -29,14 +31,14 @@ pub enum BindError {
         /// Key of the address in the configuration.
         field: &'static str,
         /// The address.
-        address: SocketAddrV4,
+        address: Address,
         /// Error from the operating system.
         source: io::Error,
     },
 }
 
 /// Opens a socket at `address`, the value of the configuration key `field`.
-pub(crate) fn bind(field: &'static str, address: SocketAddrV4) -> Result<UdpSocket, BindError> {
+pub(crate) fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
     UdpSocket::bind(address).map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
         _ => BindError::Rejected { field, address, source },

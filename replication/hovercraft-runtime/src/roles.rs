@@ -1,7 +1,7 @@
 //! Starts the network roles of a configuration: gateway, router and aggregator
 //! ([`network_roles::shell`]).
 
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use fan_out::SenderError;
@@ -10,6 +10,7 @@ use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
 use network_roles::gateway::Gateway;
 use network_roles::router::Router;
 use network_roles::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
+use r2p2::Address;
 use r2p2_seal::SocketRole;
 use r2p2_udp::{Clock, SocketOptions};
 
@@ -62,9 +63,9 @@ pub enum RoleStartError {
         /// Number of the group.
         group: u32,
         /// Its aggregator address.
-        address: SocketAddrV4,
+        address: Address,
         /// Aggregator address of the first group.
-        first: SocketAddrV4,
+        first: Address,
     },
     /// Two groups have the same number.
     #[error(
@@ -207,7 +208,7 @@ fn start<R: Role>(
     core: R,
     own: UdpSocket,
     joined: Vec<UdpSocket>,
-    metrics: Option<SocketAddrV4>,
+    metrics: Option<Address>,
     options: RoleOptions,
 ) -> Result<StartedRole, RoleStartError> {
     let running = shell::start(core, Clock::new(), own, joined, options)?;
@@ -231,12 +232,12 @@ impl StartedRole {
     }
 
     /// Address of the role.
-    pub fn address(&self) -> SocketAddrV4 {
+    pub fn address(&self) -> Address {
         self.running.address()
     }
 
     /// Address at which the role serves its metrics, if the configuration has one.
-    pub fn metrics(&self) -> Option<SocketAddrV4> {
+    pub fn metrics(&self) -> Option<Address> {
         self.metrics.as_ref().map(MetricsServer::address)
     }
 

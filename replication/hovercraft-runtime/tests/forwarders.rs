@@ -1,7 +1,7 @@
 //! A gateway, router and aggregator with nodes in this process: real threads, real sockets on
 //! loopback and real clients.
 
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use hovercraft_runtime::cluster::{
 use hovercraft_runtime::node::{self, RunningNode};
 use hovercraft_runtime::roles::{self, RoleStartError};
 use network_roles::RoleStatus;
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
 use r2p2_udp::Clock;
@@ -205,10 +206,7 @@ fn echo(socket: &UdpSocket) {
 fn plain_servers_behind_the_router_answer_clients_directly() {
     let servers: Vec<UdpSocket> = (0..2).map(|_| UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).collect();
     servers.iter().for_each(|server| server.set_read_timeout(Some(GUARD)).unwrap());
-    let at = |socket: &UdpSocket| match socket.local_addr().unwrap() {
-        std::net::SocketAddr::V4(address) => address,
-        std::net::SocketAddr::V6(_) => unreachable!("the socket is bound to an IPv4 address"),
-    };
+    let at = |socket: &UdpSocket| Address::from(socket.local_addr().unwrap());
     let mut config = ClusterConfig::local(2, &LocalPorts::free(2).expect("this machine has free ports"));
     config.mode = Mode::Unreplicated;
     config.client.operation_timeout_ms = GUARD.as_millis() as u64;
@@ -235,7 +233,7 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
         for number in 0..100 {
             client.submit(Kind::Write, format!("request {number}").as_bytes()).unwrap();
         }
-        let mut from: Vec<SocketAddrV4> = Vec::new();
+        let mut from: Vec<Address> = Vec::new();
         while client.outstanding() > 0 {
             for done in client.wait(GUARD).unwrap() {
                 let Outcome::Ok(reply) = &done.outcome else { panic!("{done:?}") };
@@ -270,7 +268,7 @@ struct Cluster {
 
 impl Cluster {
     /// Starts a cluster. `adapt` also receives an unused address.
-    fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig, SocketAddrV4)) -> Self {
+    fn start(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig, Address)) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let name = format!("hovercraft-forwarders-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let directory = std::env::temp_dir().join(name);

@@ -6,6 +6,7 @@ pub use hovercraft_core::config::Mode;
 pub use hovercraft_core::repliers::ReplierChoice;
 #[doc(inline)]
 pub use hovercraft_runtime::cluster::{
-    AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection, GatewaySection,
-    LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, SnapshotsSection, Threads, TimingSection,
+    Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,
+    GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, SnapshotsSection, Threads,
+    TimingSection,
 };

@@ -10,15 +10,14 @@
 //! records never show more requests in flight than the gateway knows of.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use network_roles::credit::RpcId;
 use network_roles::gateway::GatewayConfig;
-use r2p2::Instant;
 use r2p2::reassembly::COPY_AGE_MAX;
 use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, Policy};
+use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
 
@@ -44,7 +43,7 @@ pub enum Operation {
     /// Operation of a session: client id and seq.
     Session(u64, u64),
     /// Request for a new session: client address and nonce.
-    Opening(SocketAddrV4, u64),
+    Opening(Address, u64),
     /// Request without a session.
     Plain(RpcId),
 }
@@ -70,7 +69,7 @@ impl Admission {
         &mut self,
         now: Instant,
         limit: usize,
-        from: SocketAddrV4,
+        from: Address,
         is_node: bool,
         packet: &[u8],
         said: &[Bytes],
@@ -204,8 +203,8 @@ mod tests {
 
     use super::*;
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, 1), 5000);
-    const NODE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 9000);
+    const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 1, 0, 1), 5000);
+    const NODE: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 9000);
 
     fn at(ms: u64) -> Instant {
         Instant::ZERO + Duration::from_millis(ms)

@@ -89,7 +89,6 @@ pub mod votes;
 pub mod window;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Effect};
@@ -100,7 +99,7 @@ use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{
     Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, StateMachine, Term,
 };
-use r2p2::DigestKey;
+use r2p2::{Address, DigestKey};
 
 pub use violation::Violation;
 
@@ -278,7 +277,7 @@ impl Checkers {
     }
 
     /// Records a packet that a client sends.
-    pub fn client_sends(&mut self, from: SocketAddrV4, packet: &Bytes) {
+    pub fn client_sends(&mut self, from: Address, packet: &Bytes) {
         self.stated.sends(from, packet);
     }
 

@@ -2,13 +2,12 @@
 //! remember such requests for a while, and so does the next leader (protocol.md §3.3).
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::entry::{Entry, EntryKind};
 use hovercraft_core::sessionless_dedup::SessionlessDedupLimits;
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use super::{Result, Violation, bound};
 
@@ -20,7 +19,7 @@ pub struct PlainOnce {
     executed: LogIndex,
     last: BTreeMap<Digest, Executed>,
     /// Number of executed requests of every client address and port.
-    requests: BTreeMap<SocketAddrV4, u64>,
+    requests: BTreeMap<Address, u64>,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -11,15 +11,14 @@
 //! never show more unanswered requests than the router knows of.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use network_roles::To;
 use network_roles::credit::RpcId;
 use network_roles::router::{Choice, Router, RouterConfig};
-use r2p2::Instant;
 use r2p2::wire::{Answered, Feedback, Header, MessageType, Packet};
+use r2p2::{Address, Instant};
 
 use super::{Result, Violation};
 
@@ -31,9 +30,9 @@ const MARGIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Routing {
     config: RouterConfig,
-    workers: BTreeMap<SocketAddrV4, Worker>,
+    workers: BTreeMap<Address, Worker>,
     /// Worker of each unanswered request, and the time of forwarding.
-    passed: BTreeMap<RpcId, (SocketAddrV4, Instant)>,
+    passed: BTreeMap<RpcId, (Address, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +48,7 @@ impl Routing {
     }
 
     /// Records FEEDBACK that a worker sends to the router.
-    pub fn receive_feedback(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    pub fn receive_feedback(&mut self, now: Instant, from: Address, packet: &[u8]) {
         let Ok(packet) = Packet::new_checked(packet) else { return };
         let answered = Answered::of(&packet);
         let (MessageType::Feedback, Ok(answered)) = (packet.kind(), answered) else { return };
@@ -82,7 +81,7 @@ impl Routing {
     pub fn check(&mut self, now: Instant, router: &Router, said: &[(To, Bytes)]) -> Result {
         let deadline = self.config.credit_deadline;
         // Another worker may receive the requests of an evicted one.
-        let there = |at: SocketAddrV4| router.workers().any(|(worker, _)| worker == at);
+        let there = |at: Address| router.workers().any(|(worker, _)| worker == at);
         self.passed.retain(|_, (at, since)| now < *since + deadline && there(*at));
         for (to, packet) in said {
             let To::One(to) = to else { continue };
@@ -110,7 +109,7 @@ impl Routing {
         }
     }
 
-    fn passes(&mut self, now: Instant, to: SocketAddrV4, rpc: RpcId) -> Result {
+    fn passes(&mut self, now: Instant, to: Address, rpc: RpcId) -> Result {
         let there = self.workers.get(&to).is_some_and(|worker| now < worker.heard + self.config.silence + MARGIN);
         if !there {
             return Err(Violation::RoutedToUnavailableWorker { rpc, worker: to });
@@ -130,7 +129,7 @@ impl Routing {
         Ok(())
     }
 
-    fn forget(&mut self, worker: SocketAddrV4) {
+    fn forget(&mut self, worker: Address) {
         self.passed.retain(|_, (at, _)| *at != worker);
     }
 }
@@ -146,10 +145,10 @@ mod tests {
 
     use super::*;
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, 1), 5000);
+    const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 1, 0, 1), 5000);
 
-    fn worker(id: u8) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, id), 9000)
+    fn worker(id: u8) -> Address {
+        Address::v4(Ipv4Addr::new(10, 0, 0, id), 9000)
     }
 
     fn at(ms: u64) -> Instant {

@@ -2,11 +2,10 @@
 //! client has given up (protocol.md §3.3). Nothing of that may get lost or change on the way to the
 //! leader, which may be a detour over other nodes.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
 use hovercraft_core::LogIndex;
 use hovercraft_core::entry::Entry;
+use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
 use super::recent::Recent;
@@ -21,7 +20,7 @@ pub struct Stated {
 /// Statement of a client about an operation, in all copies of its request.
 #[derive(Clone, Copy, Debug)]
 struct Statement {
-    from: SocketAddrV4,
+    from: Address,
     rid: u16,
     /// Lowest and highest first unacknowledged seq in any copy.
     first_unacked: (u64, u64),
@@ -29,7 +28,7 @@ struct Statement {
 
 impl Stated {
     /// Records a packet that a client sends.
-    pub fn sends(&mut self, from: SocketAddrV4, packet: &Bytes) {
+    pub fn sends(&mut self, from: Address, packet: &Bytes) {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
         if header.kind == MessageType::Request {
@@ -77,7 +76,7 @@ mod tests {
     use super::super::samples::write;
     use super::*;
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, 1), 5000);
+    const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 1, 0, 1), 5000);
 
     fn request(seq: u64, first_unacked: u64) -> Bytes {
         let session = Some(Session { client: 5, seq, first_unacked });

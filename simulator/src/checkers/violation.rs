@@ -1,12 +1,10 @@
 //! Violations, with the data that shows them.
 
-use std::net::SocketAddrV4;
-
 use hovercraft_core::applier::Effect;
 use hovercraft_core::entry::Entry;
 use hovercraft_core::{Class, LogIndex, MemberId, Membership, NodeId, Term};
 use network_roles::credit::RpcId;
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 use thiserror::Error;
 
 use super::admission::Operation;
@@ -52,31 +50,31 @@ pub enum Violation {
         "a router uses live workers only (protocol.md §9): the router forwards {rpc:?} to {worker}, which is not \
          registered or has been silent for too long"
     )]
-    RoutedToUnavailableWorker { rpc: RpcId, worker: SocketAddrV4 },
+    RoutedToUnavailableWorker { rpc: RpcId, worker: Address },
     /// See [`super::routing`].
     #[error(
         "all packets of a request go to one worker (protocol.md §9): the router forwards packets of {rpc:?} to \
          {first} and to {second}"
     )]
-    RequestSplitAcrossWorkers { rpc: RpcId, first: SocketAddrV4, second: SocketAddrV4 },
+    RequestSplitAcrossWorkers { rpc: RpcId, first: Address, second: Address },
     /// See [`super::routing`].
     #[error(
         "JBSQ bounds each worker's queue (protocol.md §9): worker {worker} has at least {unanswered} unanswered \
          requests; the bound is {bound}"
     )]
-    WorkerOverloaded { worker: SocketAddrV4, unanswered: usize, bound: usize },
+    WorkerOverloaded { worker: Address, unanswered: usize, bound: usize },
     /// See [`super::routing`].
     #[error(
         "a forwarded request is not refused (protocol.md §9): the router sends a DROP for {rpc:?}, which it has \
          forwarded to worker {worker}"
     )]
-    ForwardedRequestRefused { rpc: RpcId, worker: SocketAddrV4 },
+    ForwardedRequestRefused { rpc: RpcId, worker: Address },
     /// See [`super::routing`].
     #[error(
         "no request waits while a worker is free (protocol.md §9): {waiting} requests wait at the router although \
          worker {worker} is free"
     )]
-    WaitsDespiteFreeWorker { worker: SocketAddrV4, waiting: usize },
+    WaitsDespiteFreeWorker { worker: Address, waiting: usize },
     /// See [`super::admission`].
     #[error(
         "a gateway limits the requests in flight (protocol.md §9): the gateway admits {operation:?} while at least \
@@ -315,7 +313,7 @@ pub enum Violation {
         "an entry states what its client has stated (protocol.md §3.3): index {index} holds {entry:?}; the client at \
          {from} sent this operation with rid {rid} and a first unacknowledged seq from {least} to {most}"
     )]
-    RequestAltered { index: LogIndex, entry: Box<Entry>, from: SocketAddrV4, rid: u16, least: u64, most: u64 },
+    RequestAltered { index: LogIndex, entry: Box<Entry>, from: Address, rid: u16, least: u64, most: u64 },
     /// See [`super::session_model`].
     #[error(
         "sessions open, execute, refuse and end as the log demands (protocol.md §3.3): index {index} has the effect \

@@ -1,10 +1,8 @@
 //! A recorded datagram.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 
 use crate::flight::Party;
 
@@ -20,9 +18,9 @@ pub struct Datagram {
     /// Intended receiver.
     pub to: Party,
     /// Source address.
-    pub source: SocketAddrV4,
+    pub source: Address,
     /// Destination address. For a multicast this is the receiver's own address.
-    pub destination: SocketAddrV4,
+    pub destination: Address,
     /// Whether it was sent to a group.
     pub via: Via,
     /// Kind of the datagram; see [`Flight::what`](crate::Flight::what).

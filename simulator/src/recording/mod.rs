@@ -13,11 +13,10 @@ mod summary;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::client::{Completion, Kind, Ticket};
+use r2p2::{Address, Instant};
 
 pub use datagram::{Datagram, Fate};
 pub use operation::{Operation, outcome_name};
@@ -138,7 +137,7 @@ impl Recording {
 
     /// Records that a datagram is sent to one receiver. Its id must be one more than the id
     /// recorded before.
-    pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [SocketAddrV4; 2], how: Sent) {
+    pub fn sent(&mut self, id: u64, flight: &Flight<'_>, addresses: [Address; 2], how: Sent) {
         debug_assert!(
             self.datagrams.back().is_none_or(|last| last.id + 1 == id),
             "ids are consecutive, so that the position follows from the id"

@@ -2,11 +2,11 @@
 
 use std::cell::RefCell;
 use std::fmt;
-use std::net::SocketAddrV4;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use hovercraft_core::StateMachine;
+use r2p2::Address;
 
 use crate::flight::{Flight, Party};
 use crate::world::{World, aggregator_address, client_address, gateway_address, peer_address, request_address};
@@ -36,7 +36,7 @@ struct Shared {
     passing: bool,
     /// Datagrams that are held back, as (from, to, packet); `None` if the rule does not hold back
     /// any.
-    held: Option<Vec<(SocketAddrV4, SocketAddrV4, Bytes)>>,
+    held: Option<Vec<(Address, Address, Bytes)>>,
 }
 
 impl Rule {
@@ -148,7 +148,7 @@ impl Shared {
     }
 }
 
-fn address(party: Party, internal: bool) -> SocketAddrV4 {
+fn address(party: Party, internal: bool) -> Address {
     match party {
         Party::Node(id) if internal => peer_address(id),
         Party::Node(id) => request_address(id),

@@ -6,13 +6,14 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use hovercraft_core::StateMachine;
 use hovercraft_core::message::{AggCommit, AppendAck, Envelope, Message};
 use network_roles::credit::RpcId;
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{
     Extensions, Feedback, Header, MessageType, NodeAddresses, Packet, Policy, write_feedback, write_nodes,
@@ -25,7 +26,7 @@ use crate::world::{aggregator_address, gateway_address, peer_address};
 use crate::{Party, World};
 
 /// Address from which it sends.
-const STRANGER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 1), 9_000);
+const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 9_000);
 
 /// Number of requests that it remembers. Some of them are not answered yet.
 const REQUESTS: usize = 32;
@@ -114,11 +115,11 @@ impl Forger {
     }
 }
 
-fn nodes<S: StateMachine>(world: &World<S>) -> impl Iterator<Item = SocketAddrV4> + use<S> {
+fn nodes<S: StateMachine>(world: &World<S>) -> impl Iterator<Item = Address> + use<S> {
     (1..=world.hosts()).map(peer_address)
 }
 
-fn client_of(party: Party) -> Option<SocketAddrV4> {
+fn client_of(party: Party) -> Option<Address> {
     match party {
         Party::Client(number) => Some(crate::world::client_address(number)),
         _ => None,

@@ -6,13 +6,12 @@
 //! operator's mistake, not a bug.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
 use hovercraft_core::{MemberId, Membership, NodeId, StateMachine};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -247,7 +246,7 @@ impl Operator {
 /// others with its next answer.
 fn clients_find<S: StateMachine>(world: &World<S>, members: &Membership) -> bool {
     // A member that leaves is part of the membership until the change is finished.
-    let stays = |at: &SocketAddrV4| {
+    let stays = |at: &Address| {
         let mut staying = members.members.values().filter(|member| member.role != MemberRole::Leaving);
         staying.any(|member| member.addresses.requests == *at)
     };

@@ -1,8 +1,9 @@
 //! Addresses of all processes in a world.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use hovercraft_core::{Addresses, Incarnation, MemberId, NodeId};
+use r2p2::Address;
 
 use crate::flight::Party;
 
@@ -10,35 +11,35 @@ pub(super) const REQUEST_PORT: u16 = 9000;
 pub(super) const PEER_PORT: u16 = 9100;
 
 /// Returns the address at which a node receives requests.
-pub fn request_address(id: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, id as u8), REQUEST_PORT)
+pub fn request_address(id: u16) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, id as u8), REQUEST_PORT)
 }
 
 /// Returns the address at which a node receives messages from other nodes.
-pub fn peer_address(id: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, id as u8), PEER_PORT)
+pub fn peer_address(id: u16) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, id as u8), PEER_PORT)
 }
 
 /// Returns the address that all aggregators share.
-pub fn aggregator_address() -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 2, 0, 1), 9200)
+pub fn aggregator_address() -> Address {
+    Address::v4(Ipv4Addr::new(10, 2, 0, 1), 9200)
 }
 
 /// Multicast address of the nodes' internal messages. The world delivers to its receivers itself.
-pub(super) const PEER_GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
+pub(super) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
 
 /// Returns a client's address.
-pub fn client_address(number: usize) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8), 5000)
+pub fn client_address(number: usize) -> Address {
+    Address::v4(Ipv4Addr::new(10, 1, (number / 250) as u8, (number % 250 + 1) as u8), 5000)
 }
 
 /// Returns the address of the gateway or router.
-pub fn gateway_address() -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 3, 0, 1), REQUEST_PORT)
+pub fn gateway_address() -> Address {
+    Address::v4(Ipv4Addr::new(10, 3, 0, 1), REQUEST_PORT)
 }
 
 /// Multicast address for requests. The world delivers to its receivers itself.
-pub(super) const GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
+pub(super) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
 
 /// Returns all addresses of a node.
 pub fn addresses(id: u16) -> Addresses {
@@ -46,9 +47,9 @@ pub fn addresses(id: u16) -> Addresses {
 }
 
 /// Returns an address of a node after its host has moved so many times.
-pub(super) fn after_moves(address: SocketAddrV4, moves: u8) -> SocketAddrV4 {
-    let [a, b, _, d] = address.ip().octets();
-    SocketAddrV4::new(Ipv4Addr::new(a, b, moves, d), address.port())
+pub(super) fn after_moves(address: Address, moves: u8) -> Address {
+    let [a, b, _, d] = octets(address);
+    Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
 pub(super) fn member(id: u16) -> MemberId {
@@ -56,8 +57,8 @@ pub(super) fn member(id: u16) -> MemberId {
 }
 
 /// Returns the party at an address, in a world of so many hosts and clients.
-pub(super) fn party(address: SocketAddrV4, hosts: u16, clients: usize) -> Party {
-    let [a, b, c, d] = address.ip().octets();
+pub(super) fn party(address: Address, hosts: u16, clients: usize) -> Party {
+    let [a, b, c, d] = octets(address);
     match (a, b) {
         (10, 2) if address == aggregator_address() => Party::Aggregator(0),
         (10, 3) if address == gateway_address() => Party::Gateway,
@@ -69,4 +70,9 @@ pub(super) fn party(address: SocketAddrV4, hosts: u16, clients: usize) -> Party 
         },
         _ => Party::Raw,
     }
+}
+
+/// Returns the last four bytes of an IP address. They tell the parties of a world apart.
+pub(crate) fn octets(address: Address) -> [u8; 4] {
+    (address.ipv6().to_bits() as u32).to_be_bytes()
 }

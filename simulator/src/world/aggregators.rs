@@ -5,12 +5,12 @@
 //! Datagrams for a paused one wait until it resumes.
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use hovercraft_core::{GroupId, StateMachine};
 use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
 use network_roles::{Output, Role, To};
+use r2p2::Address;
 use r2p2::server::Via;
 use rand::Rng;
 
@@ -28,7 +28,7 @@ const WAITING_MAX: usize = 256;
 pub(super) struct AggregatorHost {
     pub(super) core: Option<Aggregator>,
     pub(super) is_paused: bool,
-    waiting: VecDeque<(SocketAddrV4, Bytes)>,
+    waiting: VecDeque<(Address, Bytes)>,
     pub(super) clock: Clock,
     pub(super) alarm: Alarm,
     /// Number of processes started on this host so far.
@@ -103,7 +103,7 @@ impl<S: StateMachine> World<S> {
         self.wake_aggregator(number);
     }
 
-    pub(super) fn deliver_to_aggregator(&mut self, number: u16, from: SocketAddrV4, packet: Bytes) {
+    pub(super) fn deliver_to_aggregator(&mut self, number: u16, from: Address, packet: Bytes) {
         let now = self.local_now(Party::Aggregator(number));
         let Some(host) = self.aggregators.get_mut(usize::from(number)).filter(|host| host.core.is_some()) else {
             return;
@@ -127,7 +127,7 @@ impl<S: StateMachine> World<S> {
         }
     }
 
-    fn hand_to_aggregator(&mut self, number: u16, now: r2p2::Instant, from: SocketAddrV4, packet: &Bytes) {
+    fn hand_to_aggregator(&mut self, number: u16, now: r2p2::Instant, from: Address, packet: &Bytes) {
         self.deceive_aggregator(number, from, packet);
         // Addresses outside the world are no members, so their messages acknowledge nothing.
         if self.party(from) != Party::Raw {

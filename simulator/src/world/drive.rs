@@ -1,6 +1,5 @@
 //! Delivery of events to the cores, and execution of their outputs.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +8,8 @@ use hovercraft_core::message::{AppendAck, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveEvent;
 use hovercraft_core::{Destination, NodeId, Output, StateMachine};
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 
 use super::addresses::{PEER_PORT, peer_address};
 use super::archive::Job;
@@ -27,7 +26,7 @@ impl<S: StateMachine> World<S> {
         let Datagram { id, to, address, via, from, what, packet, is_corrupt } = datagram;
         self.delivered += 1;
         self.trace = mix(self.trace, self.now.as_nanos());
-        self.trace = mix(self.trace, u64::from(address.port()) << 32 | u64::from(u32::from(*address.ip())));
+        self.trace = mix(self.trace, address.word());
         let (words, rest) = packet.as_chunks::<8>();
         for word in words {
             self.trace = mix(self.trace, u64::from_be_bytes(*word));
@@ -204,7 +203,7 @@ impl<S: StateMachine> World<S> {
                 Output::Members(members) => {
                     *epoch = members.epoch;
                     let all = members.members.values().map(|member| member.addresses.peers);
-                    *others = all.filter(|at| at.ip().octets()[3] != id as u8).collect();
+                    *others = all.filter(|at| super::addresses::octets(*at)[3] != id as u8).collect();
                 }
                 Output::Admin(request) => {
                     if running.node.serve_admin(now, &request).is_some() {
@@ -234,7 +233,7 @@ impl<S: StateMachine> World<S> {
         id: u16,
         settled: bool,
         sends: &[Output],
-        replies: &[(SocketAddrV4, Bytes)],
+        replies: &[(Address, Bytes)],
     ) -> checkers::Result {
         let group = self.group_of(id);
         let Host { running, disk, archive, .. } = &self.hosts[usize::from(id - 1)];
@@ -309,9 +308,9 @@ impl<S: StateMachine> World<S> {
 /// Collected outputs of a node.
 struct Drained {
     sends: Vec<Output>,
-    replies: Vec<(SocketAddrV4, Bytes)>,
+    replies: Vec<(Address, Bytes)>,
     /// FEEDBACK for gateways and routers.
-    feedback: Vec<(SocketAddrV4, Bytes)>,
+    feedback: Vec<(Address, Bytes)>,
     /// Duration of a sync that has begun.
     sync: Option<Duration>,
     /// Duration of an archive job that has begun.

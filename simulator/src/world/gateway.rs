@@ -1,15 +1,14 @@
 //! The gateway or the router, to which clients send instead of the nodes.
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use hovercraft_core::StateMachine;
 use network_roles::gateway::{Gateway, GatewayConfig};
 use network_roles::router::{Router, RouterConfig};
 use network_roles::{Output, Role, To};
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 use rand::Rng;
 
 use super::addresses::{GROUP, gateway_address, request_address};
@@ -29,7 +28,7 @@ const WAITING_MAX: usize = 256;
 pub(super) struct GatewayHost {
     core: Option<Core>,
     is_paused: bool,
-    waiting: VecDeque<(SocketAddrV4, Bytes)>,
+    waiting: VecDeque<(Address, Bytes)>,
     pub(super) clock: Clock,
     pub(super) alarm: Alarm,
     /// Number of processes started here so far.
@@ -152,7 +151,7 @@ impl<S: StateMachine> World<S> {
         self.wake_gateway();
     }
 
-    pub(super) fn deliver_to_gateway(&mut self, from: SocketAddrV4, packet: Bytes) {
+    pub(super) fn deliver_to_gateway(&mut self, from: Address, packet: Bytes) {
         let host = &mut self.gateway;
         if host.core.is_none() {
             return;
@@ -176,7 +175,7 @@ impl<S: StateMachine> World<S> {
         }
     }
 
-    fn hand_to_gateway(&mut self, from: SocketAddrV4, packet: &Bytes) {
+    fn hand_to_gateway(&mut self, from: Address, packet: &Bytes) {
         let now = self.local_now(Party::Gateway);
         let before = self.gateway().map_or((0, 0), |core| (core.in_flight(), core.limit()));
         match &mut self.gateway.core {
@@ -191,7 +190,7 @@ impl<S: StateMachine> World<S> {
     /// Checks the reaction to a packet or to a timeout. `before` has the gateway's requests in
     /// flight and its limit before the packet; the checker allows the higher of the old and the new
     /// limit.
-    fn check_gateway(&mut self, heard: Option<(SocketAddrV4, &Bytes)>, before: (usize, usize), said: &[(To, Bytes)]) {
+    fn check_gateway(&mut self, heard: Option<(Address, &Bytes)>, before: (usize, usize), said: &[(To, Bytes)]) {
         let now = self.local_now(Party::Gateway);
         let by_node = heard.is_some_and(|(from, _)| matches!(self.party(from), Party::Node(_)));
         let judged: checkers::Result = match (&mut self.gateway.core, heard) {

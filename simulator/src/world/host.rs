@@ -1,6 +1,5 @@
 //! Hosts of nodes: processes that are started, killed and paused.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::applier::{Applier, ApplierConfig};
@@ -10,6 +9,7 @@ use hovercraft_core::session::SessionLimits;
 use hovercraft_core::snapshot::MemoryArchive;
 use hovercraft_core::storage::{Storage, Stored};
 use hovercraft_core::{MemberId, Membership, Node, NodeConfig, NodeId, StateMachine, Term};
+use r2p2::Address;
 use rand::Rng;
 
 use super::alarm::Alarm;
@@ -80,7 +80,7 @@ pub(super) struct Host<S: StateMachine> {
     pub(super) role: Option<(Role, Term)>,
     /// Peer addresses of the other members that the process knows. It sends one copy to each if the
     /// network does not copy datagrams.
-    pub(super) others: Vec<SocketAddrV4>,
+    pub(super) others: Vec<Address>,
     /// Epoch of the latest membership in the node's log, committed or not. It stays known while the
     /// node does not run.
     pub(super) epoch: u64,

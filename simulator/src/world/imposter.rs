@@ -2,13 +2,14 @@
 //! field that protocol.md §4 forbids, and messages that make no sense at present. Every receiver must
 //! refuse and count them, and must not change in any other way.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use hovercraft_core::message::{
     AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
 };
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId, StateMachine};
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy};
 use rand::rngs::SmallRng;
@@ -21,7 +22,7 @@ use crate::flight::{Party, message};
 use crate::streams::stream;
 
 /// Address of no node.
-const STRANGER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
+const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
 
 /// A number that no message contains.
 const FAR: u64 = NUMBER_MAX - 1;
@@ -35,7 +36,7 @@ pub(super) struct Imposter {
 
 /// An invalid message.
 struct Invalid {
-    from: SocketAddrV4,
+    from: Address,
     packet: Bytes,
     /// The mistake in it.
     what: &'static str,
@@ -52,7 +53,7 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Perhaps hands an invalid message to a node that is about to receive `packet`.
-    pub(super) fn deceive_node(&mut self, id: u16, from: SocketAddrV4, packet: &Bytes) {
+    pub(super) fn deceive_node(&mut self, id: u16, from: Address, packet: &Bytes) {
         let sender = self.party(from);
         let now = self.local_now(Party::Node(id));
         let hosts = self.config.hosts();
@@ -77,7 +78,7 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Perhaps hands an invalid message to an aggregator that is about to receive `packet`.
-    pub(super) fn deceive_aggregator(&mut self, number: u16, from: SocketAddrV4, packet: &Bytes) {
+    pub(super) fn deceive_aggregator(&mut self, number: u16, from: Address, packet: &Bytes) {
         let now = self.local_now(Party::Aggregator(number));
         let Some(Imposter { share, rng }) = &mut self.imposter else { return };
         let Some(core) = &mut self.aggregators[usize::from(number)].core else { return };
@@ -100,7 +101,7 @@ impl<S: StateMachine> World<S> {
 fn for_node(
     rng: &mut SmallRng,
     node: &Node,
-    (from, is_node): (SocketAddrV4, bool),
+    (from, is_node): (Address, bool),
     packet: &Bytes,
     hosts: u16,
 ) -> Option<Invalid> {
@@ -260,11 +261,7 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
 
 /// Makes an invalid message for an aggregator from a real one. Returns its sender's address, the
 /// datagram, and what is wrong.
-fn for_aggregator(
-    rng: &mut SmallRng,
-    from: SocketAddrV4,
-    packet: &Bytes,
-) -> Option<(SocketAddrV4, Bytes, &'static str)> {
+fn for_aggregator(rng: &mut SmallRng, from: Address, packet: &Bytes) -> Option<(Address, Bytes, &'static str)> {
     let (mut envelope, mut message) = message(packet)?;
     let mut at = from;
     let what = match (rng.random_range(0..7), &mut message) {

@@ -23,7 +23,6 @@ mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,8 +31,8 @@ use hovercraft_core::client::Endpoint;
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Membership, Node, NodeId, StateMachine};
-use r2p2::Instant;
 use r2p2::client::ClientConfig;
+use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -85,7 +84,7 @@ pub struct World<S: StateMachine> {
     aggregators: Vec<AggregatorHost>,
     gateway: GatewayHost,
     /// Datagrams to addresses outside the world, which tests use as raw clients.
-    mailboxes: BTreeMap<SocketAddrV4, Vec<Bytes>>,
+    mailboxes: BTreeMap<Address, Vec<Bytes>>,
     rules: Vec<(u64, Rule)>,
     blocked: BTreeSet<(Party, Party)>,
     next_rule: u64,
@@ -411,7 +410,7 @@ impl<S: StateMachine> World<S> {
         self.events.push(at.max(self.now), event);
     }
 
-    fn party(&self, address: SocketAddrV4) -> Party {
+    fn party(&self, address: Address) -> Party {
         addresses::party(address, self.config.hosts(), self.config.clients)
     }
 }

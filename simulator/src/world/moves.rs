@@ -1,8 +1,7 @@
 //! Hosts that get other addresses (protocol.md §7.14).
 
-use std::net::SocketAddrV4;
-
 use hovercraft_core::{Addresses, NodeId, StateMachine};
+use r2p2::Address;
 
 use super::World;
 use super::addresses::{addresses, after_moves, peer_address, request_address};
@@ -31,11 +30,11 @@ impl<S: StateMachine> World<S> {
         Addresses { peers: now(peers), requests: now(requests), group_requests: group_requests.map(now) }
     }
 
-    pub(super) fn peers_of(&self, id: u16) -> SocketAddrV4 {
+    pub(super) fn peers_of(&self, id: u16) -> Address {
         after_moves(peer_address(id), self.host(id).moves)
     }
 
-    pub(super) fn requests_of(&self, id: u16) -> SocketAddrV4 {
+    pub(super) fn requests_of(&self, id: u16) -> Address {
         after_moves(request_address(id), self.host(id).moves)
     }
 }

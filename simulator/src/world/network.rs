@@ -1,13 +1,12 @@
 //! The path of a datagram: rules, partitions, corruption, queues and sockets. [`crate::network`]
 //! decides latency and random loss.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::StateMachine;
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -27,9 +26,9 @@ pub(super) struct Datagram {
     /// Number of the datagram in its run.
     pub(super) id: u64,
     pub(super) to: Party,
-    pub(super) address: SocketAddrV4,
+    pub(super) address: Address,
     pub(super) via: Via,
-    pub(super) from: SocketAddrV4,
+    pub(super) from: Address,
     /// Name of its kind; see [`Flight::what`].
     pub(super) what: &'static str,
     pub(super) packet: Bytes,
@@ -105,17 +104,17 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Sends a datagram from an address outside the world to the request group of all nodes.
-    pub fn send_raw_to_group(&mut self, from: SocketAddrV4, packet: Bytes) {
+    pub fn send_raw_to_group(&mut self, from: Address, packet: Bytes) {
         self.transmit_to_group(Party::Raw, from, request_address, packet);
     }
 
     /// Sends a datagram from an address outside the world to one address.
-    pub fn send_raw(&mut self, from: SocketAddrV4, to: SocketAddrV4, packet: Bytes) {
+    pub fn send_raw(&mut self, from: Address, to: Address, packet: Bytes) {
         self.transmit(Party::Raw, from, self.party(to), to, Via::Unicast, packet);
     }
 
     /// Takes the datagrams that have arrived at an address outside the world.
-    pub fn mailbox(&mut self, address: SocketAddrV4) -> Vec<Bytes> {
+    pub fn mailbox(&mut self, address: Address) -> Vec<Bytes> {
         self.mailboxes.remove(&address).unwrap_or_default()
     }
 
@@ -123,9 +122,9 @@ impl<S: StateMachine> World<S> {
     pub(super) fn transmit(
         &mut self,
         from: Party,
-        source: SocketAddrV4,
+        source: Address,
         to: Party,
-        address: SocketAddrV4,
+        address: Address,
         via: Via,
         packet: Bytes,
     ) {
@@ -148,8 +147,8 @@ impl<S: StateMachine> World<S> {
     pub(super) fn transmit_to_group(
         &mut self,
         from: Party,
-        source: SocketAddrV4,
-        address_of: fn(u16) -> SocketAddrV4,
+        source: Address,
+        address_of: fn(u16) -> Address,
         packet: Bytes,
     ) {
         let departed = self.depart(from, packet.len());
@@ -210,7 +209,7 @@ impl<S: StateMachine> World<S> {
             return;
         }
         let lost = lost && from != to;
-        let has_left = matches!(to, Party::Node(id) if address.ip().octets()[2] != self.host(id).moves);
+        let has_left = matches!(to, Party::Node(id) if super::addresses::octets(address)[2] != self.host(id).moves);
         if lost || ruled_out || has_left || self.blocked.contains(&(from, to)) {
             self.lost += 1;
             self.traffic.lost(kind);
@@ -237,7 +236,7 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Assigns the next number to a datagram, and records the datagram.
-    fn number(&mut self, flight: &Flight<'_>, addresses: [SocketAddrV4; 2], how: Sent) -> u64 {
+    fn number(&mut self, flight: &Flight<'_>, addresses: [Address; 2], how: Sent) -> u64 {
         self.sent += 1;
         if let Some(recording) = &mut self.recording {
             recording.sent(self.sent, flight, addresses, how);

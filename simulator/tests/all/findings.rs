@@ -1,7 +1,7 @@
 //! Schedules found by reviewers and by sweeps. Each of them once lost, duplicated or stalled an
 //! operation.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use crate::common::{call, cluster_of, converge, converged, drain, jitter};
@@ -16,7 +16,7 @@ use hovercraft_core::{
 use r2p2::client::{Kind, Outcome, Ticket};
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
-use r2p2::{Instant, MessageHead};
+use r2p2::{Address, Instant, MessageHead};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::registers::Request;
@@ -108,7 +108,7 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
         for id in (1..=3).filter(|id| *id != leader) {
             rid += 1;
             junk += 1;
-            let from = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
+            let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
             let packet = sessionless_request(rid as u16, &Request::Add(1_000 + junk, 1).encode());
             for _ in 0..1 {
                 world.send_raw(from, request_address(id), packet.clone());
@@ -291,7 +291,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
         config.node.limits.retention.entries_max = 8;
     });
     let leader = world.elect();
-    let from = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 1), 1000);
+    let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let packet = sessionless_request(7, &Request::Add(5, 1).encode());
     for id in 1..=3 {
         world.send_raw(from, request_address(id), packet.clone());
@@ -466,7 +466,7 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
                 let at = rng.random_range(0..packet.len());
                 packet[at] = rng.random();
             }
-            let from = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, rng.random_range(0..3)), rng.random_range(0..3));
+            let from = Address::v4(Ipv4Addr::new(10, 9, 0, rng.random_range(0..3)), rng.random_range(0..3));
             let packet = Bytes::from(packet);
             for id in 1..=3 {
                 if rng.random_bool(0.7) {

@@ -7,12 +7,12 @@
 //! instead of a few seeds, and `FUZZ_SEED` sets the first one.
 
 use std::cell::RefCell;
-use std::net::SocketAddrV4;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
+use r2p2::Address;
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -25,9 +25,9 @@ const SEEDS: u64 = 6;
 /// Number of packets that are remembered.
 const SEEN_MAX: usize = 4000;
 
-type Seen = Rc<RefCell<Vec<(SocketAddrV4, SocketAddrV4, Bytes)>>>;
+type Seen = Rc<RefCell<Vec<(Address, Address, Bytes)>>>;
 
-fn address(party: Party, is_internal: bool) -> Option<SocketAddrV4> {
+fn address(party: Party, is_internal: bool) -> Option<Address> {
     Some(match party {
         Party::Node(id) if is_internal => peer_address(id),
         Party::Node(id) => request_address(id),

@@ -1,8 +1,9 @@
 //! Recordings of whole runs, and the capture files made from them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
+use r2p2::Address;
 use r2p2::server::Via;
 use simulator::pcap::{GROUP, pcap};
 use simulator::recording::{Fate, RecordingConfig};
@@ -66,7 +67,7 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
         .concat()
     );
     let word = |bytes: &[u8], at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());
-    let mut captured: BTreeMap<(u64, SocketAddrV4, Vec<u8>), u64> = BTreeMap::new();
+    let mut captured: BTreeMap<(u64, Address, Vec<u8>), u64> = BTreeMap::new();
     let (mut groups, mut last) = (0, 0);
     while !rest.is_empty() {
         let (seconds, nanos, len) = (word(rest, 0), word(rest, 4), word(rest, 8) as usize);
@@ -76,12 +77,12 @@ fn a_capture_contains_exactly_the_datagrams_sent() {
         last = time;
         let packet = &rest[16..16 + len];
         let source = Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]);
-        let source = SocketAddrV4::new(source, u16::from_be_bytes([packet[20], packet[21]]));
+        let source = Address::new(source, u16::from_be_bytes([packet[20], packet[21]]));
         groups += u64::from(packet[16..20] == GROUP.octets());
         *captured.entry((time, source, packet[28..].to_vec())).or_default() += 1;
         rest = &rest[16 + len..];
     }
-    let sent: BTreeSet<(u64, SocketAddrV4, Vec<u8>)> = recording
+    let sent: BTreeSet<(u64, Address, Vec<u8>)> = recording
         .datagrams()
         .map(|datagram| (datagram.sent.as_nanos(), datagram.source, datagram.packet.to_vec()))
         .collect();

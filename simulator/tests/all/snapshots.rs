@@ -2,15 +2,15 @@
 //! §7.4).
 
 use std::cell::Cell;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use crate::common::{Cluster, call, cluster_of, converge, drain, jitter, value};
-use r2p2::MessageHead;
 use r2p2::client::Kind;
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
+use r2p2::{Address, MessageHead};
 use simulator::registers::Request;
 use simulator::world::request_address;
 use simulator::{Party, WorldConfig};
@@ -292,7 +292,7 @@ fn sessions_survive_snapshots() {
 fn sessionless_requests_are_remembered_across_snapshots() {
     let mut world = durable(1, 3, |_| {});
     world.elect();
-    let from = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 1), 1000);
+    let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let head = MessageHead {
         kind: MessageType::Request,
         policy: Policy::Replicated,

@@ -1,10 +1,11 @@
 //! The cluster and the load of a run, drawn from the seed except for given values.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use hovercraft_core::Mode;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
+use r2p2::Address;
 use rand::Rng;
 use simulator::streams::stream;
 
@@ -120,9 +121,9 @@ impl Setup {
         config.mode = self.mode;
         config.fan_out = self.fan_out;
         config.durability = self.durability;
-        config.aggregator.address = SocketAddrV4::new(address(Host::Aggregator), PORT);
+        config.aggregator.address = Address::new(address(Host::Aggregator), PORT);
         config.gateway = self.gateway.then(|| GatewaySection {
-            address: SocketAddrV4::new(address(Host::Gateway), PORT),
+            address: Address::new(address(Host::Gateway), PORT),
             ..GatewaySection::default()
         });
         config.threads = if self.two_threads {
@@ -144,7 +145,7 @@ impl Setup {
     }
 
     fn entry(&self, id: u16) -> NodeEntry {
-        let at = |port| SocketAddrV4::new(address(Host::Node(id)), port);
+        let at = |port| Address::new(address(Host::Node(id)), port);
         NodeEntry {
             listen: None,
             id,

@@ -1,12 +1,13 @@
 //! Metrics of real processes: complete, and accepted by `promtool`.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use hovercraft_core::Mode;
 use hovercraft_runtime::cluster::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
 use hovercraft_runtime::roles;
+use r2p2::Address;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{HANG, until};
@@ -48,15 +49,15 @@ fn metrics_are_complete_and_pass_promtool() {
 }
 
 /// Addresses of ports that were free a moment ago.
-fn free_tcp_ports() -> [SocketAddrV4; 3] {
+fn free_tcp_ports() -> [Address; 3] {
     let listeners = [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
     listeners.map(|listener| {
         let port = listener.local_addr().expect("the socket has an address").port();
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)
+        Address::v4(Ipv4Addr::LOCALHOST, port)
     })
 }
 
-fn metrics(at: SocketAddrV4) -> String {
+fn metrics(at: Address) -> String {
     let mut stream = TcpStream::connect(at).expect("the process serves its metrics");
     stream.set_read_timeout(Some(HANG)).expect("the timeout is valid");
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").expect("the request can be sent");

@@ -2,7 +2,7 @@
 //! clients with a key of their own. `docs/security.md` lists all attackers and their tests.
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
 use system_tests::{Scratch, Up, alive, counter, multicast_works, run, run_in, until};
@@ -60,10 +61,7 @@ fn a_stranger_changes_nothing_and_gets_no_answer() {
     up.kv(&["set", "balance", "100"]).good();
     let (config, before) = (up.config(), terms(&up));
     let socket = stranger(&config);
-    let own = match socket.local_addr().expect("the socket has an address") {
-        std::net::SocketAddr::V4(address) => address,
-        other @ std::net::SocketAddr::V6(_) => panic!("{other}"),
-    };
+    let own = Address::from(socket.local_addr().expect("the socket has an address"));
     let me = MemberId::new(NodeId(9), Incarnation(1));
     let addresses = Addresses { peers: own, requests: own, group_requests: None };
     let mine = Membership { epoch: 1 << 40, ..Membership::of_voters([(me, addresses)]) };
@@ -122,7 +120,7 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
     }
     let up = Up::start(&[]);
     let config = up.config();
-    let any = SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.request_group.port());
+    let any = Address::v4(Ipv4Addr::LOCALHOST, config.request_group.port());
     let ear = config.request_fan_out().join(any).expect("every process can join the group");
     ear.set_read_timeout(Some(SILENCE)).expect("the timeout is valid");
     up.kv(&["incr", "account", "100"]).good();

@@ -1,13 +1,14 @@
 //! Packets that do not come from our clients: requests in the format of the C implementation, and
 //! garbage.
 
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
 use fan_out::TTL_DEFAULT;
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
+use r2p2::Address;
 use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, until};
 
 /// A single-packet request as the C implementation sends it: a header of 8 bytes, then the body.
@@ -33,7 +34,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     let group = config.request_fan_out();
     let socket = group.sender_socket(TTL_DEFAULT).expect("the socket can be opened");
     socket.set_read_timeout(Some(HANG)).expect("the timeout is valid");
-    let nodes: Vec<SocketAddrV4> = config.nodes.iter().map(|entry| entry.requests).collect();
+    let nodes: Vec<Address> = config.nodes.iter().map(|entry| entry.requests).collect();
 
     let mut answered = Vec::new();
     let mut ask = |policy: u8, rid: u16, request: &Request| {
@@ -102,7 +103,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
         up.kv(&["set", "before", "1"]).good();
         let config = up.config();
         let stranger = config.request_fan_out().sender_socket(TTL_DEFAULT).expect("the socket can be opened");
-        let mut targets: Vec<SocketAddrV4> = Vec::new();
+        let mut targets: Vec<Address> = Vec::new();
         for entry in &config.nodes {
             targets.extend([entry.requests, entry.peers]);
             if fan_out == "unicast" {

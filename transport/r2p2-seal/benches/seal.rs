@@ -1,15 +1,16 @@
 //! Time to seal and to open packets of several lengths, as a client and a node do.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use divan::{Bencher, black_box};
+use r2p2::Address;
 use r2p2::wire::ClientKey;
 use r2p2_seal::{Accepted, Guard, GuardConfig, KeyName, Purpose, Secret, SocketRole, Source};
 
 const NOW: u64 = 1_800_000_000_000_000;
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
-const NODE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2);
+const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
+const NODE: Address = Address::v4(Ipv4Addr::LOCALHOST, 2);
 
 fn main() {
     divan::main();

@@ -1,17 +1,17 @@
 //! The guard of one thread: which keys open and seal which packets.
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 use std::ops::Range;
 use std::time::Duration;
 
 use ahash::RandomState;
 use bytes::Bytes;
+use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
 use crate::WallTime;
 use crate::key::{GateKey, Gates, Key, Purpose, Secret, Source};
-use crate::packet::{ADDRESSED, CONTROL, Malformed, Salt, Sealed, Traffic, find_key, inspect};
+use crate::packet::{ADDRESSED, CONTROL, Malformed, Salt, Sealed, Traffic, find_key, forwarded, inspect};
 use crate::sealer::{ClientSealer, Options, Sealer};
 use crate::windows::Windows;
 
@@ -47,7 +47,7 @@ pub enum Accepted {
 #[derive(Clone, Copy, Debug)]
 pub struct SocketRole {
     /// The address to which peers send if they mean this receiver alone.
-    pub address: SocketAddrV4,
+    pub address: Address,
     /// Index of the socket that sends the guard's own messages to the senders.
     pub answers: usize,
 }
@@ -77,7 +77,7 @@ pub struct GuardConfig {
     pub addresses: Option<Secret>,
     /// Gateway or router to which this client sends. It forwards requests, so they are not for it
     /// alone.
-    pub frontend: Option<SocketAddrV4>,
+    pub frontend: Option<Address>,
     /// Whether requests without any extension are accepted, and answered, without a seal.
     pub permits_plain: bool,
 }
@@ -147,7 +147,7 @@ pub struct Guard {
     answers: Option<Sealer>,
     clients: Option<ClientSealer>,
     addresses: Option<GateKey>,
-    frontend: Option<SocketAddrV4>,
+    frontend: Option<Address>,
     permits_plain: bool,
     windows: Windows,
     /// Key of the challenges of this process.
@@ -160,7 +160,7 @@ pub struct Guard {
     answered: Vec<bool>,
     /// Requests sent before the first answer.
     recent: VecDeque<Recent>,
-    control: VecDeque<(usize, SocketAddrV4, Bytes)>,
+    control: VecDeque<(usize, Address, Bytes)>,
     counters: GuardCounters,
 }
 
@@ -222,7 +222,7 @@ impl Guard {
 
     /// Returns the next message of this guard to another: the socket that sends it, its receiver, and
     /// the packet.
-    pub fn poll_control(&mut self) -> Option<(usize, SocketAddrV4, Bytes)> {
+    pub fn poll_control(&mut self) -> Option<(usize, Address, Bytes)> {
         self.control.pop_front()
     }
 }
@@ -231,13 +231,7 @@ impl Guard {
 impl Guard {
     /// Opens a packet that `socket` has received, in place. Returns the range that now has the packet
     /// without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
-    pub fn open(
-        &mut self,
-        now: WallTime,
-        socket: usize,
-        from: SocketAddrV4,
-        packet: &mut [u8],
-    ) -> Option<Range<usize>> {
+    pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
         let sealed = match inspect(packet) {
             Ok(Some(sealed)) => sealed,
             Ok(None) if self.permits_plain && is_plain_request(packet) => return Some(0..packet.len()),
@@ -301,7 +295,7 @@ impl Guard {
         &mut self,
         now: WallTime,
         socket: usize,
-        from: SocketAddrV4,
+        from: Address,
         sealed: &Sealed,
         packet: &mut [u8],
     ) -> Option<First> {
@@ -366,7 +360,7 @@ impl Guard {
 
     /// Whether an answer to this request cannot be used to flood another address: the client has
     /// proved its address, or the answer is not much longer than the request.
-    fn may_answer(&self, now: WallTime, from: SocketAddrV4, sealed: &Sealed, packet: &[u8]) -> bool {
+    fn may_answer(&self, now: WallTime, from: Address, sealed: &Sealed, packet: &[u8]) -> bool {
         let Some(key) = self.addresses else { return true };
         let client = sealed.forwarded.unwrap_or(from);
         let number = sealed.seal.name.client.map_or(0, |client| client.number);
@@ -395,7 +389,7 @@ enum First {
 impl Guard {
     /// Asks the sender of a packet to prove that it is active now, and receives packets at its
     /// address.
-    fn challenge(&mut self, now: WallTime, socket: usize, from: SocketAddrV4, sealed: &Sealed) {
+    fn challenge(&mut self, now: WallTime, socket: usize, from: Address, sealed: &Sealed) {
         self.counters.packets_refused_unproved += 1;
         if now.saturating_sub(self.challenged.0) >= 1_000_000 {
             self.challenged = (now, 0);
@@ -443,7 +437,7 @@ impl Guard {
             && [period, period.saturating_sub(1)].iter().any(|period| self.expected(*period, salt) == returned)
     }
 
-    fn handle_control(&mut self, now: WallTime, socket: usize, from: SocketAddrV4, sealed: &Sealed, body: &[u8]) {
+    fn handle_control(&mut self, now: WallTime, socket: usize, from: Address, sealed: &Sealed, body: &[u8]) {
         let Some((&CHALLENGE, rest)) = body.split_first() else { return };
         let Ok(rest) = <&[u8; 8 + Salt::LEN + 8 + 8]>::try_from(rest) else { return };
         let challenge: [u8; 8] = std::array::from_fn(|i| rest[i]);
@@ -484,7 +478,7 @@ impl Guard {
         self.tokens[socket] = token;
     }
 
-    fn push_control(&mut self, socket: usize, to: SocketAddrV4, packet: Bytes) {
+    fn push_control(&mut self, socket: usize, to: Address, packet: Bytes) {
         if self.control.len() < CONTROL_MAX {
             let socket = self.sockets.get(socket).map_or(socket, |socket| socket.answers);
             self.control.push_back((socket, to, packet));
@@ -497,14 +491,7 @@ impl Guard {
     /// Seals a packet that `socket` will send to `to`. With `shared`, the same packet goes to other
     /// receivers too, and all get the same bytes. Returns `None` if this process has no key for the
     /// packet, which must not be sent then.
-    pub fn seal(
-        &mut self,
-        now: WallTime,
-        socket: usize,
-        to: SocketAddrV4,
-        packet: &Bytes,
-        shared: bool,
-    ) -> Option<Bytes> {
+    pub fn seal(&mut self, now: WallTime, socket: usize, to: Address, packet: &Bytes, shared: bool) -> Option<Bytes> {
         let kind = packet.get(2).map(|kind| kind >> 4);
         let key = find_key(packet);
         let addressed = self.addressed(to, shared);
@@ -541,7 +528,7 @@ impl Guard {
     }
 
     /// Binds a packet to its receiver, if there is only one.
-    fn addressed(&self, to: SocketAddrV4, shared: bool) -> Options {
+    fn addressed(&self, to: Address, shared: bool) -> Options {
         if shared || to.ip().is_multicast() || self.frontend == Some(to) {
             return Options::default();
         }
@@ -552,7 +539,7 @@ impl Guard {
         &mut self,
         now: WallTime,
         socket: usize,
-        to: SocketAddrV4,
+        to: Address,
         packet: &Bytes,
         shared: bool,
     ) -> Option<Bytes> {
@@ -586,12 +573,11 @@ fn control_packet(body: &[u8]) -> Vec<u8> {
 }
 
 /// The token with which a client proves that it receives packets at its address.
-fn token(key: GateKey, client: u32, address: SocketAddrV4, period: u64) -> u64 {
-    let mut bytes = [0; 18];
+fn token(key: GateKey, client: u32, address: Address, period: u64) -> u64 {
+    let mut bytes = [0; 12 + Address::LEN];
     bytes[..4].copy_from_slice(&client.to_be_bytes());
-    bytes[4..8].copy_from_slice(&address.ip().octets());
-    bytes[8..10].copy_from_slice(&address.port().to_be_bytes());
-    bytes[10..].copy_from_slice(&period.to_be_bytes());
+    bytes[12..].copy_from_slice(&address.to_bytes());
+    bytes[4..12].copy_from_slice(&period.to_be_bytes());
     // 0 means that there is no token.
     key.tag(&bytes).max(1)
 }
@@ -616,6 +602,7 @@ const fn is_for(purpose: Purpose, kind: u8) -> bool {
 /// Whether a packet is a request in the format of the published C implementation, perhaps forwarded by
 /// a gateway.
 fn is_plain_request(packet: &[u8]) -> bool {
-    let is_plain = matches!(packet, [_, 8, ..] | [_, 17, _, _, _, _, _, _, 6, 7, ..]);
+    let header_len = r2p2::wire::HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
+    let is_plain = packet.get(1).is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
     is_plain && packet.get(2).is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
 }

@@ -1,11 +1,11 @@
 //! Layout of sealed packets (protocol.md §3.5).
 
-use std::net::SocketAddrV4;
 use std::ops::Range;
 
 use aes_gcm_siv::aead::AeadInPlace as _;
 use aes_gcm_siv::{Aes128GcmSiv, KeyInit as _, Nonce, Tag};
 use bytes::BytesMut;
+use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, HEADER_LEN_MAX, KEY, KEY_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN};
 
 use crate::WallTime;
@@ -96,15 +96,15 @@ fn nonce(number: u64) -> Nonce {
 
 /// The authenticated data: the header without the extension *forwarded*, and the receiver's address.
 struct Associated {
-    bytes: [u8; HEADER_LEN_MAX + 6],
+    bytes: [u8; HEADER_LEN_MAX + Address::LEN],
     len: usize,
 }
 
 impl Associated {
-    fn new(header: &[u8], receiver: Option<SocketAddrV4>) -> Self {
-        let mut bytes = [0; HEADER_LEN_MAX + 6];
+    fn new(header: &[u8], receiver: Option<Address>) -> Self {
+        let mut bytes = [0; HEADER_LEN_MAX + Address::LEN];
         let mut len = header.len();
-        if header.get(HEADER_LEN) == Some(&FORWARDED) && len >= HEADER_LEN + FORWARDED_LEN {
+        if forwarded(header).is_some() {
             len -= FORWARDED_LEN;
             bytes[..HEADER_LEN].copy_from_slice(&header[..HEADER_LEN]);
             bytes[HEADER_LEN..len].copy_from_slice(&header[HEADER_LEN + FORWARDED_LEN..]);
@@ -113,12 +113,17 @@ impl Associated {
             bytes[..len].copy_from_slice(header);
         }
         if let Some(receiver) = receiver {
-            bytes[len..len + 4].copy_from_slice(&receiver.ip().octets());
-            bytes[len + 4..len + 6].copy_from_slice(&receiver.port().to_be_bytes());
-            len += 6;
+            bytes[len..len + Address::LEN].copy_from_slice(&receiver.to_bytes());
+            len += Address::LEN;
         }
         Self { bytes, len }
     }
+}
+
+/// Returns the client that a gateway or router has named in front of the other extensions.
+pub(crate) fn forwarded(header: &[u8]) -> Option<Address> {
+    let [kind, len, client @ .., _hop] = *header.get(HEADER_LEN..)?.first_chunk::<FORWARDED_LEN>()?;
+    (kind == FORWARDED && usize::from(len) == FORWARDED_LEN - PREFIX_LEN).then(|| Address::from_bytes(client))
 }
 
 /// Finds the extension *key*: its offset and the length of its value.
@@ -148,7 +153,7 @@ pub(crate) fn seal(
     packet: &[u8],
     seal: &Seal,
     (gate, traffic): (GateKey, &Traffic),
-    receiver: Option<SocketAddrV4>,
+    receiver: Option<Address>,
     pad: bool,
     to: &mut BytesMut,
 ) -> bool {
@@ -192,7 +197,7 @@ pub(crate) struct Sealed {
     gate: u64,
     /// Hash input of the gate tag.
     gated: [u8; GATED_LEN],
-    pub(crate) forwarded: Option<SocketAddrV4>,
+    pub(crate) forwarded: Option<Address>,
     key_at: usize,
     header_len: usize,
 }
@@ -224,12 +229,7 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
         number: u64_at(28),
         token: u64_at(36),
     };
-    let forwarded = match packet[HEADER_LEN..header_len] {
-        [FORWARDED, 7, a, b, c, d, high, low, _, ..] => {
-            Some(SocketAddrV4::new([a, b, c, d].into(), u16::from_be_bytes([high, low])))
-        }
-        _ => None,
-    };
+    let forwarded = forwarded(&packet[..header_len]);
     let gated = std::array::from_fn(|i| value[i]);
     Ok(Some(Sealed { seal, gate: u64_at(GATED_LEN), gated, forwarded, key_at, header_len }))
 }
@@ -249,7 +249,7 @@ impl Sealed {
     pub(crate) fn open(
         &self,
         traffic: &Traffic,
-        receiver: SocketAddrV4,
+        receiver: Address,
         packet: &mut [u8],
     ) -> Option<(Range<usize>, Range<usize>)> {
         let receiver = (self.seal.flags & ADDRESSED != 0).then_some(receiver);

@@ -70,7 +70,7 @@ pub(crate) struct Options {
     pub(crate) flags: u8,
     pub(crate) token: u64,
     /// The only receiver, with the flag `ADDRESSED`.
-    pub(crate) receiver: Option<std::net::SocketAddrV4>,
+    pub(crate) receiver: Option<r2p2::Address>,
     pub(crate) pad: bool,
 }
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{
     ClientKey, Extensions, Forwarded, HEADER_LEN, Header, MessageType, Packet, Policy, SEAL_LEN, Session,
@@ -18,9 +18,9 @@ const SECOND: WallTime = 1_000_000;
 const START: WallTime = 1_800_000_000 * SECOND;
 /// A time at which no process has just started.
 const NOW: WallTime = START + 10 * SECOND;
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 1000);
-const VICTIM: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 66), 1000);
-const GATEWAY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 3), 1000);
+const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 1000);
+const VICTIM: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 66), 1000);
+const GATEWAY: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 3), 1000);
 const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
 
 /// Index of the socket for requests.
@@ -28,8 +28,8 @@ const REQUESTS: usize = 0;
 /// Index of the socket for messages of members.
 const PEERS: usize = 1;
 
-fn node_address(node: u8, socket: usize) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 1, node), 7400 + socket as u16)
+fn node_address(node: u8, socket: usize) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 1, node), 7400 + socket as u16)
 }
 
 fn secret(label: &str) -> Secret {
@@ -116,13 +116,13 @@ fn message(body: &[u8]) -> Bytes {
 
 /// Sends a packet of a client to a node. Returns the sealed packet, and what the core of the node
 /// receives.
-fn carry(from: &mut Guard, address: SocketAddrV4, to: &mut Guard, packet: &Bytes) -> (Option<Bytes>, Bytes) {
+fn carry(from: &mut Guard, address: Address, to: &mut Guard, packet: &Bytes) -> (Option<Bytes>, Bytes) {
     let sealed = from.seal(NOW, 0, node_address(1, REQUESTS), packet, true).expect("the client has a key");
     let opened = open(to, NOW, REQUESTS, address, &sealed);
     (opened, sealed)
 }
 
-fn open(guard: &mut Guard, now: WallTime, socket: usize, from: SocketAddrV4, sealed: &[u8]) -> Option<Bytes> {
+fn open(guard: &mut Guard, now: WallTime, socket: usize, from: Address, sealed: &[u8]) -> Option<Bytes> {
     let mut bytes = sealed.to_vec();
     let range = guard.open(now, socket, from, &mut bytes)?;
     Some(Bytes::copy_from_slice(&bytes[range]))
@@ -246,7 +246,7 @@ fn a_message_for_one_member_is_useless_to_others() {
 /// One datagram to a multicast group is for all members, although it is sent once.
 #[test]
 fn a_multicast_packet_is_for_all_members() {
-    let group = SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, 1), 7404);
+    let group = Address::v4(Ipv4Addr::new(239, 0, 0, 1), 7404);
     let sealed = node(1, 1, START).seal(NOW, PEERS, group, &message(b"append"), false).unwrap();
     for number in [2, 3] {
         let mut other = node(number, number.into(), START);

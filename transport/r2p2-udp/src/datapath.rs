@@ -6,12 +6,11 @@
 //! receiver. To send consensus traffic first, transmit it in a batch of its own.
 
 use std::io;
-use std::net::SocketAddrV4;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 
 use bytes::Bytes;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 /// Largest UDP payload over IPv4, in bytes.
 pub const DATAGRAM_MAX: usize = 65_507;
@@ -132,7 +131,7 @@ pub struct Received<'a> {
     /// Socket that received it.
     pub socket: SocketId,
     /// Address of the sender.
-    pub from: SocketAddrV4,
+    pub from: Address,
     /// The UDP payload.
     pub bytes: &'a [u8],
 }
@@ -152,7 +151,7 @@ pub struct ReceiveBatch {
 #[derive(Debug)]
 struct Slot {
     socket: SocketId,
-    from: SocketAddrV4,
+    from: Address,
     start: usize,
     len: usize,
 }
@@ -190,7 +189,7 @@ impl ReceiveBatch {
 
     /// Appends a copy of a datagram. This is for datapaths that do not receive into the batch's
     /// memory.
-    pub fn push(&mut self, socket: SocketId, from: SocketAddrV4, bytes: &[u8]) {
+    pub fn push(&mut self, socket: SocketId, from: Address, bytes: &[u8]) {
         let start = self.used;
         self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
@@ -199,11 +198,7 @@ impl ReceiveBatch {
 
     /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It returns
     /// the range that remains of a datagram, or `None` to remove it.
-    pub fn filter(
-        &mut self,
-        first: usize,
-        mut open: impl FnMut(SocketId, SocketAddrV4, &mut [u8]) -> Option<Range<usize>>,
-    ) {
+    pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
         let (arena, mut number) = (&mut self.arena, 0);
         self.datagrams.retain_mut(|slot| {
             number += 1;
@@ -253,7 +248,7 @@ impl ReceiveBatch {
     }
 
     /// Adds a datagram that consists of kept bytes.
-    pub(crate) fn record(&mut self, socket: SocketId, from: SocketAddrV4, place: Range<usize>) {
+    pub(crate) fn record(&mut self, socket: SocketId, from: Address, place: Range<usize>) {
         self.datagrams.push(Slot { socket, from, start: place.start, len: place.len() });
     }
 }
@@ -278,7 +273,7 @@ pub struct Outgoing {
     /// Socket that sends it.
     pub socket: SocketId,
     /// Address of the receiver.
-    pub to: SocketAddrV4,
+    pub to: Address,
     /// The UDP payload.
     pub packet: Bytes,
 }
@@ -296,12 +291,12 @@ impl TransmitBatch {
     }
 
     /// Appends one datagram.
-    pub fn push(&mut self, socket: SocketId, to: SocketAddrV4, packet: Bytes) {
+    pub fn push(&mut self, socket: SocketId, to: Address, packet: Bytes) {
         self.datagrams.push(Outgoing { socket, to, packet });
     }
 
     /// Appends one datagram for each receiver, all with the same payload.
-    pub fn push_many(&mut self, socket: SocketId, to: &[SocketAddrV4], packet: Bytes) {
+    pub fn push_many(&mut self, socket: SocketId, to: &[Address], packet: Bytes) {
         if let Some((&last, others)) = to.split_last() {
             for &to in others {
                 self.push(socket, to, packet.clone());
@@ -428,7 +423,7 @@ mod tests {
         assert!(batch.is_empty());
     }
 
-    fn address(i: usize) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1000 + u16::try_from(i).expect("the port fits in 16 bits"))
+    fn address(i: usize) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, 1000 + u16::try_from(i).expect("the port fits in 16 bits"))
     }
 }

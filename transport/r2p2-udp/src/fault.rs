@@ -207,16 +207,17 @@ fn chance(rng: &mut SmallRng, probability: f64) -> bool {
 #[cfg(test)]
 mod tests {
     use std::collections::VecDeque;
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
     use bytes::Bytes;
+    use r2p2::Address;
 
     use super::*;
 
     const A: SocketId = SocketId(0);
     const B: SocketId = SocketId(1);
-    const PEER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
-    const OTHER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2);
+    const PEER: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
+    const OTHER: Address = Address::v4(Ipv4Addr::LOCALHOST, 2);
 
     #[test]
     fn without_faults_nothing_changes() {
@@ -314,7 +315,7 @@ mod tests {
     /// Datapath in memory, with the datagrams that wait to be received and those that were sent.
     struct Memory {
         waiting: Vec<VecDeque<u8>>,
-        sent: Vec<(SocketId, SocketAddrV4, u8)>,
+        sent: Vec<(SocketId, Address, u8)>,
     }
 
     impl Memory {

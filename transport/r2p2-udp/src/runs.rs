@@ -2,7 +2,7 @@
 //! takes as one buffer. The kernel splits the buffer as late as possible, and never if the receiver
 //! is on the same machine and accepts runs.
 
-use std::net::SocketAddrV4;
+use r2p2::Address;
 
 use crate::datapath::{DATAGRAM_MAX, Outgoing};
 
@@ -120,9 +120,9 @@ impl<'a> Runs<'a> {
 
 const BUCKETS: usize = 64;
 
-fn bucket(to: SocketAddrV4) -> usize {
-    let mixed = (to.ip().to_bits() ^ u32::from(to.port())).wrapping_mul(0x9e37_79b9);
-    (mixed >> (u32::BITS - BUCKETS.ilog2())) as usize
+fn bucket(to: Address) -> usize {
+    let mixed = to.word().wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (mixed >> (u64::BITS - BUCKETS.ilog2())) as usize
 }
 
 #[cfg(test)]
@@ -206,7 +206,7 @@ mod tests {
 
     fn datagram(to: u16, len: usize) -> Outgoing {
         static ZEROS: [u8; DATAGRAM_MAX] = [0; DATAGRAM_MAX];
-        let to = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1 + to);
+        let to = Address::v4(Ipv4Addr::LOCALHOST, 1 + to);
         Outgoing { socket: SocketId(0), to, packet: Bytes::from_static(&ZEROS[..len]) }
     }
 }

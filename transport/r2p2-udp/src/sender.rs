@@ -1,11 +1,10 @@
 //! Transmission, from the datapath's own thread and from others.
 
 use std::io;
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use crate::datapath::{Outgoing, SocketCounters, SocketId, TransmitBatch};
 use crate::runs::{Run, Runs, WINDOW, all_of};
@@ -63,7 +62,7 @@ trait Backend {
     fn count(&mut self, socket: SocketId, what: Sent);
 
     /// Notes that a datagram could not be sent to its destination.
-    fn refused(&mut self, _: SocketId, _: SocketAddrV4, _: &io::Error) {}
+    fn refused(&mut self, _: SocketId, _: Address, _: &io::Error) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -233,7 +232,7 @@ impl Backend for Kernel<'_> {
         true
     }
 
-    fn refused(&mut self, socket: SocketId, to: SocketAddrV4, error: &io::Error) {
+    fn refused(&mut self, socket: SocketId, to: Address, error: &io::Error) {
         let socket = &self.sender.sockets[socket.0];
         if socket.refusals.lock().is_ok_and(|mut refusals| refusals.occurs(self.sender.clock.now())) {
             let from = socket.local;
@@ -401,7 +400,7 @@ mod tests {
         for &(socket, count) in stretches {
             for _ in 0..count {
                 let number = u8::try_from(batch.len()).expect("a test has fewer than 256 datagrams");
-                batch.push(socket, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9), Bytes::copy_from_slice(&[number]));
+                batch.push(socket, Address::v4(Ipv4Addr::LOCALHOST, 9), Bytes::copy_from_slice(&[number]));
             }
         }
         batch

@@ -1,12 +1,12 @@
 //! One socket of a datapath, with its options, counters and buffers.
 
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
+use std::net::UdpSocket;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use r2p2::Recurring;
+use r2p2::{Address, Recurring};
 use socket2::SockRef;
 
 use crate::datapath::{DATAGRAM_MAX, SocketCounters};
@@ -77,9 +77,6 @@ impl BufferSizes {
 /// Reason why a socket cannot be part of a datapath.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The socket is not bound to an IPv4 address.
-    #[error("the socket is bound to {0}, which is not an IPv4 address; bind it to one")]
-    NotIpv4(SocketAddr),
     /// The length limit is outside the range of UDP payloads.
     #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
     DatagramMax(usize),
@@ -103,7 +100,7 @@ impl SetupError {
 #[derive(Debug)]
 pub(super) struct Socket {
     socket: UdpSocket,
-    pub local: SocketAddrV4,
+    pub local: Address,
     pub datagram_max: usize,
     pub buffers: BufferSizes,
     pub counters: Counters,
@@ -121,10 +118,7 @@ impl Socket {
         if !(1..=DATAGRAM_MAX).contains(&datagram_max) {
             return Err(SetupError::DatagramMax(datagram_max));
         }
-        let local = match socket.local_addr().map_err(SetupError::system("read a socket's address"))? {
-            SocketAddr::V4(local) => local,
-            other @ SocketAddr::V6(_) => return Err(SetupError::NotIpv4(other)),
-        };
+        let local = socket.local_addr().map_err(SetupError::system("read a socket's address"))?.into();
         socket.set_nonblocking(true).map_err(SetupError::system("make a socket non-blocking"))?;
         let buffers = set_buffers(&socket, receive_buffer, send_buffer)
             .map_err(SetupError::system("set or read a socket's buffer sizes"))?;
@@ -265,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_lengths_and_ipv6_sockets_are_refused() {
+    fn invalid_lengths_are_refused() {
         let bind = || UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
         for datagram_max in [1, DATAGRAM_MAX] {
             Socket::new(bind(), SocketOptions { datagram_max, ..SocketOptions::default() })
@@ -274,13 +268,6 @@ mod tests {
         for datagram_max in [0, DATAGRAM_MAX + 1] {
             let error = Socket::new(bind(), SocketOptions { datagram_max, ..SocketOptions::default() });
             assert!(matches!(error, Err(SetupError::DatagramMax(_))));
-        }
-        match UdpSocket::bind("[::1]:0") {
-            Ok(socket) => {
-                let error = Socket::new(socket, SocketOptions::default()).expect_err("IPv6 sockets are refused");
-                assert!(error.to_string().contains("[::1]"), "{error}");
-            }
-            Err(error) => println!("skipped the IPv6 part: {error}"),
         }
     }
 

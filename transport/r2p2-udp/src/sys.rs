@@ -2,14 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::mem::{MaybeUninit, size_of, size_of_val};
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::mem::{MaybeUninit, offset_of, size_of, size_of_val};
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroUsize;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use libc::{c_int, c_void, cmsghdr, epoll_event, iovec, mmsghdr, pollfd, sockaddr_in, socklen_t};
+use libc::{c_int, c_void, cmsghdr, epoll_event, iovec, mmsghdr, pollfd, sockaddr_in, sockaddr_in6, socklen_t};
+use r2p2::Address;
 
 use crate::runs::{Runs, WINDOW};
 
@@ -23,8 +24,8 @@ pub(super) const BUFFER_LEN: usize = 1 << 16;
 /// One received buffer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Head {
-    /// Sender's address, or `None` if it is not an IPv4 address.
-    pub from: Option<SocketAddrV4>,
+    /// Sender's address, or `None` if it is not an IP address.
+    pub from: Option<Address>,
     pub len: usize,
     /// For a run: the length of each datagram. The last one may be shorter.
     pub segment: Option<NonZeroUsize>,
@@ -41,12 +42,12 @@ pub(super) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     let count = count.min(RECEIVE_MAX);
     assert!(count * BUFFER_LEN <= buffer.len(), "the buffer has room for every message");
 
-    let mut names = [const { MaybeUninit::<sockaddr_in>::uninit() }; RECEIVE_MAX];
+    let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; RECEIVE_MAX];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; RECEIVE_MAX];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
     for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
-        let name = names[i].write(address_to_kernel(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0)));
+        let name = names[i].write(address_to_kernel(Address::NONE));
         let part = parts[i].write(iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: BUFFER_LEN });
         let control = controls[i].write(Control::new());
         messages[i].write(message(name, part, 1, Some(control)));
@@ -97,7 +98,7 @@ pub(super) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 /// Sends runs in order without blocking, and returns how many the kernel accepted. Fails if it did
 /// not accept the first.
 pub(super) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>) -> io::Result<usize> {
-    let mut names = [const { MaybeUninit::<sockaddr_in>::uninit() }; WINDOW];
+    let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; WINDOW];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; WINDOW];
@@ -388,12 +389,12 @@ impl Control {
 }
 
 /// Returns a message header with a name, `count` parts and an optional control message.
-fn message(name: &mut sockaddr_in, parts: *mut iovec, count: usize, control: Option<&mut Control>) -> mmsghdr {
+fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Option<&mut Control>) -> mmsghdr {
     // SAFETY: zeros are a valid message header with null pointers and zero lengths. It has private
     // padding on some targets, so it cannot be written as a literal.
     let mut message: mmsghdr = unsafe { MaybeUninit::zeroed().assume_init() };
     message.msg_hdr.msg_name = std::ptr::from_mut(name).cast();
-    message.msg_hdr.msg_namelen = size_of::<sockaddr_in>() as socklen_t;
+    message.msg_hdr.msg_namelen = size_of::<sockaddr_in6>() as socklen_t;
     message.msg_hdr.msg_iov = parts;
     message.msg_hdr.msg_iovlen = count as _;
     if let Some(control) = control {
@@ -403,18 +404,32 @@ fn message(name: &mut sockaddr_in, parts: *mut iovec, count: usize, control: Opt
     message
 }
 
-fn address_to_kernel(address: SocketAddrV4) -> sockaddr_in {
-    sockaddr_in {
-        sin_family: libc::AF_INET as libc::sa_family_t,
-        sin_port: address.port().to_be(),
-        sin_addr: libc::in_addr { s_addr: u32::from(*address.ip()).to_be() },
-        sin_zero: [0; 8],
+// One type holds the names of both families: an IPv4 address lies where IPv6 has its flow label.
+const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
+const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
+
+/// Linux accepts a name that is longer than its family needs, and an IPv4 name on a dual-stack socket.
+fn address_to_kernel(address: Address) -> sockaddr_in6 {
+    let (family, sin6_flowinfo, s6_addr) = match address.ip() {
+        IpAddr::V4(ip) => (libc::AF_INET, ip.to_bits().to_be(), [0; 16]),
+        IpAddr::V6(ip) => (libc::AF_INET6, 0, ip.octets()),
+    };
+    sockaddr_in6 {
+        sin6_family: family as libc::sa_family_t,
+        sin6_port: address.port().to_be(),
+        sin6_flowinfo,
+        sin6_addr: libc::in6_addr { s6_addr },
+        sin6_scope_id: 0,
     }
 }
 
-fn address_from_kernel(name: &sockaddr_in) -> Option<SocketAddrV4> {
-    (c_int::from(name.sin_family) == libc::AF_INET)
-        .then(|| SocketAddrV4::new(Ipv4Addr::from(u32::from_be(name.sin_addr.s_addr)), u16::from_be(name.sin_port)))
+fn address_from_kernel(name: &sockaddr_in6) -> Option<Address> {
+    let port = u16::from_be(name.sin6_port);
+    match c_int::from(name.sin6_family) {
+        libc::AF_INET => Some(Address::v4(Ipv4Addr::from_bits(u32::from_be(name.sin6_flowinfo)), port)),
+        libc::AF_INET6 => Some(Address::v6(name.sin6_addr.s6_addr.into(), port)),
+        _ => None,
+    }
 }
 
 /// Converts the result of a system call that returns a count, or -1 with the error in `errno`.
@@ -428,12 +443,14 @@ mod tests {
 
     #[test]
     fn addresses_convert_to_kernel_format_and_back() {
-        let address = SocketAddrV4::new(Ipv4Addr::new(239, 1, 2, 3), 0x1234);
+        let address = Address::v4(Ipv4Addr::new(239, 1, 2, 3), 0x1234);
         let name = address_to_kernel(address);
-        assert_eq!(name.sin_port.to_ne_bytes(), [0x12, 0x34]);
-        assert_eq!(name.sin_addr.s_addr.to_ne_bytes(), [239, 1, 2, 3]);
+        assert_eq!(name.sin6_port.to_ne_bytes(), [0x12, 0x34]);
+        assert_eq!(name.sin6_flowinfo.to_ne_bytes(), [239, 1, 2, 3]);
         assert_eq!(address_from_kernel(&name), Some(address));
-        let other = sockaddr_in { sin_family: libc::AF_INET6 as libc::sa_family_t, ..name };
+        let address = "[fd00::7]:9".parse().unwrap();
+        assert_eq!(address_from_kernel(&address_to_kernel(address)), Some(address));
+        let other = sockaddr_in6 { sin6_family: libc::AF_UNIX as libc::sa_family_t, ..name };
         assert_eq!(address_from_kernel(&other), None);
     }
 }

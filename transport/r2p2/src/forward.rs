@@ -1,10 +1,9 @@
 //! Forwarding of requests on behalf of clients (protocol.md §3.3). A forwarded packet is the
 //! original packet with the extension *forwarded* in front of its other extensions.
 
-use std::net::SocketAddrV4;
-
 use bytes::{Bytes, BytesMut};
 
+use crate::Address;
 use crate::wire::{ClientKey, Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy};
 
 /// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
@@ -13,9 +12,8 @@ const CHUNK: usize = 64 << 10;
 
 /// Bytes that forwarding adds to a packet.
 pub const FORWARDED_LEN: usize =
-    Extensions { forwarded: Some(Forwarded { client: NOBODY, hop: 0 }), ..NONE }.header_len() - HEADER_LEN;
+    Extensions { forwarded: Some(Forwarded { client: Address::NONE, hop: 0 }), ..NONE }.header_len() - HEADER_LEN;
 
-const NOBODY: SocketAddrV4 = SocketAddrV4::new(std::net::Ipv4Addr::UNSPECIFIED, 0);
 const NONE: Extensions = Extensions {
     session: None,
     entry_index: None,
@@ -44,7 +42,7 @@ impl Forwarder {
     /// Returns `client`'s packet with the extension *forwarded*, so that the server answers
     /// `client`. Returns `None` if the packet was forwarded before, or if its header has no room
     /// for the extension.
-    pub fn forward(&mut self, packet: &Packet<&[u8]>, header: &Header, client: SocketAddrV4) -> Option<Bytes> {
+    pub fn forward(&mut self, packet: &Packet<&[u8]>, header: &Header, client: Address) -> Option<Bytes> {
         let header_len = packet.header_len() + FORWARDED_LEN;
         if header.extensions.forwarded.is_some() || header_len > HEADER_LEN_MAX {
             return None;
@@ -97,7 +95,7 @@ mod tests {
     use super::*;
     use crate::wire::{Session, write_drop, write_drop_for};
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 8080);
+    const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080);
 
     fn packet(extensions: Extensions, body: &[u8]) -> Vec<u8> {
         let header = Header {

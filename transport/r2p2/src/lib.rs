@@ -5,6 +5,7 @@
 //! callers pass in datagrams and the current time. Crate `r2p2-udp` sends and receives the
 //! datagrams.
 
+mod address;
 pub mod client;
 mod counters;
 mod digest;
@@ -19,6 +20,7 @@ mod short;
 pub mod time;
 pub mod wire;
 
+pub use address::Address;
 pub use digest::{Digest, DigestKey, digest, digest_of};
 pub use forward::{FORWARDED_LEN, Forwarder};
 pub use message::{Message, MessageHead};

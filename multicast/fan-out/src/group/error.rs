@@ -1,7 +1,9 @@
 //! Errors of groups, each with the cause and a remedy.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
+
+use r2p2::Address;
 
 use crate::interface::InterfaceError;
 
@@ -15,7 +17,7 @@ pub enum GroupError {
     )]
     NotMulticast {
         /// The group's address.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The address is reserved for network equipment.
     #[error(
@@ -24,13 +26,13 @@ pub enum GroupError {
     )]
     Reserved {
         /// The group's address.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The address has port 0.
     #[error("{address} has no port; set the port that senders and members use (for example 7000)")]
     NoPort {
         /// Address of the group or of a member.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The unicast group has no members.
     #[error("the group has no members; list the address of each member in `members`")]
@@ -39,13 +41,13 @@ pub enum GroupError {
     #[error("{member} is not the address of one host; set the address at which the member receives")]
     NotAHost {
         /// Address of the member.
-        member: SocketAddrV4,
+        member: Address,
     },
     /// The group lists a member twice, which would get every datagram twice.
     #[error("{member} is listed twice as a member of the group; list each member once")]
     Twice {
         /// Address of the member.
-        member: SocketAddrV4,
+        member: Address,
     },
 }
 
@@ -67,7 +69,7 @@ pub enum JoinError {
     )]
     PortInUse {
         /// Address of the group or of the member.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// Binding failed for another reason.
     #[error(
@@ -76,7 +78,7 @@ pub enum JoinError {
     )]
     Bind {
         /// Address of the group or of the member.
-        address: SocketAddrV4,
+        address: Address,
         /// Error of the system.
         source: io::Error,
     },
@@ -87,7 +89,7 @@ pub enum JoinError {
     )]
     Refused {
         /// The group's address.
-        address: SocketAddrV4,
+        address: Address,
         /// Name of the interface.
         interface: String,
         /// Error of the system.
@@ -100,14 +102,14 @@ pub enum JoinError {
     )]
     NotAMember {
         /// Address of this process.
-        own: SocketAddrV4,
+        own: Address,
         /// Addresses of all members.
         members: String,
     },
 }
 
 impl JoinError {
-    pub(super) fn bind(address: SocketAddrV4, source: io::Error) -> Self {
+    pub(super) fn bind(address: Address, source: io::Error) -> Self {
         match source.kind() {
             io::ErrorKind::AddrInUse => Self::PortInUse { address },
             _ => Self::Bind { address, source },
@@ -131,7 +133,7 @@ pub enum SenderError {
     #[error("cannot open a UDP socket at {ip}: {source}; check the limit on open files (`ulimit -n`)")]
     Bind {
         /// Address to which it should have been bound.
-        ip: Ipv4Addr,
+        ip: IpAddr,
         /// Error of the system.
         source: io::Error,
     },
@@ -142,7 +144,7 @@ pub enum SenderError {
     )]
     Refused {
         /// The group's address.
-        address: SocketAddrV4,
+        address: Address,
         /// Name of the interface.
         interface: String,
         /// Error of the system.
@@ -159,6 +161,6 @@ pub enum SenderError {
         /// Name of the interface.
         interface: String,
         /// Address of the interface.
-        ip: Ipv4Addr,
+        ip: IpAddr,
     },
 }

@@ -5,8 +5,9 @@ mod error;
 mod tests;
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use r2p2::Address;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, SockRef, Socket, Type};
 
 use crate::interface::{Interface, LocalInterface};
@@ -22,7 +23,7 @@ pub enum Group {
     /// IP multicast: the network makes the copies.
     Multicast {
         /// Multicast address, preferably from 239.0.0.0/8, and the UDP port of all members.
-        address: SocketAddrV4,
+        address: Address,
         /// Interface on which the group is joined and sent to.
         interface: Interface,
     },
@@ -31,7 +32,7 @@ pub enum Group {
     Unicast {
         /// Address at which each member receives datagrams to the group. Its port differs from the
         /// one for datagrams to that member alone, so that the member can distinguish them.
-        members: Vec<SocketAddrV4>,
+        members: Vec<Address>,
     },
 }
 
@@ -45,7 +46,7 @@ impl Group {
             Self::Multicast { address, .. } => {
                 if !address.ip().is_multicast() {
                     Err(GroupError::NotMulticast { address: *address })
-                } else if address.ip().octets()[..3] == [224, 0, 0] {
+                } else if is_reserved(address.ip()) {
                     Err(GroupError::Reserved { address: *address })
                 } else if address.port() == 0 {
                     Err(GroupError::NoPort { address: *address })
@@ -61,7 +62,7 @@ impl Group {
                     if member.port() == 0 {
                         return Err(GroupError::NoPort { address: member });
                     }
-                    if member.ip().is_multicast() || member.ip().is_broadcast() || member.ip().is_unspecified() {
+                    if !member.is_host() {
                         return Err(GroupError::NotAHost { member });
                     }
                     if members[..i].contains(&member) {
@@ -75,7 +76,7 @@ impl Group {
 
     /// Returns the addresses to which a sender must send each datagram: the multicast address, or
     /// all members of a unicast group.
-    pub fn receivers(&self) -> &[SocketAddrV4] {
+    pub fn receivers(&self) -> &[Address] {
         match self {
             Self::Multicast { address, .. } => std::slice::from_ref(address),
             Self::Unicast { members } => members,
@@ -90,7 +91,7 @@ impl Group {
     ///
     /// # Errors
     /// [`JoinError`] with the cause and a remedy.
-    pub fn join(&self, own: SocketAddrV4) -> Result<UdpSocket, JoinError> {
+    pub fn join(&self, own: Address) -> Result<UdpSocket, JoinError> {
         self.validate()?;
         match self {
             Self::Multicast { address, interface } => join_multicast(*address, &interface.resolve()?),
@@ -113,9 +114,14 @@ impl Group {
     pub fn sender_socket(&self, ttl: u32) -> Result<UdpSocket, SenderError> {
         self.validate()?;
         let ip = match self {
-            Self::Multicast { interface, .. } => interface.resolve()?.address(),
-            Self::Unicast { members } if members.iter().all(|member| member.ip().is_loopback()) => Ipv4Addr::LOCALHOST,
-            Self::Unicast { .. } => Ipv4Addr::UNSPECIFIED,
+            Self::Multicast { address, interface } => interface.resolve()?.address_like(address.ip()),
+            Self::Unicast { members } if members.iter().any(|member| member.ip().is_ipv6()) => {
+                Ipv6Addr::UNSPECIFIED.into()
+            }
+            Self::Unicast { members } if members.iter().all(|member| member.ip().is_loopback()) => {
+                Ipv4Addr::LOCALHOST.into()
+            }
+            Self::Unicast { .. } => Ipv4Addr::UNSPECIFIED.into(),
         };
         let socket = UdpSocket::bind((ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
         self.configure_sender(&socket, ttl)?;
@@ -138,9 +144,15 @@ impl Group {
         let configure = || {
             let bound = socket.local_addr()?;
             let socket = SockRef::from(socket);
-            socket.set_multicast_if_v4(&interface.address())?;
-            socket.set_multicast_loop_v4(true)?;
-            socket.set_multicast_ttl_v4(ttl)?;
+            if let IpAddr::V4(ip) = interface.address_like(address.ip()) {
+                socket.set_multicast_if_v4(&ip)?;
+                socket.set_multicast_loop_v4(true)?;
+                socket.set_multicast_ttl_v4(ttl)?;
+            } else {
+                socket.set_multicast_if_v6(interface.index)?;
+                socket.set_multicast_loop_v6(true)?;
+                socket.set_multicast_hops_v6(ttl)?;
+            }
             Ok(bound)
         };
         let bound = configure().map_err(|source| SenderError::Refused {
@@ -152,7 +164,7 @@ impl Group {
             return Err(SenderError::LoopbackOnly {
                 bound,
                 interface: interface.name.clone(),
-                ip: interface.address(),
+                ip: interface.address_like(address.ip()),
             });
         }
         Ok(())
@@ -168,21 +180,37 @@ impl fmt::Display for Group {
     }
 }
 
-pub(crate) fn join_multicast(address: SocketAddrV4, interface: &LocalInterface) -> Result<UdpSocket, JoinError> {
+pub(crate) fn join_multicast(address: Address, interface: &LocalInterface) -> Result<UdpSocket, JoinError> {
     let refused = |source| JoinError::Refused { address, interface: interface.name.clone(), source };
-    let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP)).map_err(refused)?;
+    let socket = Socket::new(Domain::for_address(address.into()), Type::DGRAM, Some(Protocol::UDP)).map_err(refused)?;
     socket.set_reuse_address(true).map_err(refused)?;
     // The socket is bound to the group's address. Bound to any address it would receive all
     // datagrams to this port.
-    socket.bind(&address.into()).map_err(|error| JoinError::bind(address, error))?;
+    socket.bind(&SocketAddr::from(address).into()).map_err(|error| JoinError::bind(address, error))?;
     // Without this call the socket would also receive groups that other processes have joined on
     // other interfaces.
-    socket.set_multicast_all_v4(false).map_err(refused)?;
-    socket.join_multicast_v4_n(address.ip(), &InterfaceIndexOrAddress::Index(interface.index)).map_err(refused)?;
+    match address.ip() {
+        IpAddr::V4(ip) => {
+            socket.set_multicast_all_v4(false).map_err(refused)?;
+            socket.join_multicast_v4_n(&ip, &InterfaceIndexOrAddress::Index(interface.index)).map_err(refused)?;
+        }
+        IpAddr::V6(ip) => {
+            socket.set_multicast_all_v6(false).map_err(refused)?;
+            socket.join_multicast_v6(&ip, interface.index).map_err(refused)?;
+        }
+    }
     tracing::debug!(%address, interface = interface.name, "joined a multicast group");
     Ok(socket.into())
 }
 
-fn list(addresses: &[SocketAddrV4]) -> String {
+/// Whether a multicast address belongs to the control traffic of a link.
+fn is_reserved(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => ip.octets()[..3] == [224, 0, 0],
+        IpAddr::V6(ip) => ip.octets()[1] & 0x0f <= 2,
+    }
+}
+
+fn list(addresses: &[Address]) -> String {
     addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -75,7 +75,7 @@ fn groups_with_the_same_port_are_separate() {
     let Group::Multicast { address, interface } = one.clone() else {
         unreachable!("loopback_group returns a multicast group")
     };
-    let address = SocketAddrV4::new(Ipv4Addr::new(239, 77, 0, 4), address.port());
+    let address = Address::v4(Ipv4Addr::new(239, 77, 0, 4), address.port());
     let two = Group::Multicast { address, interface };
     let (in_one, in_two) = (join(&one), join(&two));
     let sending = one.sender_socket(TTL_DEFAULT).expect("loopback can be bound");
@@ -97,7 +97,7 @@ fn an_exclusively_used_port_is_reported() {
 
 #[test]
 fn the_sender_of_a_unicast_group_reaches_each_member() {
-    let members: Vec<SocketAddrV4> = free_addresses(3);
+    let members: Vec<Address> = free_addresses(3);
     let group = Group::Unicast { members: members.clone() };
     assert_eq!(group.receivers(), members);
     let sockets: Vec<UdpSocket> =
@@ -120,7 +120,7 @@ fn the_sender_of_a_unicast_group_reaches_each_member() {
 
 #[test]
 fn a_process_must_be_a_member_with_an_address_of_this_host() {
-    let members = vec![SocketAddrV4::new(Ipv4Addr::new(198, 51, 100, 1), 7000)];
+    let members = vec![Address::v4(Ipv4Addr::new(198, 51, 100, 1), 7000)];
     let group = Group::Unicast { members: members.clone() };
     let error = group.join(anywhere()).expect_err("this address is not a member");
     assert!(error.to_string().contains("the members are 198.51.100.1:7000"), "{error}");
@@ -160,7 +160,7 @@ fn invalid_groups_are_refused_with_a_remedy() {
 
 #[test]
 fn unknown_interfaces_and_invalid_ttls_are_refused() {
-    let address = SocketAddrV4::new(Ipv4Addr::new(239, 77, 0, 6), 7000);
+    let address = Address::v4(Ipv4Addr::new(239, 77, 0, 6), 7000);
     let group = Group::Multicast { address, interface: Interface::Named("no-such-interface".to_owned()) };
     let error = group.join(anywhere()).expect_err("the interface does not exist");
     assert!(error.to_string().contains("no-such-interface"), "{error}");
@@ -174,17 +174,17 @@ fn unknown_interfaces_and_invalid_ttls_are_refused() {
 
 #[test]
 fn groups_print_on_one_line() {
-    let address = SocketAddrV4::new(Ipv4Addr::new(239, 77, 0, 1), 7000);
+    let address = Address::v4(Ipv4Addr::new(239, 77, 0, 1), 7000);
     let group = Group::Multicast { address, interface: Interface::Loopback };
     assert_eq!(group.to_string(), "multicast 239.77.0.1:7000 on loopback");
-    let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
-    let group = Group::Unicast { members: vec![address, SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2)] };
+    let address = Address::v4(Ipv4Addr::LOCALHOST, 1);
+    let group = Group::Unicast { members: vec![address, Address::v4(Ipv4Addr::LOCALHOST, 2)] };
     assert_eq!(group.to_string(), "unicast to 127.0.0.1:1, 127.0.0.1:2");
 }
 
 /// Returns a group with a free port, or `None` if this host has no multicast.
 fn loopback_group(ip: Ipv4Addr) -> Option<Group> {
-    let address = SocketAddrV4::new(ip, free_addresses(1)[0].port());
+    let address = Address::new(ip, free_addresses(1)[0].port());
     let group = Group::Multicast { address, interface: Interface::Loopback };
     match group.probe(PROBE_PATIENCE) {
         Ok(()) => Some(group),
@@ -200,8 +200,8 @@ fn join(group: &Group) -> UdpSocket {
 }
 
 /// Returns an address that multicast groups ignore.
-fn anywhere() -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)
+fn anywhere() -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, 1)
 }
 
 fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
@@ -213,12 +213,9 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 /// Returns different unused addresses on a loopback address that other programs do not use.
-fn free_addresses(count: usize) -> Vec<SocketAddrV4> {
+fn free_addresses(count: usize) -> Vec<Address> {
     let bind = || UdpSocket::bind((Ipv4Addr::new(127, 77, 0, 1), 0)).expect("loopback can be bound");
     let sockets: Vec<UdpSocket> = (0..count).map(|_| bind()).collect();
-    let address = |socket: &UdpSocket| match socket.local_addr().expect("the socket is bound") {
-        SocketAddr::V4(address) => address,
-        SocketAddr::V6(_) => unreachable!("the socket is bound to an IPv4 address"),
-    };
+    let address = |socket: &UdpSocket| Address::from(socket.local_addr().expect("the socket is bound"));
     sockets.iter().map(address).collect()
 }

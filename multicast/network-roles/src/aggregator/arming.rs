@@ -1,8 +1,6 @@
 //! State of one arming: its members, their acknowledgements, and the resulting commit index.
 
-use std::net::SocketAddrV4;
-
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::{AggregatorConfig, Counters};
 use crate::To;
@@ -41,7 +39,7 @@ struct Member {
     id: MemberId,
     voter: bool,
     boot_id: u64,
-    address: SocketAddrV4,
+    address: Address,
     matched: LogIndex,
     applied: LogIndex,
     /// Acknowledgement of entries beyond the known end of the leader's log, and its arrival time.
@@ -64,7 +62,7 @@ pub(super) enum Refused {
 impl Arming {
     /// Creates an arming without acknowledgements. `multicast` is the address of all members, if
     /// there is one.
-    pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<SocketAddrV4>) -> Self {
+    pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<Address>) -> Self {
         let each = |members: &mut dyn Iterator<Item = &ArmMember>| To::Each(members.map(|of| of.address).collect());
         let (to, others) = match multicast {
             Some(address) => (To::One(address), None),
@@ -113,13 +111,13 @@ impl Arming {
     }
 
     /// Returns whether a message comes from the leader of this arming.
-    pub(super) fn is_leader(&self, from: SocketAddrV4, envelope: &Envelope) -> bool {
+    pub(super) fn is_leader(&self, from: Address, envelope: &Envelope) -> bool {
         let is_it = |member: &Member| member.id == self.leader && member.is(from, envelope);
         envelope.term == self.term && self.members.iter().any(is_it)
     }
 
     /// Returns whether a member has this address.
-    pub(super) fn is_member_at(&self, address: SocketAddrV4) -> bool {
+    pub(super) fn is_member_at(&self, address: Address) -> bool {
         self.members.iter().any(|member| member.address == address)
     }
 
@@ -145,7 +143,7 @@ impl Arming {
     pub(super) fn acknowledge(
         &mut self,
         now: Instant,
-        from: SocketAddrV4,
+        from: Address,
         envelope: &Envelope,
         ack: AppendAck,
         config: &AggregatorConfig,
@@ -256,7 +254,7 @@ impl Arming {
 
 impl Member {
     /// Returns whether a message comes from this member.
-    fn is(&self, from: SocketAddrV4, envelope: &Envelope) -> bool {
+    fn is(&self, from: Address, envelope: &Envelope) -> bool {
         self.id == envelope.from && self.address == from && self.boot_id == envelope.boot_id
     }
 

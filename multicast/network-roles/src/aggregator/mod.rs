@@ -53,14 +53,13 @@ mod properties;
 mod tests;
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use arming::{Arming, Refused};
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, HEADER_LEN, Header, MessageType, PAYLOAD_MAX, Packet, Policy};
+use r2p2::{Address, Instant};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::message::{
@@ -91,10 +90,10 @@ pub struct GroupConfig {
     /// Id of the group.
     pub group: GroupId,
     /// Source addresses of the group's nodes in the configuration.
-    pub nodes: Vec<SocketAddrV4>,
+    pub nodes: Vec<Address>,
     /// Multicast address of all nodes. Without it the aggregator sends one copy to each member,
     /// also of Appends.
-    pub multicast: Option<SocketAddrV4>,
+    pub multicast: Option<Address>,
 }
 
 impl AggregatorConfig {
@@ -123,7 +122,7 @@ pub struct Aggregator {
     /// Number of armings so far.
     count: u64,
     /// Answers to leaders that wait to be sent.
-    answers: Vec<(SocketAddrV4, Bytes)>,
+    answers: Vec<(Address, Bytes)>,
     /// Appends that wait to be forwarded, oldest first.
     relayed: VecDeque<(To, Bytes)>,
     rid: u16,
@@ -166,7 +165,7 @@ impl Aggregator {
         self.config.groups.iter().position(|config| config.group == group)
     }
 
-    fn receive(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    fn receive(&mut self, now: Instant, from: Address, packet: &[u8]) {
         let Some(body) = whole_message(packet) else {
             self.counters.packets_malformed += 1;
             return;
@@ -209,7 +208,7 @@ impl Aggregator {
         &mut self,
         now: Instant,
         at: usize,
-        from: SocketAddrV4,
+        from: Address,
         envelope: &Envelope,
         head: &AppendHead,
         packet: &[u8],
@@ -239,7 +238,7 @@ impl Aggregator {
         }
     }
 
-    fn count_ack(&mut self, now: Instant, at: usize, from: SocketAddrV4, envelope: &Envelope, ack: AppendAck) {
+    fn count_ack(&mut self, now: Instant, at: usize, from: Address, envelope: &Envelope, ack: AppendAck) {
         let counted = match &mut self.armed[at] {
             _ if ack.arm == 0 => Err(Refused::NotArmed),
             None => Err(Refused::OtherArm),
@@ -251,7 +250,7 @@ impl Aggregator {
         }
     }
 
-    fn arm(&mut self, now: Instant, at: usize, from: SocketAddrV4, envelope: &Envelope, arm: &Arm) {
+    fn arm(&mut self, now: Instant, at: usize, from: Address, envelope: &Envelope, arm: &Arm) {
         let config = &self.config.groups[at];
         let is_silent = |heard: Instant| now.since(heard) >= self.config.silence;
         let before = self.armed[at].as_ref();
@@ -294,7 +293,7 @@ impl Aggregator {
         self.answer(from, envelope, arm.request, id);
     }
 
-    fn answer(&mut self, to: SocketAddrV4, asked: &Envelope, request: u64, arm: u64) {
+    fn answer(&mut self, to: Address, asked: &Envelope, request: u64, arm: u64) {
         if self.answers.len() >= ANSWERS_MAX {
             self.counters.replies_dropped += 1;
             return;
@@ -327,7 +326,7 @@ impl Aggregator {
 impl Role for Aggregator {
     const NAME: &'static str = "aggregator";
 
-    fn handle_packet(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    fn handle_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.counters.packets_received += 1;
         self.receive(now, from, packet);
     }

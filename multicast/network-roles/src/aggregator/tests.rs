@@ -348,18 +348,18 @@ fn malformed_and_unneeded_messages_are_counted() {
     assert_eq!(harness.count("messages_ignored_not_needed"), 1);
 }
 
-type Wrong = (SocketAddrV4, Envelope, AppendAck);
+type Wrong = (Address, Envelope, AppendAck);
 
 pub(super) fn member(node: u16) -> MemberId {
     MemberId::new(NodeId(node), Incarnation(1))
 }
 
-pub(super) fn address(node: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, node as u8), 9100)
+pub(super) fn address(node: u16) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, node as u8), 9100)
 }
 
-fn multicast_of(group: GroupId) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, group.0 as u8), 9100)
+fn multicast_of(group: GroupId) -> Address {
+    Address::v4(Ipv4Addr::new(239, 0, 0, group.0 as u8), 9100)
 }
 
 fn boot_id(node: u16) -> u64 {
@@ -437,13 +437,7 @@ impl Harness {
         Some(Armed::parse(&mut from).expect("the answer is valid"))
     }
 
-    pub(super) fn receive(
-        &mut self,
-        from: SocketAddrV4,
-        envelope: &Envelope,
-        kind: u8,
-        write: impl FnOnce(&mut Writer),
-    ) {
+    pub(super) fn receive(&mut self, from: Address, envelope: &Envelope, kind: u8, write: impl FnOnce(&mut Writer)) {
         let group = if envelope.group == GROUP { self.group } else { envelope.group };
         let packet = datagram(&Envelope { group, ..*envelope }, kind, write);
         self.core.handle_packet(self.now, from, &packet);

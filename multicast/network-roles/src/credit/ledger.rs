@@ -1,11 +1,10 @@
 //! Table of the credits in use.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::Instant;
 use r2p2::feedback::{Inbox, InboxCounters};
 use r2p2::wire::{Answered, Feedback, Packet};
+use r2p2::{Address, Instant};
 
 use super::ExpiringMap;
 
@@ -13,7 +12,7 @@ use super::ExpiringMap;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct RpcId {
     /// Address of the client.
-    pub client: SocketAddrV4,
+    pub client: Address,
     /// The client's number for the request.
     pub rid: u16,
 }
@@ -99,7 +98,7 @@ impl<O: Copy> Credits<O> {
     /// decides by the owner's data whether it may return a credit.
     pub fn feedback(
         &mut self,
-        from: SocketAddrV4,
+        from: Address,
         packet: &Packet<&[u8]>,
         may: impl Fn(&O) -> bool,
         returned: &mut dyn FnMut(RpcId, Held<O>),
@@ -141,7 +140,7 @@ impl<O: Copy> Credits<O> {
     }
 
     /// Removes the FEEDBACK state of a sender.
-    pub fn forget_sender(&mut self, from: SocketAddrV4) {
+    pub fn forget_sender(&mut self, from: Address) {
         self.inbox.forget(from);
     }
 

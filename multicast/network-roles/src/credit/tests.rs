@@ -2,22 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use r2p2::Instant;
 use r2p2::feedback::Outbox;
 use r2p2::wire::{Feedback, Packet, write_feedback};
+use r2p2::{Address, Instant};
 
 use super::*;
 
 const DEADLINE: Duration = Duration::from_millis(100);
-const WORKER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 9), 5);
+const WORKER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 9), 5);
 
 fn rpc(number: u16) -> RpcId {
-    RpcId { client: SocketAddrV4::new(Ipv4Addr::new(10, 0, 1, 1), 7), rid: number }
+    RpcId { client: Address::v4(Ipv4Addr::new(10, 0, 1, 1), 7), rid: number }
 }
 
 fn at(ms: u64) -> Instant {

@@ -1,19 +1,20 @@
 //! Configuration of the gateway.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::Duration;
+
+use r2p2::Address;
 
 /// Configuration of a [`Gateway`](super::Gateway).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GatewayConfig {
     /// Destinations of requests to all nodes: a multicast address, or one address for each node
     /// until the nodes report others.
-    pub receivers: Arc<[SocketAddrV4]>,
+    pub receivers: Arc<[Address]>,
     /// Addresses from which nodes send FEEDBACK. Other senders are ignored unless a known node
     /// reports them as members.
-    pub nodes: BTreeSet<SocketAddrV4>,
+    pub nodes: BTreeSet<Address>,
     /// Limit on the admitted requests without an answer (at least 1).
     pub in_flight_max: usize,
     /// Admit only as many requests as the group can answer within this time, judged by its latest

@@ -7,12 +7,11 @@
 //! its addresses. A report of another cluster counts like one with an earlier epoch.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::time::Duration;
 
-use r2p2::Instant;
 use r2p2::wire::Nodes;
+use r2p2::{Address, Instant};
 
 use super::GatewayConfig;
 
@@ -26,11 +25,11 @@ const SILENCE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Directory {
     /// Addresses of the configuration, which are never forgotten.
-    configured: BTreeSet<SocketAddrV4>,
+    configured: BTreeSet<Address>,
     /// Other known addresses. The latest reported one is at the end.
-    learnt: VecDeque<SocketAddrV4>,
+    learnt: VecDeque<Address>,
     /// Destinations of requests to all nodes.
-    receivers: Arc<[SocketAddrV4]>,
+    receivers: Arc<[Address]>,
     /// Id of the cluster; 0 while it is not known.
     cluster: u64,
     epoch: u64,
@@ -48,7 +47,7 @@ pub(super) enum Update {
     /// The members have changed.
     Changed {
         /// Addresses that are no longer known.
-        forgotten: Vec<SocketAddrV4>,
+        forgotten: Vec<Address>,
     },
 }
 
@@ -73,12 +72,12 @@ impl Directory {
         self.cluster == 0 || self.cluster == cluster
     }
 
-    pub(super) fn receivers(&self) -> Arc<[SocketAddrV4]> {
+    pub(super) fn receivers(&self) -> Arc<[Address]> {
         self.receivers.clone()
     }
 
     /// Returns whether a node has or had this address.
-    pub(super) fn is_node(&self, address: SocketAddrV4) -> bool {
+    pub(super) fn is_node(&self, address: Address) -> bool {
         self.configured.contains(&address) || self.learnt.contains(&address)
     }
 
@@ -117,8 +116,8 @@ mod tests {
 
     use super::*;
 
-    fn at(node: u8, port: u16) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, node), port)
+    fn at(node: u8, port: u16) -> Address {
+        Address::v4(Ipv4Addr::new(10, 0, 0, node), port)
     }
 
     fn named(epoch: u64, nodes: impl IntoIterator<Item = u8>) -> Nodes {
@@ -126,7 +125,7 @@ mod tests {
         Nodes { cluster: 0, epoch, nodes: nodes.into_iter().map(node).collect() }
     }
 
-    fn directory(receivers: &[SocketAddrV4]) -> Directory {
+    fn directory(receivers: &[Address]) -> Directory {
         let config = GatewayConfig {
             receivers: receivers.into(),
             nodes: [at(1, 1), at(2, 1)].into(),
@@ -171,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_multicast_address_stays_the_destination() {
-        let group = SocketAddrV4::new(Ipv4Addr::new(239, 1, 1, 1), 5);
+        let group = Address::v4(Ipv4Addr::new(239, 1, 1, 1), 5);
         let mut directory = directory(&[group]);
         directory.update(LATER, &named(2, [4, 5]));
         assert_eq!(directory.receivers().as_ref(), [group]);

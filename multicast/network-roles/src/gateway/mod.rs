@@ -42,12 +42,11 @@ mod pace;
 mod tests;
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use r2p2::reassembly::COPY_AGE_MAX;
 use r2p2::wire::{Header, MessageType, Nodes, Packet, ParseError, Policy};
-use r2p2::{Forwarder, Instant};
+use r2p2::{Address, Forwarder, Instant};
 
 use crate::credit::{Credits, ExpiringMap, RpcId};
 use crate::{Output, Role, To};
@@ -89,7 +88,7 @@ enum Operation {
     },
     /// Request for a new session.
     Opening {
-        client: SocketAddrV4,
+        client: Address,
         nonce: u64,
     },
     /// Request without a session.
@@ -153,7 +152,7 @@ impl Gateway {
 impl Role for Gateway {
     const NAME: &'static str = "gateway";
 
-    fn handle_packet(&mut self, now: Instant, from: SocketAddrV4, bytes: &[u8]) {
+    fn handle_packet(&mut self, now: Instant, from: Address, bytes: &[u8]) {
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
@@ -215,7 +214,7 @@ impl Role for Gateway {
 
 /// Admission.
 impl Gateway {
-    fn handle_request(&mut self, now: Instant, from: SocketAddrV4, packet: &Packet<&[u8]>, header: &Header) {
+    fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
         if !matches!(header.policy, Policy::Replicated | Policy::ReplicatedNoSideEffects) {
             self.counters.packets_refused_wrong_policy += 1;
             return;
@@ -289,7 +288,7 @@ impl Gateway {
         true
     }
 
-    fn handle_feedback(&mut self, now: Instant, from: SocketAddrV4, packet: &Packet<&[u8]>) {
+    fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         if !self.directory.is_node(from) && !mutated!(GatewayBelievesStrangers) {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;

@@ -11,16 +11,16 @@ use r2p2::wire::{Extensions, Feedback, Forwarded, NodeAddresses, Session, write_
 
 use super::*;
 
-const NODE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 7400);
-const OTHER_NODE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 2), 7400);
-const STRANGER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 3), 7400);
-const GROUP: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, 1), 7000);
+const NODE: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 7400);
+const OTHER_NODE: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 2), 7400);
+const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 3), 7400);
+const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), 7000);
 const DEADLINE: Duration = Duration::from_millis(100);
 const REMEMBER: Duration = Duration::from_secs(1);
 const LIMIT: usize = 3;
 
-fn client(number: u8) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 1, number), 1000)
+fn client(number: u8) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 1, number), 1000)
 }
 
 fn at(ms: u64) -> Instant {
@@ -63,7 +63,7 @@ enum Fate {
     Ignored,
 }
 
-fn hand_in(gateway: &mut Gateway, now: Instant, from: SocketAddrV4, packet: &[u8]) -> Fate {
+fn hand_in(gateway: &mut Gateway, now: Instant, from: Address, packet: &[u8]) -> Fate {
     gateway.handle_packet(now, from, packet);
     let output = gateway.poll_output(now);
     let Output::Send { to, packet: sent } = output else { return Fate::Ignored };
@@ -240,7 +240,7 @@ fn unsuitable_packets_are_counted_and_ignored() {
     };
     assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
     head.policy = Policy::Replicated;
-    let nowhere = SocketAddrV4::new(*client(1).ip(), 0);
+    let nowhere = Address::new(client(1).ip(), 0);
     assert_eq!(hand_in(&mut gateway, at(0), nowhere, &packet(&head)), Fate::Ignored);
     head.kind = MessageType::Response;
     assert_eq!(hand_in(&mut gateway, at(0), client(1), &packet(&head)), Fate::Ignored);
@@ -266,8 +266,8 @@ fn unsuitable_packets_are_counted_and_ignored() {
 #[test]
 fn the_gateway_follows_changes_of_the_members() {
     let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE, OTHER_NODE].into(), ..config() }, 1);
-    let named = |epoch, nodes: &[SocketAddrV4]| {
-        let node = |at: &SocketAddrV4| NodeAddresses { requests: *at, group_requests: *at };
+    let named = |epoch, nodes: &[Address]| {
+        let node = |at: &Address| NodeAddresses { requests: *at, group_requests: *at };
         write_nodes(0, epoch, nodes.iter().map(node))
     };
     let receivers = |gateway: &mut Gateway, rid| {

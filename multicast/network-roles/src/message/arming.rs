@@ -1,6 +1,6 @@
 //! Messages between a leader and its aggregator: Arm, Armed and AggCommit (protocol.md §8).
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use r2p2::Address;
 
 use super::{MessageError, Reader, Writer};
 use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
@@ -35,7 +35,7 @@ pub struct ArmMember {
     /// it. Then this arming ignores the member.
     pub boot_id: u64,
     /// Source address of its internal messages, and their destination if there is no multicast.
-    pub address: SocketAddrV4,
+    pub address: Address,
 }
 
 /// Answer of the aggregator to an [`Arm`].
@@ -73,7 +73,7 @@ pub struct Figures {
 }
 
 /// Length of a member in an Arm, in bytes.
-const ARM_MEMBER_LEN: usize = 24;
+const ARM_MEMBER_LEN: usize = 36;
 
 /// Length of a member in an AggCommit, in bytes.
 const FIGURES_LEN: usize = 24;
@@ -90,8 +90,7 @@ impl Arm {
             to.u16(u16::from(member.voter));
             to.u32(member.id.incarnation().0);
             to.u64(member.boot_id);
-            to.u32(member.address.ip().to_bits());
-            to.u16(member.address.port());
+            to.bytes(&member.address.to_bytes());
             to.u16(0);
         }
     }
@@ -116,7 +115,7 @@ impl Arm {
             };
             let id = MemberId::new(node, Incarnation(from.u32()?));
             let boot_id = from.u64()?;
-            let address = SocketAddrV4::new(Ipv4Addr::from_bits(from.u32()?), from.u16()?);
+            let address = Address::from_bytes(from.array()?);
             if from.u16()? != 0 {
                 return Err(MessageError::BadValue("reserved field"));
             }

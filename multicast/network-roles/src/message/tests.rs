@@ -1,6 +1,7 @@
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
+use r2p2::Address;
 
 use super::*;
 
@@ -128,7 +129,7 @@ fn member(node: u16) -> MemberId {
 }
 
 fn any_of(node: u16) -> ArmMember {
-    ArmMember { id: member(node), voter: true, boot_id: 1, address: SocketAddrV4::new(Ipv4Addr::LOCALHOST, node) }
+    ArmMember { id: member(node), voter: true, boot_id: 1, address: Address::v4(Ipv4Addr::LOCALHOST, node) }
 }
 
 fn envelope() -> Envelope {
@@ -229,7 +230,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
             id: MemberId::new(NodeId(node), Incarnation(incarnation)),
             voter,
             boot_id,
-            address: SocketAddrV4::new(Ipv4Addr::from_bits(ip), port),
+            address: Address::v4(Ipv4Addr::from_bits(ip), port),
         });
         Seen::Arm(Arm { request, epoch, first, members: members.collect() })
     });

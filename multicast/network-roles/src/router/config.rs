@@ -1,8 +1,9 @@
 //! Configuration of the router.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 use std::time::Duration;
+
+use r2p2::Address;
 
 /// How the router chooses a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -28,11 +29,11 @@ pub struct RouterConfig {
     /// waiting times. With more, a worker need not wait on the network for its next request.
     pub bound: usize,
     /// Addresses that may register as workers. `None` permits all.
-    pub permitted: Option<BTreeSet<SocketAddrV4>>,
+    pub permitted: Option<BTreeSet<Address>>,
     /// Plain R2P2 servers, which cannot register. If there are any, they are the only workers, and
     /// they are never evicted. They get the clients' packets unchanged, with the client as the
     /// sender.
-    pub servers: Vec<SocketAddrV4>,
+    pub servers: Vec<Address>,
     /// Limit on the number of workers.
     pub workers_max: usize,
     /// Time without a packet after which a worker is evicted.

@@ -45,11 +45,10 @@ mod workers;
 mod tests;
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
-use r2p2::Forwarder;
 use r2p2::wire::{Answered, ClientKey, HEADER_LEN, Header, MessageType, Packet, Policy};
+use r2p2::{Address, Forwarder};
 use r2p2::{Instant, reassembly::Reject};
 
 use crate::credit::{Credits, CreditsCounters, Held, RpcId};
@@ -76,9 +75,9 @@ pub struct Router {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Transmit {
     /// Sender address in the packet, if it is not the router's.
-    pub from: Option<SocketAddrV4>,
+    pub from: Option<Address>,
     /// Destination.
-    pub to: SocketAddrV4,
+    pub to: Address,
     /// The complete UDP payload.
     pub packet: Bytes,
 }
@@ -101,7 +100,7 @@ impl Router {
     }
 
     /// Processes a UDP payload from `from`. No input causes a panic.
-    pub fn handle_packet(&mut self, now: Instant, from: SocketAddrV4, bytes: &[u8]) {
+    pub fn handle_packet(&mut self, now: Instant, from: Address, bytes: &[u8]) {
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(bytes) {
             Ok(packet) => packet,
@@ -174,14 +173,14 @@ impl Router {
     }
 
     /// Returns the address of each worker and the number of its unanswered requests.
-    pub fn workers(&self) -> impl Iterator<Item = (SocketAddrV4, usize)> {
+    pub fn workers(&self) -> impl Iterator<Item = (Address, usize)> {
         self.workers.iter()
     }
 }
 
 /// Requests.
 impl Router {
-    fn handle_request(&mut self, now: Instant, from: SocketAddrV4, packet: &Packet<&[u8]>, header: &Header) {
+    fn handle_request(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>, header: &Header) {
         if header.policy != Policy::LoadBalanced {
             self.counters.packets_refused_wrong_policy += 1;
             return;
@@ -242,7 +241,7 @@ impl Router {
         true
     }
 
-    fn pass_on(&mut self, rpc: RpcId, to: SocketAddrV4, packet: Bytes) {
+    fn pass_on(&mut self, rpc: RpcId, to: Address, packet: Bytes) {
         let from = (!self.config.servers.is_empty()).then_some(rpc.client);
         self.transmits.push_back(Transmit { from, to, packet });
     }
@@ -269,7 +268,7 @@ impl Router {
 
 /// Workers.
 impl Router {
-    fn handle_feedback(&mut self, now: Instant, from: SocketAddrV4, packet: &Packet<&[u8]>) {
+    fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
         let answered = match Answered::of(packet) {
             Ok(answered) => answered,
             Err(error) => return self.reject(error.into()),
@@ -295,7 +294,7 @@ impl Router {
         self.send_waiting(now);
     }
 
-    fn register(&mut self, now: Instant, from: SocketAddrV4, epoch: u64) {
+    fn register(&mut self, now: Instant, from: Address, epoch: u64) {
         let permitted = self.config.permitted.as_ref().is_none_or(|permitted| permitted.contains(&from));
         if !permitted || !self.config.servers.is_empty() || from.port() == 0 {
             self.counters.workers_refused_not_permitted += 1;

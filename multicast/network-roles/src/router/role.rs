@@ -1,8 +1,6 @@
 //! Implementation of [`Role`] for the router.
 
-use std::net::SocketAddrV4;
-
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::{Router, RouterGauges, Transmit, WorkerGauges};
 use crate::{Output, Role, To};
@@ -10,7 +8,7 @@ use crate::{Output, Role, To};
 impl Role for Router {
     const NAME: &'static str = "router";
 
-    fn handle_packet(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    fn handle_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
         Self::handle_packet(self, now, from, packet);
     }
 

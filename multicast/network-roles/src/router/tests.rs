@@ -11,12 +11,12 @@ use r2p2::wire::{Extensions, Feedback, Forwarded, write_feedback};
 
 use super::*;
 
-fn worker(number: u8) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, number), 7400)
+fn worker(number: u8) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, number), 7400)
 }
 
-fn client(number: u8) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 1, number), 1000)
+fn client(number: u8) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 1, number), 1000)
 }
 
 fn at(ms: u64) -> Instant {
@@ -43,16 +43,16 @@ fn router(config: RouterConfig, workers: u8) -> Router {
 }
 
 /// Sends a request, and returns the destinations of all resulting packets.
-fn send(router: &mut Router, now: Instant, from: u8, rid: u16) -> Vec<SocketAddrV4> {
+fn send(router: &mut Router, now: Instant, from: u8, rid: u16) -> Vec<Address> {
     router.handle_packet(now, client(from), &request(rid, 5)[0]);
     drain(router)
 }
 
-fn drain(router: &mut Router) -> Vec<SocketAddrV4> {
+fn drain(router: &mut Router) -> Vec<Address> {
     std::iter::from_fn(|| router.poll_transmit()).map(|sent| sent.to).collect()
 }
 
-fn answer(router: &mut Router, now: Instant, by: SocketAddrV4, from: u8, rid: u16) -> Vec<SocketAddrV4> {
+fn answer(router: &mut Router, now: Instant, by: Address, from: u8, rid: u16) -> Vec<Address> {
     router.handle_packet(now, by, &write_feedback(&Feedback { rid, client: client(from) }));
     drain(router)
 }
@@ -116,7 +116,7 @@ fn other_choices_forward_immediately() {
     let mut shortest = router(RouterConfig { choice: Choice::ShortestQueue, ..RouterConfig::default() }, 3);
     let mut turn = router(RouterConfig { choice: Choice::RoundRobin, ..RouterConfig::default() }, 3);
     let mut random = router(RouterConfig { choice: Choice::Random, ..RouterConfig::default() }, 3);
-    let mut shares: BTreeMap<SocketAddrV4, u32> = BTreeMap::new();
+    let mut shares: BTreeMap<Address, u32> = BTreeMap::new();
     for rid in 0..300 {
         let to = send(&mut shortest, at(0), 1, rid);
         assert_eq!(to, [worker((rid % 3) as u8)]);
@@ -276,7 +276,7 @@ proptest! {
         let config = RouterConfig { bound: 2, waiting_max: 10, in_flight_max: 5, ..RouterConfig::default() };
         let mut router = Router::new(config, 7);
         let mut outboxes: Vec<Outbox> = (0..3).map(Outbox::new).collect();
-        let mut queues: Vec<Vec<(SocketAddrV4, u16)>> = vec![Vec::new(); 3];
+        let mut queues: Vec<Vec<(Address, u16)>> = vec![Vec::new(); 3];
         let mut now = at(0);
         let mut epoch = 10;
         for step in steps {

@@ -1,9 +1,8 @@
 //! The workers and the number of their unanswered requests.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -12,7 +11,7 @@ use super::Choice;
 /// Identifies one registration of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct WorkerRef {
-    pub(super) address: SocketAddrV4,
+    pub(super) address: Address,
     /// Serial number of the registration, counted over all addresses.
     number: u64,
 }
@@ -55,22 +54,22 @@ impl Workers {
     }
 
     /// Adds a worker that is never evicted.
-    pub(super) fn add_server(&mut self, address: SocketAddrV4) {
+    pub(super) fn add_server(&mut self, address: Address) {
         if let Registration::New = self.register(Instant::FAR_FUTURE, address, 0) {
             tracing::debug!(server = %address, "server added");
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (SocketAddrV4, usize)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Address, usize)> {
         self.all.iter().map(|worker| (worker.me.address, worker.unanswered))
     }
 
     /// Returns the address of a worker, if this registration is still current.
-    pub(super) fn address(&self, worker: WorkerRef) -> Option<SocketAddrV4> {
+    pub(super) fn address(&self, worker: WorkerRef) -> Option<Address> {
         self.all.iter().find(|known| known.me == worker).map(|known| known.me.address)
     }
 
-    pub(super) fn register(&mut self, now: Instant, address: SocketAddrV4, epoch: u64) -> Registration {
+    pub(super) fn register(&mut self, now: Instant, address: Address, epoch: u64) -> Registration {
         let known = self.all.iter().position(|worker| worker.me.address == address);
         if let Some(index) = known {
             if self.all[index].epoch == epoch {
@@ -88,19 +87,19 @@ impl Workers {
     }
 
     /// Records a packet from `address`, and returns whether a worker has that address.
-    pub(super) fn heard(&mut self, now: Instant, address: SocketAddrV4) -> bool {
+    pub(super) fn heard(&mut self, now: Instant, address: Address) -> bool {
         let worker = self.all.iter_mut().find(|worker| worker.me.address == address);
         worker.map(|worker| worker.heard = worker.heard.max(now)).is_some()
     }
 
-    pub(super) fn remove(&mut self, address: SocketAddrV4) -> bool {
+    pub(super) fn remove(&mut self, address: Address) -> bool {
         let before = self.all.len();
         self.all.retain(|worker| worker.me.address != address);
         self.all.len() < before
     }
 
     /// Removes the workers that were silent for `silence`, and returns their addresses.
-    pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<SocketAddrV4> {
+    pub(super) fn pop_silent(&mut self, now: Instant, silence: Duration) -> Vec<Address> {
         let silent = |worker: &Worker| worker.heard + silence <= now && !mutated!(RouterKeepsSilent);
         let gone = self.all.iter().filter(|worker| silent(worker)).map(|worker| worker.me.address).collect();
         self.all.retain(|worker| !silent(worker));
@@ -124,7 +123,7 @@ impl Workers {
     }
 
     /// Returns the worker for the next request.
-    pub(super) fn choose(&mut self) -> Option<(WorkerRef, SocketAddrV4)> {
+    pub(super) fn choose(&mut self) -> Option<(WorkerRef, Address)> {
         let chosen = match self.choice {
             Choice::Random if self.all.is_empty() => None,
             Choice::Random => Some(self.rng.random_range(0..self.all.len())),

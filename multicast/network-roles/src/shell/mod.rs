@@ -2,16 +2,16 @@
 
 use std::fmt;
 use std::io;
-use std::net::{SocketAddrV4, UdpSocket};
+use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use prost::Message as _;
-use r2p2::Instant;
 use r2p2::server::write_response;
 use r2p2::wire::{Extensions, HEADER_LEN, Header, MessageType, PAYLOAD_MAX, Packet};
+use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
@@ -122,7 +122,7 @@ pub fn start<R: Role>(
 #[derive(Debug)]
 pub struct RunningRole {
     name: &'static str,
-    address: SocketAddrV4,
+    address: Address,
     stopper: RoleStopper,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
@@ -135,7 +135,7 @@ impl RunningRole {
     }
 
     /// Returns the address of the role.
-    pub fn address(&self) -> SocketAddrV4 {
+    pub fn address(&self) -> Address {
         self.address
     }
 
@@ -245,7 +245,7 @@ struct Shell<R> {
     received: ReceiveBatch,
     outgoing: TransmitBatch,
     /// Senders and rids of the status requests in this iteration.
-    questions: Vec<(SocketAddrV4, u16)>,
+    questions: Vec<(Address, u16)>,
     counters: ShellCounters,
 }
 
@@ -312,7 +312,12 @@ impl<R: Role> Shell<R> {
                 match self.core.poll_output(now) {
                     Output::Send { to, packet } => self.outgoing.push_many(OWN, to.addresses(), packet),
                     Output::SendAs { from, to, packet } => match self.raw {
-                        Some(raw) => self.outgoing.push(raw, to, r2p2_udp::write_datagram(from, to, &packet)),
+                        Some(raw) => {
+                            // The configuration permits raw forwarding only with IPv4 addresses.
+                            if let (SocketAddr::V4(source), SocketAddr::V4(worker)) = (from.into(), to.into()) {
+                                self.outgoing.push(raw, to, r2p2_udp::write_datagram(source, worker, &packet));
+                            }
+                        }
                         None => debug_assert!(false, "the option send_as_clients is set"),
                     },
                     Output::Timeout(at) => break at,

@@ -1,7 +1,7 @@
 //! The shell with a core that forwards everything.
 
 use std::net::Ipv4Addr;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,7 +27,7 @@ struct Forwarder {
 impl Role for Forwarder {
     const NAME: &'static str = "forwarder";
 
-    fn handle_packet(&mut self, _: Instant, _: SocketAddrV4, packet: &[u8]) {
+    fn handle_packet(&mut self, _: Instant, _: Address, packet: &[u8]) {
         self.forwarded += 1;
         self.waiting.insert(0, Bytes::copy_from_slice(packet));
     }
@@ -62,11 +62,8 @@ fn bind() -> UdpSocket {
     socket
 }
 
-fn at(socket: &UdpSocket) -> SocketAddrV4 {
-    match socket.local_addr().expect("the socket is bound") {
-        SocketAddr::V4(address) => address,
-        SocketAddr::V6(_) => unreachable!("the socket is bound to an IPv4 address"),
-    }
+fn at(socket: &UdpSocket) -> Address {
+    Address::from(socket.local_addr().expect("the socket is bound"))
 }
 
 fn forwarder(to: To, greet_at: Instant) -> Forwarder {

@@ -1,11 +1,9 @@
 //! Commands of an operator to a node.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
 use prost::Message as _;
+use r2p2::Address;
 
-use super::members::is_host;
 use crate::id::{Incarnation, LogIndex, NodeId};
 use crate::membership::Addresses;
 
@@ -215,8 +213,8 @@ fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
 }
 
 /// Parses the address of a host.
-pub(super) fn host(text: &str) -> Option<SocketAddrV4> {
-    text.parse().ok().filter(|address| is_host(*address))
+pub(super) fn host(text: &str) -> Option<Address> {
+    text.parse().ok().filter(Address::is_host)
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -319,8 +317,8 @@ mod tests {
 
     use super::*;
 
-    fn at(port: u16) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 4), port)
+    fn at(port: u16) -> Address {
+        Address::v4(Ipv4Addr::new(10, 0, 0, 4), port)
     }
 
     fn all() -> Vec<AdminCommand> {

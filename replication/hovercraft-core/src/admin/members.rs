@@ -1,7 +1,6 @@
 //! Report of the members of a group.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -46,9 +45,7 @@ impl MembersReport {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let message = ReportMessage::decode(bytes).ok()?;
         let membership = Membership::parse(&message.membership)?;
-        let addresses = membership.members.values().map(|member| member.addresses);
-        let mut all = addresses.flat_map(|of| [Some(of.peers), Some(of.requests), of.group_requests]).flatten();
-        if !all.all(is_host) {
+        if !membership.members.values().flat_map(|member| member.addresses.all()).all(|at| at.is_host()) {
             return None;
         }
         let leader = u16::try_from(message.leader).ok().map(NodeId).filter(|node| membership.of_node(*node).is_some());
@@ -60,12 +57,6 @@ impl MembersReport {
     pub fn leader(&self) -> Option<(MemberId, &Member)> {
         self.membership.of_node(self.leader?)
     }
-}
-
-/// Whether the address can belong to a host.
-pub(super) fn is_host(address: SocketAddrV4) -> bool {
-    let ip = address.ip();
-    address.port() != 0 && !ip.is_multicast() && !ip.is_unspecified() && !ip.is_broadcast()
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -89,13 +80,14 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use proptest::prelude::*;
+    use r2p2::Address;
 
     use super::*;
     use crate::id::Incarnation;
     use crate::membership::Addresses;
 
     fn addresses(node: u8) -> Addresses {
-        let at = |port| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, node), port);
+        let at = |port| Address::v4(Ipv4Addr::new(10, 0, 0, node), port);
         Addresses { peers: at(3), requests: at(1), group_requests: Some(at(2)) }
     }
 
@@ -133,7 +125,7 @@ mod tests {
     fn a_report_with_an_invalid_address_is_refused() {
         let wrong: [fn(&mut Addresses); 4] = [
             |of| of.requests.set_port(0),
-            |of| of.group_requests = Some(SocketAddrV4::new(Ipv4Addr::new(239, 0, 0, 1), 5)),
+            |of| of.group_requests = Some(Address::v4(Ipv4Addr::new(239, 0, 0, 1), 5)),
             |of| of.peers.set_ip(Ipv4Addr::UNSPECIFIED),
             |of| of.requests.set_ip(Ipv4Addr::BROADCAST),
         ];

@@ -1,9 +1,8 @@
 //! Answers of a node to commands.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
 use prost::Message as _;
+use r2p2::Address;
 
 use super::command::{VERSION, host};
 use crate::id::{MemberId, NodeId};
@@ -66,7 +65,7 @@ pub struct LeaderHint {
     /// The leader.
     pub node: NodeId,
     /// Address at which it receives requests for itself alone.
-    pub requests: SocketAddrV4,
+    pub requests: Address,
 }
 
 impl AdminReply {
@@ -159,7 +158,7 @@ mod tests {
 
     #[test]
     fn replies_are_decoded_unchanged() {
-        let leader = LeaderHint { node: NodeId(3), requests: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7420) };
+        let leader = LeaderHint { node: NodeId(3), requests: Address::v4(Ipv4Addr::LOCALHOST, 7420) };
         let refusal = Refusal { reason: RefusalReason::NotLeader, text: "n3 leads".into(), leader: Some(leader) };
         for reply in [
             AdminReply::Accepted { epoch: 0, member: None },

@@ -1,8 +1,7 @@
 //! Answers to clients.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
+use r2p2::Address;
 use r2p2::server::write_response;
 use r2p2::wire::{ClientKey, Extensions, ReplyStatus, SEAL_LEN, write_drop_for};
 
@@ -42,7 +41,7 @@ impl Answer<'_> {
         (cluster, epoch): (ClusterId, u64),
         packet_max: usize,
         counters: &mut ApplierCounters,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) {
         let key = ClientKey::of_answer(request.key);
         let extensions = match (request.session, self.status) {
@@ -71,7 +70,7 @@ impl Answer<'_> {
 pub(super) fn drop_request(
     request: &RequestHead,
     counters: &mut ApplierCounters,
-    send: &mut dyn FnMut(SocketAddrV4, Bytes),
+    send: &mut dyn FnMut(Address, Bytes),
 ) {
     send(request.client, write_drop_for(request.rid, ClientKey::of_answer(request.key)));
     counters.drops_sent += 1;

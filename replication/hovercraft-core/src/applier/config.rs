@@ -1,7 +1,6 @@
 //! Configuration of an [`Applier`](super::Applier).
 
-use std::net::SocketAddrV4;
-
+use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, PAYLOAD_MAX};
 
 use crate::id::NodeId;
@@ -26,7 +25,7 @@ pub struct ApplierConfig {
     /// see [`Applier::flush_feedback`].
     ///
     /// [`Applier::flush_feedback`]: super::Applier::flush_feedback
-    pub forwarders: Vec<SocketAddrV4>,
+    pub forwarders: Vec<Address>,
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
     /// a new one, different from that of the node core, which answers from the same address.
     pub feedback_epoch: u64,

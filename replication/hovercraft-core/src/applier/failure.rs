@@ -1,10 +1,9 @@
 //! Errors of the applier.
 
 use std::any::Any;
-use std::net::SocketAddrV4;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use r2p2::Digest;
+use r2p2::{Address, Digest};
 use thiserror::Error;
 
 use crate::entry::RequestHead;
@@ -25,7 +24,7 @@ pub struct ApplyPanic {
     /// The request's identity.
     pub identity: Digest,
     /// Address of the client that sent it.
-    pub client: SocketAddrV4,
+    pub client: Address,
     /// The first bytes of its body.
     pub body_start: Box<[u8]>,
     /// Message of the panic.

@@ -328,10 +328,10 @@ impl BlockReader<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
     use bytes::Bytes;
-    use r2p2::{Digest, Instant};
+    use r2p2::{Address, Digest, Instant};
 
     use super::super::{ApplierConfig, Committed, Work};
     use super::*;
@@ -344,7 +344,7 @@ mod tests {
         let len = 200_000_u32;
         let request = |body: Vec<u8>| {
             let request = RequestHead {
-                client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9),
+                client: Address::v4(Ipv4Addr::LOCALHOST, 9),
                 rid: 1,
                 session: None,
                 identity: Digest(1),

@@ -15,14 +15,13 @@ mod unacknowledged;
 mod upkeep;
 mod work;
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use answer::Answer;
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::feedback::Outbox;
 use r2p2::wire::{Feedback, ReplyStatus, Session};
+use r2p2::{Address, Instant};
 
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
@@ -59,7 +58,7 @@ pub struct Applier<S> {
     epoch: u64,
     /// Feedback for the forwarders.
     feedback: Outbox,
-    forwarders: Vec<SocketAddrV4>,
+    forwarders: Vec<Address>,
     /// Reused for every reply, so that its memory is allocated once.
     reply: Reply,
     /// The pending timers, which are replicated, and the messages of the present entry.
@@ -130,7 +129,7 @@ impl<S: StateMachine> Applier<S> {
     /// - After a failed [`Applier::restore`].
     /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
-    pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(SocketAddrV4, Bytes)) -> Result<Effect, ApplyPanic> {
+    pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
         if matches!(work, Work::Reset) {
             return Ok(self.reset());
         }
@@ -184,7 +183,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Sends feedback to gateways and routers about the requests answered since the last call. To
     /// be called after a batch of work.
-    pub fn flush_feedback(&mut self, send: &mut dyn FnMut(SocketAddrV4, Bytes)) {
+    pub fn flush_feedback(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
         if self.feedback.is_fresh() {
             let forwarders = &self.forwarders;
             self.feedback.flush(&mut |packet| forwarders.iter().for_each(|to| send(*to, packet.clone())));
@@ -282,11 +281,7 @@ impl<S: StateMachine> Applier<S> {
         &self.sessions
     }
 
-    fn apply(
-        &mut self,
-        committed: &Committed,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
-    ) -> Result<Effect, ApplyPanic> {
+    fn apply(&mut self, committed: &Committed, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
         let Committed { index, entry, ref body, replayed } = *committed;
         let entry = &Entry { replier: if replayed { NodeId::NONE } else { entry.replier }, ..entry };
         assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
@@ -359,7 +354,7 @@ impl<S: StateMachine> Applier<S> {
         index: LogIndex,
         entry: &Entry,
         nonce: Option<Session>,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) -> Effect {
         // The request states the expiry time that the client has chosen in place of a seq.
         let own_expiry = Duration::from_nanos(nonce.map_or(0, |nonce| nonce.first_unacked));
@@ -380,7 +375,7 @@ impl<S: StateMachine> Applier<S> {
         time: Instant,
         entry: &Entry,
         body: &Bytes,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) -> Result<Effect, ApplyPanic> {
         let answers = entry.replier == self.me;
         if entry.read_only && !answers {
@@ -441,12 +436,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Executes and answers a read that has no log entry of its own, on the present state.
-    fn answer_read(
-        &mut self,
-        request: &RequestHead,
-        body: &Bytes,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
-    ) -> Effect {
+    fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
         let index = self.applied;
         let client = request.session.map(|session| ClientId(session.client));
         let context = self.context(index, self.sessions.time(), client);
@@ -465,7 +455,7 @@ impl<S: StateMachine> Applier<S> {
         index: LogIndex,
         entry: &Entry,
         admission: Admission,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) -> Effect {
         let answers = entry.replier == self.me;
         match admission {
@@ -494,7 +484,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Answers a retransmission from the session table. The retransmission has no log entry, so it
     /// must not change the table.
-    fn answer_again(&mut self, request: &RequestHead, send: &mut dyn FnMut(SocketAddrV4, Bytes)) -> Effect {
+    fn answer_again(&mut self, request: &RequestHead, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
         let effect = match request
             .session
             .map(|session| (session, self.sessions.lookup(session.client, request.key, session.seq)))
@@ -522,7 +512,7 @@ impl<S: StateMachine> Applier<S> {
         &mut self,
         request: &RequestHead,
         remembered: &Remembered,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) {
         let answer = match remembered {
             Remembered::Reply(CachedReply { index, status, body }) => {
@@ -536,7 +526,7 @@ impl<S: StateMachine> Applier<S> {
         self.answer(request, answer, send);
     }
 
-    fn answer(&mut self, request: &RequestHead, answer: Answer<'_>, send: &mut dyn FnMut(SocketAddrV4, Bytes)) {
+    fn answer(&mut self, request: &RequestHead, answer: Answer<'_>, send: &mut dyn FnMut(Address, Bytes)) {
         answer.send(request, self.origin(), self.packet_max, &mut self.counters, send);
     }
 }

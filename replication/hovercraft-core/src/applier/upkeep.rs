@@ -1,12 +1,10 @@
 //! Timers, callbacks of sessions, and messages to clients: everything that a service does beside
 //! answering requests (protocol.md §5.9 to §5.11).
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
+use r2p2::{Address, Instant};
 
 use super::answer::Answer;
 use super::failure::{ApplyPanic, catch};
@@ -109,7 +107,7 @@ impl<S: StateMachine> Applier<S> {
         time: Instant,
         entry: &Entry,
         body: &Bytes,
-        send: &mut dyn FnMut(SocketAddrV4, Bytes),
+        send: &mut dyn FnMut(Address, Bytes),
     ) -> Result<Effect, ApplyPanic> {
         let upkeep = Upkeep::parse(body).expect("the node core has parsed the upkeep");
         if let Some(zero) = upkeep.clock {
@@ -142,7 +140,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Puts the messages that an entry has caused into the outbox. The replier of the entry sends them.
-    pub(super) fn post(&mut self, index: LogIndex, entry: &Entry, send: &mut dyn FnMut(SocketAddrV4, Bytes)) {
+    pub(super) fn post(&mut self, index: LogIndex, entry: &Entry, send: &mut dyn FnMut(Address, Bytes)) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
             let Some((address, owner)) = self.sessions.owner(client) else {
                 self.counters.messages_without_session += 1;
@@ -161,7 +159,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Repeats unacknowledged messages: those that are due at `now`, or with `all` those of every client.
-    pub(super) fn repeat(&mut self, now: Instant, all: bool, send: &mut dyn FnMut(SocketAddrV4, Bytes)) -> Effect {
+    pub(super) fn repeat(&mut self, now: Instant, all: bool, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
         let (sessions, counters) = (&self.sessions, &mut self.counters);
         let (cluster, packet_max) = (self.settings.cluster, self.packet_max);
         self.unacknowledged.repeat(now, all, REPEATED_MAX, &mut |message| {

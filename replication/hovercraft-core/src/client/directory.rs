@@ -1,7 +1,8 @@
 //! The nodes of a group, as far as a client knows them.
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
+
+use r2p2::Address;
 
 use crate::id::NodeId;
 use crate::membership::Membership;
@@ -14,14 +15,14 @@ const LEARNT_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Receivers {
     /// An IP multicast address. The network makes the copies.
-    Multicast(SocketAddrV4),
+    Multicast(Address),
     /// The address of each receiver. The client sends the copies.
-    Unicast(Vec<SocketAddrV4>),
+    Unicast(Vec<Address>),
 }
 
 impl Receivers {
     /// Addresses to which the client sends.
-    pub fn addresses(&self) -> &[SocketAddrV4] {
+    pub fn addresses(&self) -> &[Address] {
         match self {
             Self::Multicast(address) => std::slice::from_ref(address),
             Self::Unicast(addresses) => addresses,
@@ -34,17 +35,17 @@ impl Receivers {
 pub(super) struct Directory {
     epoch: u64,
     /// The voters, each with the address for requests to it alone.
-    nodes: Vec<(NodeId, SocketAddrV4)>,
+    nodes: Vec<(NodeId, Address)>,
     group: Receivers,
     group_stays: bool,
     /// The addresses in the client's configuration. They are the last resort, and never removed.
-    seeds: Vec<SocketAddrV4>,
+    seeds: Vec<Address>,
     /// Other addresses, in the order in which they were learnt.
-    learnt: VecDeque<SocketAddrV4>,
+    learnt: VecDeque<Address>,
 }
 
 impl Directory {
-    pub(super) fn new(epoch: u64, nodes: Vec<(NodeId, SocketAddrV4)>, group: Receivers, group_stays: bool) -> Self {
+    pub(super) fn new(epoch: u64, nodes: Vec<(NodeId, Address)>, group: Receivers, group_stays: bool) -> Self {
         let seeds = nodes.iter().map(|(_, address)| *address).collect();
         Self { epoch, nodes, group, group_stays, seeds, learnt: VecDeque::new() }
     }
@@ -82,12 +83,12 @@ impl Directory {
         self.epoch
     }
 
-    pub(super) fn nodes(&self) -> &[(NodeId, SocketAddrV4)] {
+    pub(super) fn nodes(&self) -> &[(NodeId, Address)] {
         &self.nodes
     }
 
     /// Addresses for requests to a single node.
-    pub(super) fn addresses(&self) -> Vec<SocketAddrV4> {
+    pub(super) fn addresses(&self) -> Vec<Address> {
         self.nodes.iter().map(|(_, address)| *address).collect()
     }
 
@@ -97,7 +98,7 @@ impl Directory {
 
     /// Returns one address out of all nodes that the client has ever known. Successive values of
     /// `turn` visit each address once, the latest first, and then start again.
-    pub(super) fn known(&self, turn: usize) -> Option<SocketAddrV4> {
+    pub(super) fn known(&self, turn: usize) -> Option<Address> {
         let turn = turn.checked_rem(self.known_len())?;
         self.learnt.iter().rev().chain(&self.seeds).nth(turn).copied()
     }
@@ -115,9 +116,9 @@ mod tests {
     use crate::id::{Incarnation, MemberId};
     use crate::membership::Addresses;
 
-    fn at(node: u16, port: u16) -> SocketAddrV4 {
+    fn at(node: u16, port: u16) -> Address {
         let [high, low] = node.to_be_bytes();
-        SocketAddrV4::new(Ipv4Addr::new(10, 0, high, low), port)
+        Address::v4(Ipv4Addr::new(10, 0, high, low), port)
     }
 
     fn membership(epoch: u64, nodes: impl IntoIterator<Item = u16>) -> Membership {
@@ -133,7 +134,7 @@ mod tests {
         Directory::new(0, vec![(NodeId(1), at(1, 1)), (NodeId(2), at(2, 1))], group, false)
     }
 
-    fn known(directory: &Directory) -> Vec<SocketAddrV4> {
+    fn known(directory: &Directory) -> Vec<Address> {
         (0..directory.known_len()).filter_map(|turn| directory.known(turn)).collect()
     }
 
@@ -177,7 +178,7 @@ mod tests {
 
     #[test]
     fn a_multicast_address_does_not_change() {
-        let group = Receivers::Multicast(SocketAddrV4::new(Ipv4Addr::new(239, 1, 1, 1), 5));
+        let group = Receivers::Multicast(Address::v4(Ipv4Addr::new(239, 1, 1, 1), 5));
         let mut directory = Directory::new(0, vec![(NodeId(1), at(1, 1))], group.clone(), false);
         assert!(directory.learn(&membership(2, [4, 5, 6])));
         assert_eq!(directory.group(), &group);

@@ -9,13 +9,11 @@
 //! So every node can be replaced, one after the other or while no client is active, as long as one
 //! node that the client knows is still there.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::client::{
     Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, Kind, SubmitError, Target, Ticket,
 };
+use r2p2::{Address, Instant};
 
 use super::directory::{Directory, Receivers};
 use super::search::{Search, SearchCounters};
@@ -36,7 +34,7 @@ pub struct Contacts {
     /// client then asks for the members as soon as it receives an answer.
     pub epoch: u64,
     /// Nodes with their addresses for requests to a single node. One running node is sufficient.
-    pub nodes: Vec<(NodeId, SocketAddrV4)>,
+    pub nodes: Vec<(NodeId, Address)>,
     /// Destinations of requests that are meant for all nodes.
     pub group: Receivers,
     /// Whether `group` is the address of a gateway or router, which does not change with the
@@ -67,7 +65,7 @@ pub enum Recipient {
     /// All [addresses](Receivers::addresses) of [`Endpoint::group`] at this time.
     Group,
     /// One node.
-    Address(SocketAddrV4),
+    Address(Address),
 }
 
 impl Endpoint {
@@ -98,7 +96,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// See [`Client::submit_admin`].
-    pub fn submit_admin(&mut self, now: Instant, node: SocketAddrV4, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(now, node, body)
     }
 
@@ -128,7 +126,7 @@ impl Endpoint {
     }
 
     /// See [`Client::handle_datagram`].
-    pub fn handle_datagram(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.core.handle_datagram(now, from, packet);
     }
 
@@ -170,7 +168,7 @@ impl Endpoint {
     }
 
     /// The nodes with their addresses for requests to a single node, as far as this client knows.
-    pub fn nodes(&self) -> &[(NodeId, SocketAddrV4)] {
+    pub fn nodes(&self) -> &[(NodeId, Address)] {
         self.directory.nodes()
     }
 

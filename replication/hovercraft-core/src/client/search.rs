@@ -5,11 +5,10 @@
 //! its own cluster answers any longer.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::Instant;
 use r2p2::client::{Client, Completion, Outcome, Ticket};
+use r2p2::{Address, Instant};
 
 use super::directory::Directory;
 use crate::admin::{AdminCommand, MembersReport};
@@ -233,7 +232,7 @@ impl Search {
         }
     }
 
-    fn ask(&mut self, now: Instant, core: &mut Client, node: SocketAddrV4) {
+    fn ask(&mut self, now: Instant, core: &mut Client, node: Address) {
         // If the client core has no room, the question is sent in a later turn.
         if let Ok(ticket) = core.submit_admin(now, node, AdminCommand::Members.encode()) {
             self.asked.insert(ticket, now + PATIENCE);

@@ -1,14 +1,14 @@
 //! Tests of the search for members, with hand-made answers.
 
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::client::{ClientConfig, Completion, Kind, Outcome};
 use r2p2::server::write_response;
 use r2p2::wire::{Extensions, Header, Packet, Session};
+use r2p2::{Address, Instant};
 
 use super::*;
 use crate::NodeId;
@@ -152,7 +152,7 @@ fn without_answers_all_known_nodes_are_asked() {
 fn during_a_long_silence_the_client_asks_rarely() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 1);
     world.submit();
-    let mut questions: Vec<SocketAddrV4> = Vec::new();
+    let mut questions: Vec<Address> = Vec::new();
     let end = world.now + Duration::from_secs(9);
     while world.now < end {
         let sent = world.questions();
@@ -225,12 +225,12 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
     assert_eq!(world.sent_cluster(), Some(other.0));
 }
 
-fn at(node: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, node as u8), 1)
+fn at(node: u16) -> Address {
+    Address::v4(Ipv4Addr::new(10, 0, 0, node as u8), 1)
 }
 
-fn group_at(node: u16) -> SocketAddrV4 {
-    SocketAddrV4::new(*at(node).ip(), 2)
+fn group_at(node: u16) -> Address {
+    Address::new(at(node).ip(), 2)
 }
 
 fn ids(world: &World) -> Vec<u16> {
@@ -358,8 +358,8 @@ impl World {
 
     /// The nodes that the client has asked for the members since the last call, each once. The last
     /// question can be answered.
-    fn questions(&mut self) -> Vec<SocketAddrV4> {
-        let mut asked: Vec<SocketAddrV4> = Vec::new();
+    fn questions(&mut self) -> Vec<Address> {
+        let mut asked: Vec<Address> = Vec::new();
         let is_question = |sent: &mut Sent| sent.header.extensions.admin;
         for sent in self.sent.extract_if(.., is_question) {
             if let Recipient::Address(to) = sent.to
@@ -380,7 +380,7 @@ impl World {
     /// Answers the last question in the name of node `from`.
     fn report(&mut self, from: u16, epoch: u64, nodes: &[u16]) {
         let voter = |node: &u16| {
-            let peers = SocketAddrV4::new(*at(*node).ip(), 3);
+            let peers = Address::new(at(*node).ip(), 3);
             let addresses = Addresses { peers, requests: at(*node), group_requests: Some(group_at(*node)) };
             (MemberId::new(NodeId(*node), Incarnation(1)), addresses)
         };

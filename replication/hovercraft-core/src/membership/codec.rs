@@ -1,9 +1,10 @@
 //! Encoding of a membership in the log, in messages and in snapshots. It is protobuf, because
 //! programs of other versions read it.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use prost::Message;
+use r2p2::Address;
 
 use super::{Addresses, MEMBERS_MAX, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
@@ -34,6 +35,9 @@ struct MemberProto {
     requests: u64,
     #[prost(fixed64, optional, tag = "5")]
     group_requests: Option<u64>,
+    /// The IPv6 addresses among those three, 16 bytes each.
+    #[prost(bytes = "vec", tag = "6")]
+    ipv6: Vec<u8>,
 }
 
 const ROLES: [MemberRole; 5] = [
@@ -52,6 +56,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
         peers: address_word(member.addresses.peers),
         requests: address_word(member.addresses.requests),
         group_requests: member.addresses.group_requests.map(address_word),
+        ipv6: member.addresses.all().filter(|at| at.ipv4().is_none()).flat_map(|at| at.ipv6().octets()).collect(),
     });
     MembershipProto {
         epoch: membership.epoch,
@@ -74,6 +79,8 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     for member in &proto.members {
         let id = id(member.id)?;
         let role = *ROLES.get((member.role as usize).checked_sub(1)?)?;
+        let mut ipv6 = member.ipv6.as_chunks().0.iter();
+        let mut address_of = |word| address_of(word, &mut ipv6);
         let addresses = Addresses {
             peers: address_of(member.peers)?,
             requests: address_of(member.requests)?,
@@ -98,14 +105,20 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
     complete.then_some(membership)
 }
 
-/// An address in one word, as messages and memberships carry it.
-pub(crate) fn address_word(address: SocketAddrV4) -> u64 {
-    u64::from(u32::from(*address.ip())) << 16 | u64::from(address.port())
+/// Marks a word that has only the port of an IPv6 address.
+const IPV6: u64 = 1 << 48;
+
+fn address_word(address: Address) -> u64 {
+    if address.ipv4().is_some() { address.word() } else { IPV6 | u64::from(address.port()) }
 }
 
-/// Decodes [`address_word`].
-pub(crate) fn address_of(word: u64) -> Option<SocketAddrV4> {
-    (word >> 48 == 0).then(|| SocketAddrV4::new(Ipv4Addr::from((word >> 16) as u32), word as u16))
+/// Decodes [`address_word`]. An IPv6 address is the next one of `ipv6`.
+fn address_of<'a>(word: u64, ipv6: &mut impl Iterator<Item = &'a [u8; 16]>) -> Option<Address> {
+    match u32::try_from(word >> 16) {
+        Ok(ip) => Some(Address::v4(Ipv4Addr::from(ip), word as u16)),
+        Err(_) if word >> 16 == IPV6 >> 16 => Some(Address::new(*ipv6.next()?, word as u16)),
+        Err(_) => None,
+    }
 }
 
 fn id(raft: u64) -> Option<MemberId> {

@@ -23,9 +23,9 @@ mod error;
 mod steps;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 
-pub(crate) use codec::{address_of, address_word};
+use r2p2::Address;
+
 pub use error::ChangeError;
 pub use steps::MEMBERS_MAX;
 
@@ -72,11 +72,18 @@ pub enum MemberRole {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Addresses {
     /// Address at which it receives messages from other nodes, and from which it sends to them.
-    pub peers: SocketAddrV4,
+    pub peers: Address,
     /// Address at which it receives requests for itself alone, and from which it answers clients.
-    pub requests: SocketAddrV4,
+    pub requests: Address,
     /// Address at which it receives requests for all nodes, if the network has no multicast.
-    pub group_requests: Option<SocketAddrV4>,
+    pub group_requests: Option<Address>,
+}
+
+impl Addresses {
+    /// Returns the addresses: `peers`, `requests`, and `group_requests` if there is one.
+    pub fn all(self) -> impl Iterator<Item = Address> {
+        [self.peers, self.requests].into_iter().chain(self.group_requests)
+    }
 }
 
 impl MemberRole {

@@ -1,12 +1,13 @@
 use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
+use r2p2::Address;
 
 use super::*;
 
 fn addresses(node: u16) -> Addresses {
-    let at = |port| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, node as u8), port);
+    let at = |port| Address::v4(Ipv4Addr::new(10, 0, 0, node as u8), port);
     Addresses { peers: at(1), requests: at(2), group_requests: node.is_multiple_of(2).then(|| at(3)) }
 }
 

@@ -113,7 +113,7 @@ impl Bodies {
         for _ in 0..found_count {
             let has_session = from.bool()?;
             let bytes = from.array()?;
-            let head = parse_head(&bytes, has_session).ok_or(MessageError::BadValue("request"))?;
+            let head = parse_head(&bytes, has_session);
             if from.u64()? != mix_bytes(&bytes) && !mutated!(FetchedHeadUnchecked) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }

@@ -1,9 +1,10 @@
 //! The answer of a member that was found at a new address (protocol.md §7.14).
 
 use network_roles::message::Writer;
+use r2p2::Address;
 
 use super::{MessageError, Reader};
-use crate::membership::{Addresses, address_of, address_word};
+use crate::membership::Addresses;
 
 /// A member's proof that it receives messages at a new address.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,17 +19,15 @@ impl Located {
     pub(super) fn emit(&self, to: &mut Writer) {
         let Addresses { peers, requests, group_requests } = self.addresses;
         to.u64(self.proof);
-        to.u64(address_word(peers));
-        to.u64(address_word(requests));
-        to.u64(group_requests.map_or(0, address_word));
+        for address in [peers, requests, group_requests.unwrap_or(Address::NONE)] {
+            to.bytes(&address.to_bytes());
+        }
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let proof = from.u64()?;
-        let words = [from.u64()?, from.u64()?, from.u64()?];
-        let address = |word| address_of(word).ok_or(MessageError::BadValue("address"));
-        let group_requests = if words[2] == 0 { None } else { Some(address(words[2])?) };
-        let addresses = Addresses { peers: address(words[0])?, requests: address(words[1])?, group_requests };
+        let [peers, requests, group] = [from.array()?, from.array()?, from.array()?].map(Address::from_bytes);
+        let addresses = Addresses { peers, requests, group_requests: (group != Address::NONE).then_some(group) };
         Ok(Self { proof, addresses })
     }
 }

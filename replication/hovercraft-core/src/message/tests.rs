@@ -1,8 +1,8 @@
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
 use r2p2::wire::Session;
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use super::*;
 use crate::entry::{Entry, EntryKind, RequestHead};
@@ -149,7 +149,7 @@ prop_compose! {
         session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())), key in any::<u32>(),
     ) -> RequestHead {
         RequestHead {
-            client: SocketAddrV4::new(Ipv4Addr::from(ip), port),
+            client: Address::v4(Ipv4Addr::from(ip), port),
             rid,
             session: session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked }),
             identity: Digest(identity),

@@ -24,10 +24,9 @@
 //! to them do.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::{Instant, RttEstimator};
+use r2p2::{Address, Instant, RttEstimator};
 
 use super::Node;
 use super::output::Destination;
@@ -429,7 +428,7 @@ impl Node {
 
     /// The address that counts as the sender of a message. Of an armed Append that the aggregator
     /// has passed on, that is the address of its leader.
-    pub(super) fn effective_sender(&self, from: SocketAddrV4, envelope: &Envelope, message: &Message) -> SocketAddrV4 {
+    pub(super) fn effective_sender(&self, from: Address, envelope: &Envelope, message: &Message) -> Address {
         let is_passed_on = self.config.unicast
             && self.has_aggregator()
             && self.config.aggregator == Some(from)

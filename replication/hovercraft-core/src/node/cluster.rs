@@ -5,8 +5,8 @@
 //! ([`Node::recover`]). The node ignores messages of other clusters, and reports each cluster once.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 
+use r2p2::Address;
 use r2p2::server::Misdirected;
 
 use super::Node;
@@ -100,7 +100,7 @@ impl Node {
 
     /// Whether a message can be of this node's group and cluster. Others are counted, and reported
     /// once.
-    pub(super) fn is_of_this_cluster(&mut self, from: SocketAddrV4, envelope: &Envelope) -> bool {
+    pub(super) fn is_of_this_cluster(&mut self, from: Address, envelope: &Envelope) -> bool {
         if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
             self.counters.peer_messages_ignored_other_group += 1;
         } else if !self.belonging.id.agrees_with(envelope.cluster) && !mutated!(OtherClusterHeard) {
@@ -130,7 +130,7 @@ impl Node {
         }
     }
 
-    fn report_neighbour(&mut self, from: SocketAddrV4, group: GroupId, other: ClusterId) {
+    fn report_neighbour(&mut self, from: Address, group: GroupId, other: ClusterId) {
         let neighbours = &mut self.belonging.neighbours;
         if neighbours.len() < NEIGHBOURS_MAX && neighbours.insert((group, other)) {
             tracing::warn!(

@@ -2,13 +2,12 @@
 //! a worker, and the requests that it has refused or answered without executing them. The applier
 //! reports the requests that it executes.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::feedback;
 use r2p2::wire::{Feedback, NodeAddresses, write_nodes};
+use r2p2::{Address, Instant};
 
 use super::Node;
 use super::outbox::Outbox;
@@ -22,7 +21,7 @@ const ANNOUNCE_EVERY: Duration = Duration::from_millis(250);
 /// The gateways and routers in front of this node, and the reports for them.
 #[derive(Debug)]
 pub(super) struct Forwarders {
-    addresses: Vec<SocketAddrV4>,
+    addresses: Vec<Address>,
     /// Finished requests that were not reported yet.
     finished: feedback::Outbox,
     /// When to report the members, or this node as a worker, the next time.
@@ -69,7 +68,7 @@ impl Forwarders {
     }
 }
 
-fn send_to_all(addresses: &[SocketAddrV4], packet: &Bytes, outbox: &mut Outbox) {
+fn send_to_all(addresses: &[Address], packet: &Bytes, outbox: &mut Outbox) {
     for to in addresses {
         outbox.send_to_client(*to, packet.clone());
     }

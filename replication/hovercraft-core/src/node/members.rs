@@ -10,9 +10,7 @@
 //! but never counts by an answer. Nodes tell each other only *committed* memberships, so an epoch
 //! that a node was told always means the same members.
 
-use std::net::SocketAddrV4;
-
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::Node;
 use super::output::{Destination, Output, StopReason};
@@ -94,11 +92,11 @@ impl Node {
 
     /// Whether a message may be processed. Its sender must be a member, at the member's address,
     /// and the process that this node has heard before (§7.5).
-    pub(super) fn is_welcome(&mut self, from: SocketAddrV4, envelope: &Envelope, message: &Message) -> bool {
+    pub(super) fn is_welcome(&mut self, from: Address, envelope: &Envelope, message: &Message) -> bool {
         let sender = envelope.from;
         let has_moved = self.roster.is_relocated(sender, from);
         let is_member = |membership: &Membership| {
-            let is_there = |known: SocketAddrV4| known == from || has_moved || mutated!(AnyAddressAccepted);
+            let is_there = |known: Address| known == from || has_moved || mutated!(AnyAddressAccepted);
             membership.get(sender).is_some_and(|member| is_there(member.addresses.peers))
         };
         if !self.listened().any(is_member) {
@@ -137,7 +135,7 @@ impl Node {
 
     /// Handles a message from a stranger. It may be a new member that this node does not know yet,
     /// or a former member that does not know that it was removed.
-    pub(super) fn handle_stranger(&mut self, from: SocketAddrV4, envelope: &Envelope, message: &Message) {
+    pub(super) fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message) {
         self.counters.peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
             self.handle_members(envelope.from.node(), membership, true);

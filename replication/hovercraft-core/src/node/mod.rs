@@ -104,11 +104,10 @@ mod status;
 mod upkeep;
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 
-use r2p2::Instant;
 use r2p2::reassembly::Reassembler;
 use r2p2::server::{Server, Via};
+use r2p2::{Address, Instant};
 
 use self::cluster::Belonging;
 use self::election::Election;
@@ -288,7 +287,7 @@ impl Node {
     }
 
     /// Handles a datagram that arrived where clients send requests.
-    pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: SocketAddrV4, packet: &[u8]) {
+    pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
         if self.is_stopped {
             return;
         }
@@ -298,7 +297,7 @@ impl Node {
     }
 
     /// Handles a datagram that arrived where other nodes and the aggregator send their messages.
-    pub fn handle_peer_packet(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
         if self.is_stopped {
             return;
         }

@@ -10,9 +10,8 @@
 //! that the configuration or a name server states now ([`Node::handle_address`]).
 
 use std::hash::Hasher;
-use std::net::SocketAddrV4;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use siphasher::sip::SipHasher13;
 
 use super::Node;
@@ -42,7 +41,7 @@ impl Node {
 
     /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it cannot
     /// be one that has moved.
-    pub(super) fn locate(&mut self, from: SocketAddrV4, envelope: &Envelope) -> bool {
+    pub(super) fn locate(&mut self, from: Address, envelope: &Envelope) -> bool {
         let sender = envelope.from;
         let is_member = self.listens_to(sender) && self.roster.boot_id(sender) == Some(envelope.boot_id);
         if !is_member || !self.cluster().is_complete() || envelope.cluster != self.cluster() {
@@ -68,7 +67,7 @@ impl Node {
     }
 
     /// Proves to a node that this one receives messages where it has sent the number.
-    pub(super) fn answer_locate(&mut self, node: NodeId, at: SocketAddrV4, proof: u64) {
+    pub(super) fn answer_locate(&mut self, node: NodeId, at: Address, proof: u64) {
         if let Some(addresses) = self.own_addresses() {
             let located = Message::Located(Located { proof, addresses });
             self.outbox.send(Destination::Peer { node, at }, 0, &located);
@@ -76,7 +75,7 @@ impl Node {
     }
 
     /// Handles a member's proof. From now on this node sends to its new address.
-    pub(super) fn handle_located(&mut self, from: SocketAddrV4, envelope: &Envelope, located: &Located) {
+    pub(super) fn handle_located(&mut self, from: Address, envelope: &Envelope, located: &Located) {
         let member = envelope.from;
         if located.proof != self.proof(member, from) || !self.listens_to(member) {
             self.counters.peer_messages_ignored_unexpected += 1;
@@ -115,11 +114,10 @@ impl Node {
     }
 
     /// The number that a member must return from an address. Only this process can compute it.
-    fn proof(&self, member: MemberId, at: SocketAddrV4) -> u64 {
+    fn proof(&self, member: MemberId, at: Address) -> u64 {
         let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
-        hasher.write_u32(u32::from(*at.ip()));
-        hasher.write_u16(at.port());
+        hasher.write(&at.to_bytes());
         hasher.finish()
     }
 }

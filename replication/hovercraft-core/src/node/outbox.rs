@@ -2,9 +2,9 @@
 //! them.
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
+use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
 use r2p2::wire::{ClientKey, Extensions, HEADER_LEN, MessageType, PAYLOAD_MAX, Policy};
@@ -115,12 +115,12 @@ impl Outbox {
     }
 
     /// Sends a datagram to a client, gateway or router.
-    pub(super) fn send_to_client(&mut self, to: SocketAddrV4, packet: Bytes) {
+    pub(super) fn send_to_client(&mut self, to: Address, packet: Bytes) {
         self.push(Output::Client { to, packet });
     }
 
     /// Answers the request `rid` of a client.
-    pub(super) fn respond(&mut self, to: SocketAddrV4, rid: u16, extensions: Extensions, body: &[u8]) {
+    pub(super) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
         let extensions = Extensions { cluster, ..extensions };
         self.write_response(to, rid, extensions, body, CLIENT_PACKET_MAX);
@@ -133,7 +133,7 @@ impl Outbox {
         self.write_response(request.from, request.rid, extensions, body, self.packet_max.min(CLIENT_PACKET_MAX));
     }
 
-    fn write_response(&mut self, to: SocketAddrV4, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {
+    fn write_response(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {
         let written = write_response(rid, extensions, body, packet_max, &mut |packet| {
             self.outputs.push_back(Output::Client { to, packet });
         });

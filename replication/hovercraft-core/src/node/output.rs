@@ -1,10 +1,8 @@
 //! Outputs of the node core: the work that it gives to its driver.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::wire::ClientKey;
+use r2p2::{Address, Instant};
 
 use crate::applier::Work;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -25,7 +23,7 @@ pub enum Output {
     /// Send a datagram to a client, from the socket on which this node receives unicast requests.
     Client {
         /// The client's address.
-        to: SocketAddrV4,
+        to: Address,
         /// The UDP payload.
         packet: Bytes,
     },
@@ -56,14 +54,14 @@ pub enum Destination {
         /// Its id.
         node: NodeId,
         /// Its address.
-        at: SocketAddrV4,
+        at: Address,
     },
     /// All other nodes and, if there is one, the aggregator: by IP multicast, or one copy each.
     Group,
     /// The aggregator.
     Aggregator {
         /// Its address.
-        at: SocketAddrV4,
+        at: Address,
     },
 }
 
@@ -71,7 +69,7 @@ pub enum Destination {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AdminRequest {
     /// Address of the sender.
-    pub from: SocketAddrV4,
+    pub from: Address,
     /// The sender's request id.
     pub rid: u16,
     /// The key with which the sender has proved itself. Without one, the network is trusted, and the

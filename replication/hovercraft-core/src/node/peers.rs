@@ -1,10 +1,8 @@
 //! Messages between nodes: which ones are accepted, and which module handles them.
 
-use std::net::SocketAddrV4;
-
 use r2p2::reassembly::ReassemblyLimits;
 use r2p2::wire::{MessageType, Packet};
-use r2p2::{Instant, Recurring};
+use r2p2::{Address, Instant, Recurring};
 
 use super::Node;
 use super::counters::Counters;
@@ -47,7 +45,7 @@ pub(super) struct Refused {
 impl Node {
     /// Handles a datagram from another node or the aggregator. Everything that is not accepted is
     /// counted by its reason, and reported if it persists.
-    pub(super) fn receive_from_peer(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    pub(super) fn receive_from_peer(&mut self, now: Instant, from: Address, packet: &[u8]) {
         let count = |counters: &Counters| {
             let malformed = counters.peer_packets_malformed + counters.peer_messages_ignored_malformed;
             (counters.peer_messages_ignored_unknown_sender, malformed)
@@ -75,7 +73,7 @@ impl Node {
         }
     }
 
-    fn take_peer_packet(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    fn take_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.counters.peer_packets_received += 1;
         // Strangers are recognised first, so that they cannot fill the table of incomplete
         // messages.

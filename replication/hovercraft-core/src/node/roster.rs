@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::net::SocketAddrV4;
+
+use r2p2::Address;
 
 use crate::id::{MemberId, NodeId};
 use crate::membership::{Addresses, Membership};
@@ -24,15 +25,15 @@ pub(super) struct Roster {
     /// Other members by the latest membership of all that this node knows.
     sources: Vec<MemberId>,
     /// Addresses of the nodes to which this node listens.
-    addresses: BTreeMap<NodeId, SocketAddrV4>,
+    addresses: BTreeMap<NodeId, Address>,
     /// Members that have moved, until the membership states their new addresses.
     relocated: BTreeMap<MemberId, Relocated>,
     /// Where the configuration states the other nodes to be.
-    hints: BTreeMap<NodeId, SocketAddrV4>,
+    hints: BTreeMap<NodeId, Address>,
     /// The members that this node has heard.
     heard: BTreeMap<MemberId, Heard>,
     /// Foreign versions of the message format, by the address from which they came last.
-    foreign_versions: BTreeMap<SocketAddrV4, u8>,
+    foreign_versions: BTreeMap<Address, u8>,
     /// A committed membership that another node has told this node, unless the log has a later
     /// committed one.
     told: Option<Membership>,
@@ -46,9 +47,9 @@ pub(super) struct Roster {
 #[derive(Debug)]
 struct Relocated {
     /// The address that the membership states.
-    was: SocketAddrV4,
+    was: Address,
     /// The address from which the member sends, and to which this node sends.
-    at: SocketAddrV4,
+    at: Address,
     /// The addresses that the member states.
     addresses: Addresses,
 }
@@ -128,12 +129,12 @@ impl Roster {
     }
 
     /// The address to which messages for `node` are sent.
-    pub(super) fn address(&self, node: NodeId) -> Option<SocketAddrV4> {
+    pub(super) fn address(&self, node: NodeId) -> Option<Address> {
         self.addresses.get(&node).copied()
     }
 
     /// Whether a node to which this node listens has this address.
-    pub(super) fn has_address(&self, address: SocketAddrV4) -> bool {
+    pub(super) fn has_address(&self, address: Address) -> bool {
         self.addresses.values().any(|known| *known == address)
     }
 
@@ -148,7 +149,7 @@ impl Roster {
     }
 
     /// Notes that a member has moved. Returns whether that is new.
-    pub(super) fn relocate(&mut self, member: MemberId, at: SocketAddrV4, addresses: Addresses) -> bool {
+    pub(super) fn relocate(&mut self, member: MemberId, at: Address, addresses: Addresses) -> bool {
         let Some(was) = self.relocated.get(&member).map(|known| known.was).or_else(|| self.address(member.node()))
         else {
             return false;
@@ -159,7 +160,7 @@ impl Roster {
     }
 
     /// Whether a member has moved to this address.
-    pub(super) fn is_relocated(&self, member: MemberId, at: SocketAddrV4) -> bool {
+    pub(super) fn is_relocated(&self, member: MemberId, at: Address) -> bool {
         self.relocated.get(&member).is_some_and(|relocated| relocated.at == at)
     }
 
@@ -174,12 +175,12 @@ impl Roster {
     }
 
     /// Sets where the configuration states a node to be.
-    pub(super) fn set_hint(&mut self, node: NodeId, at: SocketAddrV4) {
+    pub(super) fn set_hint(&mut self, node: NodeId, at: Address) {
         self.hints.insert(node, at);
     }
 
     /// Another address than the known one, at which a node may be.
-    pub(super) fn hint(&self, node: NodeId) -> Option<SocketAddrV4> {
+    pub(super) fn hint(&self, node: NodeId) -> Option<Address> {
         self.hints.get(&node).copied().filter(|at| self.address(node) != Some(*at))
     }
 
@@ -231,7 +232,7 @@ impl Roster {
 
     /// Notes that messages from an address have a foreign format version. Returns whether that is
     /// new.
-    pub(super) fn note_foreign_version(&mut self, from: SocketAddrV4, version: u8) -> bool {
+    pub(super) fn note_foreign_version(&mut self, from: Address, version: u8) -> bool {
         self.foreign_versions.insert(from, version) != Some(version)
     }
 
@@ -265,7 +266,7 @@ impl Roster {
 
     /// Follows the latest membership in the log and the latest committed one. Returns the members
     /// that this node has heard and that belong to the group no longer, with their last addresses.
-    pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, SocketAddrV4)> {
+    pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
         self.is_outdated = false;
         self.committed_epoch = committed.epoch;
         self.told = self.told.take().filter(|told| told.epoch >= committed.epoch);
@@ -375,8 +376,8 @@ mod tests {
         Envelope { process, stored, ..Envelope::new(GroupId(1), member(id), boot_id, 1) }
     }
 
-    fn address(id: u16) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7000 + id)
+    fn address(id: u16) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, 7000 + id)
     }
 
     fn group(epoch: u64, ids: &[u16]) -> Membership {

@@ -7,11 +7,10 @@
 //! - The leader repeats messages that clients have not acknowledged.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::Node;
 use crate::applier::{Agenda, Committed, Work};
@@ -162,7 +161,7 @@ impl Node {
     pub(super) fn take_session_update(
         &mut self,
         now: Instant,
-        (address, rid): (SocketAddrV4, u16),
+        (address, rid): (Address, u16),
         (client, key): (u64, u32),
         body: &Bytes,
     ) {

@@ -9,10 +9,9 @@
 //! by some time end together, ordered by their real ends.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use super::{SessionState, SessionTable};
 use crate::id::LogIndex;
@@ -44,7 +43,7 @@ impl SessionTable {
         &mut self,
         index: LogIndex,
         time: Instant,
-        (address, owner): (SocketAddrV4, u32),
+        (address, owner): (Address, u32),
         own_expiry: Duration,
     ) -> u64 {
         let client = self.open(index, time, address, owner);
@@ -107,7 +106,7 @@ impl SessionTable {
 
     /// Marks a session as used by the entry at `index`, which has no operation of it. Returns whether
     /// the session is open.
-    pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: SocketAddrV4) -> bool {
+    pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: Address) -> bool {
         let Some(key) = self.find(client, owner) else { return false };
         if !mutated!(KeepAliveIgnored) {
             self.touch(key, index, 0, address);
@@ -133,7 +132,7 @@ impl SessionTable {
     }
 
     /// Address from which the client of an open session was last heard, and its key.
-    pub fn owner(&self, client: u64) -> Option<(SocketAddrV4, u32)> {
+    pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
         Some((session.address, session.owner))
     }

@@ -16,12 +16,11 @@ mod tests;
 mod window;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
 use r2p2::wire::{ReplyStatus, Session};
+use r2p2::{Address, Instant};
 
 use crate::id::LogIndex;
 use crate::service::SessionEnd;
@@ -166,7 +165,7 @@ struct SessionState {
     /// Number of the key of the client that has opened the session, or 0 without one.
     owner: u32,
     /// Address from which the client has sent its last request.
-    address: SocketAddrV4,
+    address: Address,
     /// When the session was opened.
     opened: Instant,
     /// Expiry time that the client has chosen; zero for that of the cluster.
@@ -238,7 +237,7 @@ impl SessionTable {
     ///
     /// # Panics
     /// If entries arrive out of order.
-    pub fn open(&mut self, index: LogIndex, time: Instant, address: SocketAddrV4, owner: u32) -> u64 {
+    pub fn open(&mut self, index: LogIndex, time: Instant, address: Address, owner: u32) -> u64 {
         self.advance(time);
         let newest = self.by_client.last_key_value().map_or(0, |(&client, _)| client);
         assert!(index > newest, "session {index} opened after session {newest}");
@@ -272,7 +271,7 @@ impl SessionTable {
         index: LogIndex,
         time: Instant,
         read_only: bool,
-        (address, owner): (SocketAddrV4, u32),
+        (address, owner): (Address, u32),
     ) -> Admission {
         self.advance(time);
         let Some(key) = self.find(request.client, owner) else {
@@ -444,7 +443,7 @@ impl SessionTable {
     }
 
     /// Marks a session as used by the entry at `index`, and drops everything below `first_unacked`.
-    fn touch(&mut self, key: Key, index: LogIndex, first_unacked: u64, address: SocketAddrV4) {
+    fn touch(&mut self, key: Key, index: LogIndex, first_unacked: u64, address: Address) {
         let first_unacked = if mutated!(FenceIgnored) { 0 } else { first_unacked };
         let session = self.sessions.get_mut(key);
         debug_assert!(session.used_index < index, "entry {index} came after entry {}", session.used_index);
@@ -540,7 +539,7 @@ impl SessionState {
     fn new(
         (client, owner): (u64, u32),
         (used_index, used_time): (LogIndex, Instant),
-        address: SocketAddrV4,
+        address: Address,
         opened: Instant,
         window: Window,
     ) -> Self {
@@ -552,7 +551,7 @@ impl SessionState {
     }
 
     fn hash_now(&self) -> u64 {
-        let address = u64::from(u32::from(*self.address.ip())) << 16 | u64::from(self.address.port());
+        let address = self.address.word();
         let lifetime = self.opened.as_nanos().rotate_left(16) ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
         let origin = address ^ lifetime ^ u64::from(self.owner).rotate_left(48);
         mix(&[1, self.client, self.used_index, self.used_time.as_nanos(), self.window.first(), origin])

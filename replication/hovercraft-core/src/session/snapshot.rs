@@ -12,17 +12,15 @@
 //!    the body, the body.
 //! 4. Tail: [`SessionTable::hash`].
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, TryGetError};
-use r2p2::Instant;
 use r2p2::wire::ReplyStatus;
+use r2p2::{Address, Instant};
 use thiserror::Error;
 
 use super::window::{Place, Window};
 use super::{SessionLimits, SessionState, SessionTable, cost};
-use crate::address::{address_bytes, parse_address};
 use crate::id::LogIndex;
 
 /// Version of this layout.
@@ -64,8 +62,7 @@ impl SessionTable {
         for session in self.sessions.iter() {
             to.put_u64(session.client);
             to.put_u32(session.owner);
-            to.put_slice(&address_bytes(*session.address.ip()));
-            to.put_u16(session.address.port());
+            to.put_slice(&session.address.to_bytes());
             to.put_u64(session.opened.as_nanos());
             to.put_u64(session.used_index);
             to.put_u64(session.used_time.as_nanos());
@@ -128,9 +125,7 @@ impl SessionTable {
         newest: (LogIndex, Instant),
     ) -> Result<(LogIndex, Instant), SnapshotError> {
         let (client, owner) = (from.try_get_u64()?, from.try_get_u32()?);
-        let ip = parse_address((from.try_get_u64()?, from.try_get_u64()?));
-        let ip = ip.ok_or(SnapshotError::Damaged("the address of a client is not of IPv4"))?;
-        let address = SocketAddrV4::new(ip, from.try_get_u16()?);
+        let address = Address::v6(from.try_get_u128()?.into(), from.try_get_u16()?);
         let opened = Instant::from_nanos(from.try_get_u64()?);
         let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
         let own_expiry = Duration::from_nanos(from.try_get_u64()?);

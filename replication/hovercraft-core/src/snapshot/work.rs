@@ -3,9 +3,8 @@
 //! The driver does the work in the order in which it was handed out, and reports every
 //! [`ArchiveEvent`]. The work may take any time, so it must not run on the network thread.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
+use r2p2::Address;
 use r2p2::wire::ClientKey;
 
 use super::{Archive, Chunk, Received, Sealed, SnapshotInfo};
@@ -21,7 +20,7 @@ pub enum Reader {
     /// An operator, for a backup.
     Operator {
         /// Address of the operator.
-        from: SocketAddrV4,
+        from: Address,
         /// Request id of the operator's request.
         rid: u16,
         /// The operator's key, if it has one.

@@ -1,11 +1,11 @@
 //! Backups: copies of a snapshot from a running node.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::admin::{AdminCommand, AdminReply, ChunkReport, SnapshotsReport};
 use hovercraft_core::snapshot::{Archive, Sealed, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
+use r2p2::Address;
 use r2p2::client::Outcome;
 
 use super::operator::{Operator, OperatorError};
@@ -28,10 +28,10 @@ pub enum BackupError {
         "the node at {0} has not taken a snapshot in time because it is busy or its disk is full; check its log and \
          try again"
     )]
-    NotTaken(SocketAddrV4),
+    NotTaken(Address),
     /// The copy differs from the snapshot that the node announced.
     #[error("the copy received from {0} differs from the snapshot that the node announced; try again")]
-    Damaged(SocketAddrV4),
+    Damaged(Address),
 }
 
 impl Operator {
@@ -46,7 +46,7 @@ impl Operator {
     /// Why the backup failed.
     pub fn backup(
         &mut self,
-        address: SocketAddrV4,
+        address: Address,
         archive: &mut dyn Archive,
         patience: Duration,
         mut progress: impl FnMut(u64, u64),
@@ -79,7 +79,7 @@ impl Operator {
 
     fn copy(
         &mut self,
-        address: SocketAddrV4,
+        address: Address,
         info: SnapshotInfo,
         archive: &mut dyn Archive,
         patience: Duration,

@@ -1,7 +1,9 @@
 //! A client endpoint with its socket and its clock. All clients consist of one.
 
 use std::io;
-use std::net::SocketAddrV4;
+
+use r2p2::Address;
+
 #[cfg(feature = "tokio")]
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
@@ -71,7 +73,7 @@ impl Connection {
     }
 
     /// Queues an admin request to the process at `node`.
-    pub(super) fn submit_admin(&mut self, node: SocketAddrV4, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub(super) fn submit_admin(&mut self, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 

@@ -34,12 +34,11 @@ mod pipelined;
 mod status;
 mod waiting;
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use fan_out::{Group, SenderError};
-use r2p2::DigestKey;
 use r2p2::client::{ClientConfig, Route};
+use r2p2::{Address, DigestKey};
 use r2p2_seal::Guard;
 use r2p2_udp::SetupError;
 
@@ -65,7 +64,7 @@ use crate::keys::{KeyError, KeySource};
 pub struct ClientOptions {
     /// Nodes and the addresses at which each receives requests for itself alone. One running node
     /// is enough: the client learns the other members from it, and later changes too.
-    pub nodes: Vec<(NodeId, SocketAddrV4)>,
+    pub nodes: Vec<(NodeId, Address)>,
     /// Destination of requests for the whole group. If it is a list of node addresses, it changes
     /// with the members.
     pub group: Group,

@@ -1,7 +1,6 @@
 //! Administration of a group: membership changes, snapshots and leader transfer.
 
 use std::io;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +8,8 @@ use hovercraft_core::admin::{AdminCommand, AdminReply, LeaderHint, MembersReport
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::node::StatusReport;
 use prost::Message as _;
-use r2p2::Instant;
 use r2p2::client::{Outcome, SubmitError};
+use r2p2::{Address, Instant};
 
 use super::connection::Connection;
 use super::{ClientOptions, ConnectError};
@@ -30,14 +29,14 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Operator {
     pub(super) client: Connection,
-    seeds: Vec<SocketAddrV4>,
+    seeds: Vec<Address>,
 }
 
 /// Result of an accepted command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Accepted {
     /// Address of the node that accepted the command.
-    pub by: SocketAddrV4,
+    pub by: Address,
     /// Epoch of the membership that has the requested change, or in which the change began.
     pub epoch: u64,
     /// Identity of the added node, if the command added one.
@@ -58,7 +57,7 @@ impl Operator {
     ///
     /// # Errors
     /// Why the node sent no status, and what to do about it.
-    pub fn status(&mut self, address: SocketAddrV4, patience: Duration) -> Result<StatusReport, OperatorError> {
+    pub fn status(&mut self, address: Address, patience: Duration) -> Result<StatusReport, OperatorError> {
         let answer = self.ask_one(address, &AdminCommand::Status, patience)?;
         StatusReport::decode(answer).map_err(|_| OperatorError::Unreadable { address })
     }
@@ -179,7 +178,7 @@ impl Operator {
     /// Why the command was refused, and what to do about it.
     pub fn command_to(
         &mut self,
-        address: SocketAddrV4,
+        address: Address,
         command: &AdminCommand,
         patience: Duration,
     ) -> Result<Accepted, OperatorError> {
@@ -233,7 +232,7 @@ impl Operator {
     /// Sends a command to one node and returns its answer.
     pub(super) fn ask_one(
         &mut self,
-        address: SocketAddrV4,
+        address: Address,
         command: &AdminCommand,
         patience: Duration,
     ) -> Result<Bytes, OperatorError> {
@@ -245,12 +244,12 @@ impl Operator {
     /// node that does not answer is `None`.
     pub(super) fn ask(
         &mut self,
-        nodes: &[SocketAddrV4],
+        nodes: &[Address],
         command: &AdminCommand,
         patience: Duration,
-    ) -> Result<Vec<(SocketAddrV4, Option<Bytes>)>, OperatorError> {
+    ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
         let end = self.client.now() + patience;
-        let mut answers: Vec<(SocketAddrV4, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
+        let mut answers: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
         // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
         let mut next = 0;
@@ -282,7 +281,7 @@ impl Operator {
         Ok(answers)
     }
 
-    fn same(&self, requests: SocketAddrV4) -> Option<LeaderHint> {
+    fn same(&self, requests: Address) -> Option<LeaderHint> {
         Some(LeaderHint { node: NodeId::NONE, requests })
     }
 
@@ -310,7 +309,7 @@ pub enum OperatorError {
     )]
     NoAnswer {
         /// The addresses asked.
-        asked: Vec<SocketAddrV4>,
+        asked: Vec<Address>,
     },
     /// The answer cannot be decoded.
     #[error(
@@ -319,7 +318,7 @@ pub enum OperatorError {
     )]
     Unreadable {
         /// The address asked.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The group has no leader, so nothing can be changed.
     #[error(

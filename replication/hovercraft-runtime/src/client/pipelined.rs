@@ -2,15 +2,14 @@
 
 use std::io;
 use std::marker::PhantomData;
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::SearchCounters;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
-use r2p2::Instant;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, SubmitError, Ticket};
+use r2p2::{Address, Instant};
 use r2p2_udp::Waker;
 use r2p2_udp::datapath::SocketCounters;
 
@@ -154,7 +153,7 @@ impl<S: Interface> PipelinedClient<S> {
 
     /// The nodes that the client knows, and the addresses at which each receives requests for
     /// itself alone.
-    pub fn nodes(&self) -> &[(NodeId, SocketAddrV4)] {
+    pub fn nodes(&self) -> &[(NodeId, Address)] {
         self.connection.core().nodes()
     }
 

@@ -1,13 +1,13 @@
 //! Status reports of nodes and network roles.
 
 use std::io;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StatusReport;
 use network_roles::RoleStatus;
 use prost::Message as _;
+use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError};
 use r2p2_seal::Guard;
 
@@ -34,7 +34,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 ///
 /// # Errors
 /// Why no status was received, and what to do about it.
-pub fn role_status(options: &ClientOptions, address: SocketAddrV4) -> Result<RoleStatus, StatusError> {
+pub fn role_status(options: &ClientOptions, address: Address) -> Result<RoleStatus, StatusError> {
     let keys = options.keys.load().map_err(ConnectError::from)?;
     let guard = keys.map(|keys| keys.role_status()).transpose().map_err(ConnectError::from)?;
     let client = Connection::with_guard(options, guard.map(Guard::new))?;
@@ -45,7 +45,7 @@ pub fn role_status(options: &ClientOptions, address: SocketAddrV4) -> Result<Rol
     }
 }
 
-fn ask(mut client: Connection, options: &ClientOptions, address: SocketAddrV4) -> Result<Outcome, StatusError> {
+fn ask(mut client: Connection, options: &ClientOptions, address: Address) -> Result<Outcome, StatusError> {
     let ticket = client.submit_admin(address, Bytes::from_static(b"status"))?;
     loop {
         // The core ends every operation by itself, so the timeout of a single wait does not matter.
@@ -79,7 +79,7 @@ pub enum StatusError {
         /// The node.
         node: NodeId,
         /// The address asked.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The answer cannot be decoded.
     #[error(
@@ -90,7 +90,7 @@ pub enum StatusError {
         /// The node.
         node: NodeId,
         /// The address asked.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The gateway, router or aggregator did not answer.
     #[error(
@@ -99,7 +99,7 @@ pub enum StatusError {
     )]
     Silent {
         /// The address asked.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The answer cannot be decoded.
     #[error(
@@ -108,7 +108,7 @@ pub enum StatusError {
     )]
     UnreadableRole {
         /// The address asked.
-        address: SocketAddrV4,
+        address: Address,
     },
     /// The client cannot open a socket.
     #[error(transparent)]

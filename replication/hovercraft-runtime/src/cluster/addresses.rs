@@ -1,9 +1,8 @@
 //! Destinations of datagrams, derived from the configuration.
 
-use std::net::SocketAddrV4;
-
 use fan_out::{Group, Interface};
 use hovercraft_core::config::Mode;
+use r2p2::Address;
 
 use super::config::{ClusterConfig, FanOut};
 use super::error::ConfigError;
@@ -27,18 +26,18 @@ impl ClusterConfig {
     }
 
     /// Address of the aggregator, or `None` if the mode has none.
-    pub fn aggregator(&self) -> Option<SocketAddrV4> {
+    pub fn aggregator(&self) -> Option<Address> {
         (self.mode == Mode::HovercraftPlusPlus).then_some(self.aggregator.address)
     }
 
     /// Address of the gateway or router to which clients send instead of to the nodes.
-    pub fn frontend(&self) -> Option<SocketAddrV4> {
+    pub fn frontend(&self) -> Option<Address> {
         self.gateway.map(|gateway| gateway.address).or(self.router.as_ref().map(|router| router.address))
     }
 
     /// Addresses of the gateway and router. Nodes accept the client address that a request from
     /// there names, and send feedback about answered requests there.
-    pub fn forwarders(&self) -> Vec<SocketAddrV4> {
+    pub fn forwarders(&self) -> Vec<Address> {
         let gateway = self.gateway.map(|gateway| gateway.address);
         let router = self.router.as_ref().map(|router| router.address);
         gateway.into_iter().chain(router).collect()
@@ -83,7 +82,7 @@ impl ClusterConfig {
         self.interface.parse().unwrap_or_else(|never| match never {})
     }
 
-    fn group_at(&self, address: SocketAddrV4, member: impl Fn(&NodeEntry) -> Option<SocketAddrV4>) -> Group {
+    fn group_at(&self, address: Address, member: impl Fn(&NodeEntry) -> Option<Address>) -> Group {
         match self.fan_out {
             FanOut::Auto => Group::Multicast { address, interface: self.interface() },
             FanOut::Unicast => Group::Unicast { members: self.nodes.iter().filter_map(member).collect() },
@@ -92,13 +91,13 @@ impl ClusterConfig {
 }
 
 /// Checks that `address` can be the address of a socket on one host.
-pub(super) fn check_host(field: &str, address: SocketAddrV4) -> Result<(), ConfigError> {
+pub(super) fn check_host(field: &str, address: Address) -> Result<(), ConfigError> {
     let ip = address.ip();
     let why = if address.port() == 0 {
         "but others cannot send to port 0"
     } else if ip.is_multicast() {
         "a multicast address"
-    } else if ip.is_unspecified() || ip.is_broadcast() {
+    } else if !address.is_host() {
         "which is not the address of one host; write the address at which others reach the node, and for the address \
          of its sockets `listen = \"0.0.0.0\"`"
     } else {

@@ -1,12 +1,12 @@
 //! [`ClusterConfig`]: all keys of the configuration file.
 
-use std::net::SocketAddrV4;
 use std::path::PathBuf;
 
 use fan_out::TTL_DEFAULT;
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::repliers::ReplierChoice;
+use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
 use super::error::ConfigError;
@@ -41,9 +41,9 @@ pub struct ClusterConfig {
     /// Number of networks that multicast may cross, including the local one.
     pub ttl: u32,
     /// Multicast address to which clients send requests, with `fan_out = "auto"`.
-    pub request_group: SocketAddrV4,
+    pub request_group: Address,
     /// Multicast address to which nodes send messages for all nodes, with `fan_out = "auto"`.
-    pub peer_group: SocketAddrV4,
+    pub peer_group: Address,
     /// File with the keys of the cluster, or on the machine of a client with the key of that client.
     /// Default: a file that the first process of this user creates, see
     /// [`ClusterConfig::key_source`]. All addresses must be on this machine then.

@@ -1,11 +1,11 @@
 //! [`ConfigError`]: what can be wrong with a configuration.
 
 use std::io;
-use std::net::SocketAddrV4;
 use std::path::PathBuf;
 
 use fan_out::GroupError;
 use hovercraft_core::id::NodeId;
+use r2p2::Address;
 
 use super::node_entry::NODES_MAX;
 
@@ -55,9 +55,9 @@ pub enum ConfigError {
     )]
     AggregatorOnLoopback {
         /// Address of the aggregator.
-        address: SocketAddrV4,
+        address: Address,
         /// Address of a node on another machine.
-        peers: SocketAddrV4,
+        peers: Address,
     },
     /// All nodes are to join the group, so it has no initial members.
     #[error(
@@ -122,7 +122,7 @@ pub enum ConfigError {
     )]
     DuplicateAddress {
         /// The address.
-        address: SocketAddrV4,
+        address: Address,
         /// Key that uses it first.
         first: String,
         /// Key that uses it again.
@@ -134,7 +134,7 @@ pub enum ConfigError {
         /// Key of the address.
         field: String,
         /// The address.
-        address: SocketAddrV4,
+        address: Address,
         /// The problem.
         why: &'static str,
     },

@@ -1,9 +1,10 @@
 //! Sections of the gateway and the router, which forward client requests to the nodes.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::{Choice, RouterConfig};
+use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
 use super::host;
@@ -20,10 +21,10 @@ pub struct GatewaySection {
     /// Address at which the gateway receives, and from which it sends. Nodes accept the client
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
-    pub address: SocketAddrV4,
+    pub address: Address,
     /// Address at which the gateway serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub metrics: Option<SocketAddrV4>,
+    pub metrics: Option<Address>,
     /// Maximum number of admitted requests without an answer.
     pub in_flight_max: usize,
     /// Admits only as many requests as the nodes can answer within this time, in microseconds. The
@@ -65,15 +66,15 @@ pub struct RouterSection {
     /// Address at which the router receives, and from which it sends. Nodes accept the client
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
-    pub address: SocketAddrV4,
+    pub address: Address,
     /// Address at which the router serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub metrics: Option<SocketAddrV4>,
+    pub metrics: Option<Address>,
     /// Plain R2P2 servers that are the workers instead of the nodes. They answer clients directly,
     /// which requires a raw socket in the router.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[serde(deserialize_with = "host::list")]
-    pub servers: Vec<SocketAddrV4>,
+    pub servers: Vec<Address>,
     /// How the router chooses a worker.
     pub choice: RouterChoice,
     /// Maximum number of requests at one worker, with `choice = "jbsq"`.
@@ -120,7 +121,7 @@ impl Default for RouterSection {
     fn default() -> Self {
         let router = RouterConfig::default();
         Self {
-            address: SocketAddrV4::new(Ipv4Addr::LOCALHOST, LocalPorts::BASE_DEFAULT + 7),
+            address: Address::v4(Ipv4Addr::LOCALHOST, LocalPorts::BASE_DEFAULT + 7),
             metrics: None,
             servers: Vec::new(),
             choice: RouterChoice::default(),

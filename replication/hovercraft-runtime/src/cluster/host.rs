@@ -3,10 +3,11 @@
 //! Names are looked up when the file is read. A node looks up those of all nodes again while it runs,
 //! because they may get other addresses ([`NodeNames`]).
 
-use std::net::{SocketAddr, SocketAddrV4, ToSocketAddrs};
+use std::net::{SocketAddr, ToSocketAddrs};
 
 use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
+use r2p2::Address;
 use serde::{Deserialize, Deserializer, de};
 use toml::{Table, Value};
 
@@ -40,7 +41,7 @@ impl NodeNames {
             let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
             let node = u16::try_from(entry.get("id")?.as_integer()?).ok()?;
             let (requests, group_requests, peers) = (text("requests")?, text("group_requests"), text("peers")?);
-            let is_name = |text: &String| text.parse::<SocketAddrV4>().is_err();
+            let is_name = |text: &String| text.parse::<Address>().is_err();
             let has_name = is_name(&requests) || is_name(&peers) || group_requests.as_ref().is_some_and(is_name);
             has_name.then_some(Self { node: NodeId(node), requests, group_requests, peers })
         });
@@ -48,8 +49,8 @@ impl NodeNames {
     }
 }
 
-/// Returns the IPv4 address of `text`, a host and a port.
-pub(super) fn look_up(text: &str) -> Result<SocketAddrV4, String> {
+/// Returns the address of `text`, a host and a port. IPv4 is preferred.
+pub(super) fn look_up(text: &str) -> Result<Address, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
@@ -57,25 +58,21 @@ pub(super) fn look_up(text: &str) -> Result<SocketAddrV4, String> {
         return Err(format!("`{text}` has no port: write it as `{text}:7400`"));
     }
     let found = text.to_socket_addrs().map_err(|error| format!("cannot look up the host name in `{text}`: {error}"))?;
-    let mut v4 = found.filter_map(|address| match address {
-        SocketAddr::V4(address) => Some(address),
-        SocketAddr::V6(_) => None,
-    });
-    v4.next().ok_or_else(|| format!("`{text}` has no IPv4 address, and this version supports no other"))
+    found.min_by_key(SocketAddr::is_ipv6).map(Address::from).ok_or_else(|| format!("`{text}` has no address"))
 }
 
 /// For serde: an address or a name.
-pub(super) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddrV4, D::Error> {
+pub(super) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
     look_up(&String::deserialize(from)?).map_err(de::Error::custom)
 }
 
 /// For serde: an address or a name that may be missing.
-pub(super) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddrV4>, D::Error> {
+pub(super) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     one(from).map(Some)
 }
 
 /// For serde: a list of addresses and names.
-pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SocketAddrV4>, D::Error> {
+pub(super) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
     let all = Vec::<String>::deserialize(from)?;
     all.iter().map(|text| look_up(text)).collect::<Result<_, _>>().map_err(de::Error::custom)
 }

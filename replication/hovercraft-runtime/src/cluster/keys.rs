@@ -1,7 +1,8 @@
 //! Detection of unknown keys.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
+use r2p2::Address;
 use toml::{Table, Value};
 
 use super::config::ClusterConfig;
@@ -14,7 +15,7 @@ pub(super) fn check(table: &Table) -> Result<(), ConfigError> {
     check_table(table, &complete(), "")
 }
 
-const EXAMPLE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+const EXAMPLE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 
 /// Returns a configuration that contains every valid key.
 fn complete() -> Table {
@@ -31,7 +32,7 @@ fn complete() -> Table {
     };
     for entry in &mut config.nodes {
         (entry.join, entry.learner, entry.metrics) = (true, true, Some(EXAMPLE));
-        entry.listen = Some(*EXAMPLE.ip());
+        entry.listen = Some(EXAMPLE.ip());
     }
     Table::try_from(config).expect("every configuration can be written as a TOML table")
 }

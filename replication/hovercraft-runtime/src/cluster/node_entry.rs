@@ -1,9 +1,10 @@
 //! One node in the configuration.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::IpAddr;
 
 use hovercraft_core::id::{Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::Addresses;
+use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
 use super::host;
@@ -36,20 +37,20 @@ pub struct NodeEntry {
     /// IP address at which the node opens its sockets, if it differs from the addresses at which others
     /// reach the node. `0.0.0.0` means all addresses of the machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub listen: Option<Ipv4Addr>,
+    pub listen: Option<IpAddr>,
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
     #[serde(deserialize_with = "host::one")]
-    pub requests: SocketAddrV4,
+    pub requests: Address,
     /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub group_requests: Option<SocketAddrV4>,
+    pub group_requests: Option<Address>,
     /// Address at which the node receives messages of other nodes, and from which it sends to them.
     #[serde(deserialize_with = "host::one")]
-    pub peers: SocketAddrV4,
+    pub peers: Address,
     /// Address at which the node serves its metrics over HTTP, under `/metrics`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub metrics: Option<SocketAddrV4>,
+    pub metrics: Option<Address>,
 }
 
 fn is_false(flag: &bool) -> bool {
@@ -72,8 +73,8 @@ impl NodeEntry {
     }
 
     /// Address at which the node opens the socket that others reach at `address`.
-    pub fn local(&self, address: SocketAddrV4) -> SocketAddrV4 {
-        SocketAddrV4::new(self.listen.unwrap_or(*address.ip()), address.port())
+    pub fn local(&self, address: Address) -> Address {
+        Address::new(self.listen.unwrap_or(address.ip()), address.port())
     }
 
     /// Raft identity of the node: its id and incarnation.

@@ -1,9 +1,11 @@
 //! Ports and multicast addresses for a group on one machine.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+use r2p2::Address;
 
 use super::node_entry::{NODES_MAX, NodeEntry};
 use crate::entropy;
@@ -13,7 +15,7 @@ use crate::entropy;
 pub struct LocalPorts {
     /// Ports of each node for `requests`, `group_requests` and `peers`.
     nodes: Vec<[u16; 3]>,
-    groups: [SocketAddrV4; 2],
+    groups: [Address; 2],
     aggregator: u16,
     gateway: u16,
 }
@@ -38,8 +40,8 @@ impl LocalPorts {
         Self {
             nodes: (0..NODES_MAX as u16).map(|i| [0, 1, 2].map(|offset| base + 10 * i + offset)).collect(),
             groups: [
-                SocketAddrV4::new(Ipv4Addr::new(239, 192, high, low), base + 3),
-                SocketAddrV4::new(Ipv4Addr::new(239, 193, high, low), base + 4),
+                Address::v4(Ipv4Addr::new(239, 192, high, low), base + 3),
+                Address::v4(Ipv4Addr::new(239, 193, high, low), base + 4),
             ],
             aggregator: base + 5,
             gateway: base + 6,
@@ -86,25 +88,24 @@ impl LocalPorts {
     }
 
     /// Address for a gateway. Only a configuration with a section `[gateway]` uses it.
-    pub fn gateway(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, self.gateway)
+    pub fn gateway(&self) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, self.gateway)
     }
 
-    pub(super) fn request_group(&self) -> SocketAddrV4 {
+    pub(super) fn request_group(&self) -> Address {
         self.groups[0]
     }
 
-    pub(super) fn peer_group(&self) -> SocketAddrV4 {
+    pub(super) fn peer_group(&self) -> Address {
         self.groups[1]
     }
 
-    pub(super) fn aggregator(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, self.aggregator)
+    pub(super) fn aggregator(&self) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, self.aggregator)
     }
 
     pub(super) fn node(&self, index: usize) -> NodeEntry {
-        let [requests, group_requests, peers] =
-            self.nodes[index].map(|port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port));
+        let [requests, group_requests, peers] = self.nodes[index].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port));
         let id = u16::try_from(index + 1).expect("a group has few nodes");
         NodeEntry {
             id,
@@ -121,12 +122,9 @@ impl LocalPorts {
     }
 }
 
-fn random_groups(random: u64, ports: [u16; 2]) -> [SocketAddrV4; 2] {
+fn random_groups(random: u64, ports: [u16; 2]) -> [Address; 2] {
     let [_, _, _, _, _, a, b, c] = random.to_be_bytes();
-    [
-        SocketAddrV4::new(Ipv4Addr::new(239, 194, a, b), ports[0]),
-        SocketAddrV4::new(Ipv4Addr::new(239, 195, b, c), ports[1]),
-    ]
+    [Address::v4(Ipv4Addr::new(239, 194, a, b), ports[0]), Address::v4(Ipv4Addr::new(239, 195, b, c), ports[1])]
 }
 
 /// Range of ports that [`LocalPorts::free`] tries. It is below the range from which the system

@@ -1,12 +1,12 @@
 //! Sections of the configuration that consist mostly of numbers.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
 use hovercraft_core::log::Retention;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::unordered::UnorderedLimits;
+use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
 use super::host;
@@ -241,10 +241,10 @@ impl TimingSection {
 pub struct AggregatorSection {
     /// Address at which the aggregator receives, and from which it sends.
     #[serde(deserialize_with = "host::one")]
-    pub address: SocketAddrV4,
+    pub address: Address,
     /// Address at which the aggregator serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub metrics: Option<SocketAddrV4>,
+    pub metrics: Option<Address>,
     /// Minimum interval between announcements of progress that commits nothing new, in
     /// microseconds.
     pub forward_after_us: u64,

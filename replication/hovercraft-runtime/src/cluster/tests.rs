@@ -1,4 +1,4 @@
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::repliers::ReplierChoice;
+use r2p2::Address;
 
 use super::*;
 use crate::keys::KeySource;
@@ -73,7 +74,7 @@ fn fan_out_determines_the_destinations() {
     assert_eq!(config.request_fan_out().receivers(), [config.request_group]);
     assert_eq!(config.peer_fan_out().receivers(), [config.peer_group]);
     config.fan_out = FanOut::Unicast;
-    let own = |of: fn(&NodeEntry) -> SocketAddrV4| config.nodes.iter().map(of).collect::<Vec<_>>();
+    let own = |of: fn(&NodeEntry) -> Address| config.nodes.iter().map(of).collect::<Vec<_>>();
     assert_eq!(config.request_fan_out().receivers(), own(|entry| entry.group_requests.unwrap()));
     assert_eq!(config.peer_fan_out().receivers(), own(|entry| entry.peers));
 }
@@ -189,7 +190,7 @@ fn addresses_are_checked() {
 
 #[test]
 fn traffic_leaves_this_machine_only_with_a_key() {
-    let at = |field: fn(&mut ClusterConfig) -> &mut SocketAddrV4| {
+    let at = |field: fn(&mut ClusterConfig) -> &mut Address| {
         let mut config = ClusterConfig::default();
         field(&mut config).set_ip(Ipv4Addr::new(192, 0, 2, 1));
         config

@@ -1,10 +1,10 @@
 //! Checks of a configuration, and warnings about valid but unusual ones.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
+use r2p2::Address;
 
 use super::addresses::check_host;
 use super::config::{ClusterConfig, Durability, FanOut};
@@ -107,8 +107,8 @@ impl ClusterConfig {
     }
 
     fn validate_addresses(&self) -> Result<(), ConfigError> {
-        let mut used: BTreeMap<SocketAddrV4, String> = BTreeMap::new();
-        let mut claim = |address: SocketAddrV4, field: String| match used.insert(address, field.clone()) {
+        let mut used: BTreeMap<Address, String> = BTreeMap::new();
+        let mut claim = |address: Address, field: String| match used.insert(address, field.clone()) {
             None => Ok(()),
             Some(first) => Err(ConfigError::DuplicateAddress { address, first, second: field }),
         };

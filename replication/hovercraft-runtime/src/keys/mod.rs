@@ -14,12 +14,11 @@
 mod backup;
 mod file;
 
-use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use r2p2::DigestKey;
 use r2p2::wire::ClientKey;
+use r2p2::{Address, DigestKey};
 use r2p2_seal::{Accepted, Gates, GuardConfig, Key, KeyName, Purpose, Secret, SocketRole, Source};
 use r2p2_udp::wall_time;
 
@@ -199,7 +198,7 @@ impl Keys {
     ///
     /// # Errors
     /// If the key file is that of a gateway.
-    pub fn client(&self, frontend: Option<SocketAddrV4>) -> Result<GuardConfig, KeyError> {
+    pub fn client(&self, frontend: Option<Address>) -> Result<GuardConfig, KeyError> {
         let Some(ClientKeys { request, answer, refusal }) = self.client.clone() else {
             return Err(self.wrong("client", "a key file from `hovercraft key client`"));
         };
@@ -221,7 +220,7 @@ impl Keys {
     ///
     /// # Errors
     /// If the key file is that of a client.
-    pub fn gateway(&self, address: SocketAddrV4, permits_plain: bool) -> Result<GuardConfig, KeyError> {
+    pub fn gateway(&self, address: Address, permits_plain: bool) -> Result<GuardConfig, KeyError> {
         let (mut accepted, key) = self.of_roles("gateway or router")?;
         let (gates, refusals): (Vec<_>, Vec<_>) = match self.owner {
             Owner::Gateway => (self.gates.clone(), self.refusals.clone()),
@@ -448,7 +447,7 @@ mod tests {
             [
                 keys.node(Vec::new(), false).is_ok(),
                 keys.aggregator(Vec::new()).is_ok(),
-                keys.gateway(SocketAddrV4::new([127, 0, 0, 1].into(), 1), false).is_ok(),
+                keys.gateway(Address::new([127, 0, 0, 1].into(), 1), false).is_ok(),
                 keys.role_status().is_ok(),
                 keys.client(None).is_ok(),
             ]

@@ -25,7 +25,7 @@ mod reference;
 mod text;
 
 use std::io;
-use std::net::{SocketAddrV4, TcpListener};
+use std::net::TcpListener;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::node::{CounterValue, StatusReport};
 use mio::{Poll, Waker};
 use network_roles::RoleStatus;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use self::connections::{Connections, STOP};
@@ -66,13 +66,13 @@ pub enum Subject {
     /// A node.
     Node(NodeId),
     /// The gateway, router or aggregator at this address.
-    Role(SocketAddrV4),
+    Role(Address),
 }
 
 /// Serves metrics until it is dropped.
 #[derive(Debug)]
 pub struct MetricsServer {
-    address: SocketAddrV4,
+    address: Address,
     stop: Waker,
     thread: Option<JoinHandle<()>>,
 }
@@ -81,7 +81,7 @@ pub struct MetricsServer {
 /// cannot be undone.
 #[derive(Debug)]
 pub(crate) struct MetricsListener {
-    address: SocketAddrV4,
+    address: Address,
     listener: TcpListener,
 }
 
@@ -95,7 +95,7 @@ pub enum MetricsError {
     )]
     Listen {
         /// The address.
-        address: SocketAddrV4,
+        address: Address,
         /// Error from the operating system.
         source: io::Error,
     },
@@ -108,12 +108,12 @@ pub enum MetricsError {
 }
 
 impl MetricsListener {
-    pub(crate) fn bind(address: SocketAddrV4) -> Result<Self, MetricsError> {
+    pub(crate) fn bind(address: Address) -> Result<Self, MetricsError> {
         let refused = |source| MetricsError::Listen { address, source };
         let listener = TcpListener::bind(address).map_err(refused)?;
         let port = listener.local_addr().map_err(refused)?.port();
         listener.set_nonblocking(true).map_err(refused)?;
-        Ok(Self { address: SocketAddrV4::new(*address.ip(), port), listener })
+        Ok(Self { address: Address::new(address.ip(), port), listener })
     }
 
     pub(crate) fn serve(self, subject: Subject, options: ClientOptions) -> Result<MetricsServer, MetricsError> {
@@ -140,12 +140,12 @@ impl MetricsServer {
     ///
     /// # Errors
     /// Why metrics cannot be served, and what to do about it.
-    pub fn start(address: SocketAddrV4, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
+    pub fn start(address: Address, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
         MetricsListener::bind(address)?.serve(subject, options)
     }
 
     /// Address at which the metrics are served.
-    pub fn address(&self) -> SocketAddrV4 {
+    pub fn address(&self) -> Address {
         self.address
     }
 }
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
     use crate::cluster::ClusterConfig;
 
-    const ANY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
+    const ANY: Address = Address::v4(Ipv4Addr::LOCALHOST, 0);
 
     fn ask(server: &MetricsServer, request: &[u8]) -> String {
         let mut stream = TcpStream::connect(server.address()).unwrap();

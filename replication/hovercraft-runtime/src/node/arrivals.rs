@@ -19,19 +19,19 @@ const INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     next: Instant,
-    requests: Address,
-    messages: Address,
+    requests: Shared,
+    messages: Shared,
 }
 
 /// What has arrived at an address, and elsewhere instead.
 #[derive(Debug, Default)]
-struct Address {
+struct Shared {
     here: u64,
     elsewhere: u64,
     silence: Recurring,
 }
 
-impl Address {
+impl Shared {
     /// Returns whether to report that nothing arrives here although datagrams arrive elsewhere.
     fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
         let is_silent = here == self.here && elsewhere > self.elsewhere;
@@ -75,7 +75,7 @@ mod tests {
     fn an_address_is_silent_if_datagrams_arrive_only_elsewhere() {
         let at = |second| Instant::ZERO + Duration::from_secs(second);
         let reported = |here: fn(u64) -> u64, elsewhere: fn(u64) -> u64| {
-            let mut address = Address::default();
+            let mut address = Shared::default();
             (1..20).filter(|second| address.is_silent(at(*second), here(*second), elsewhere(*second))).count()
         };
         assert_eq!(reported(|_| 0, |second| second), 1);

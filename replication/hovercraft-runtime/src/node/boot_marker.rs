@@ -10,12 +10,12 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::net::SocketAddrV4;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
+use r2p2::Address;
 
 use crate::private_dir::{self, NotPrivate};
 
@@ -88,7 +88,7 @@ pub(super) struct BootMarkers {
     pub(super) group: GroupId,
     pub(super) node: NodeId,
     /// Address of the node for messages of its peers.
-    pub(super) address: SocketAddrV4,
+    pub(super) address: Address,
 }
 
 impl BootMarkers {
@@ -178,7 +178,7 @@ mod tests {
     use hovercraft_core::membership::Addresses;
 
     fn markers(directory: &Path, group: u32, node: u16, port: u16) -> BootMarkers {
-        let address = SocketAddrV4::new(std::net::Ipv4Addr::LOCALHOST, port);
+        let address = Address::v4(std::net::Ipv4Addr::LOCALHOST, port);
         let (directory, group, node) = (directory.to_owned(), GroupId(group), NodeId(node));
         BootMarkers { directory, must_own: false, group, node, address }
     }

@@ -2,7 +2,6 @@
 //! [`hovercraft_core::node`].
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -12,8 +11,8 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::node::{AdminRequest, CounterValue, Destination, Node, Output, StatusReport};
 use hovercraft_core::service::UnixTime;
 use prost::Message as _;
-use r2p2::Instant;
 use r2p2::server::Via;
+use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, TransmitBatch};
 
@@ -57,9 +56,9 @@ pub(super) struct Settings {
     realtime: bool,
     fan_out: FanOut,
     /// Destinations of messages for all other members.
-    peer_group: Vec<SocketAddrV4>,
+    peer_group: Vec<Address>,
     /// Address of the aggregator. With unicast, it receives a copy of these messages.
-    aggregator: Option<SocketAddrV4>,
+    aggregator: Option<Address>,
 }
 
 impl Settings {

@@ -139,9 +139,9 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
-    use r2p2::Digest;
+    use r2p2::{Address, Digest};
 
     use super::*;
     use hovercraft_core::entry::RequestHead;
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn replies_to_retransmissions_are_limited_and_entries_are_not() {
         let request = RequestHead {
-            client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1),
+            client: Address::v4(Ipv4Addr::LOCALHOST, 1),
             rid: 1,
             session: None,
             identity: Digest(1),

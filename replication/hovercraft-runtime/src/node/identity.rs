@@ -15,7 +15,6 @@
 //! The group adds the node as a learner, after it has removed the node's last incarnation if that
 //! is still a member. The learner becomes a voter when it has caught up.
 
-use std::net::SocketAddrV4;
 use std::path::Path;
 use std::time::Duration;
 
@@ -25,6 +24,7 @@ use hovercraft_core::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::{MemberRole, Membership};
 use hovercraft_core::node::OldCopy;
 use hovercraft_core::storage::{StorageError, io_error};
+use r2p2::Address;
 
 use super::boot_marker::BootMarkers;
 use super::error::{JoinGroupError, StartError};
@@ -143,7 +143,7 @@ fn join_or_start_empty(
     let _answering = Answering::start(entry.local(entry.peers), account, secrets).inspect_err(|error| {
         tracing::warn!(%node, %error, "cannot listen for TCP connections at {}, so no node can ask this one", entry.peers);
     });
-    let configured: Vec<SocketAddrV4> = config.nodes.iter().map(|entry| entry.peers).collect();
+    let configured: Vec<Address> = config.nodes.iter().map(|entry| entry.peers).collect();
     let (clock, mut evidence, mut announced) = (Clock::new(), Evidence::default(), None);
     let end = clock.now() + Duration::from_millis(config.timing.join_timeout_ms);
     let mut operator = Operator::connect(&config.client_options())?;
@@ -182,7 +182,7 @@ fn join_or_start_empty(
     }
 }
 
-fn names(nodes: &[(NodeId, SocketAddrV4)]) -> String {
+fn names(nodes: &[(NodeId, Address)]) -> String {
     nodes.iter().map(|(node, at)| format!("{node} at {at}")).collect::<Vec<_>>().join(", ")
 }
 

@@ -1,12 +1,12 @@
 //! Handles to a node that runs in this process.
 
 use std::fmt;
-use std::net::SocketAddrV4;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use hovercraft_core::id::NodeId;
+use r2p2::Address;
 use r2p2_udp::Waker;
 
 use super::error::NodeError;
@@ -32,7 +32,7 @@ impl RunningNode {
     }
 
     /// Address at which the node serves its metrics, if the configuration has one.
-    pub fn metrics(&self) -> Option<SocketAddrV4> {
+    pub fn metrics(&self) -> Option<Address> {
         self.metrics.as_ref().map(MetricsServer::address)
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::membership::Membership;
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_seal::{Secret, WallTime, is_equal};
 use r2p2_udp::wall_time;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
@@ -101,7 +101,7 @@ pub(super) struct Answering {
 }
 
 impl Answering {
-    pub(super) fn start(address: SocketAddrV4, account: &Account, secrets: &[Secret]) -> io::Result<Self> {
+    pub(super) fn start(address: Address, account: &Account, secrets: &[Secret]) -> io::Result<Self> {
         let listener = Arc::new(TcpListener::bind(address)?);
         let (shared, account, secrets) = (Arc::clone(&listener), account.clone(), secrets.to_vec());
         let work = move || {
@@ -135,7 +135,7 @@ pub(super) struct Survey {
     /// The nodes without state, including the asking one.
     waiting: BTreeMap<NodeId, Account>,
     /// Addresses of running processes, which may have the state.
-    pub(super) running: Vec<SocketAddrV4>,
+    pub(super) running: Vec<Address>,
     /// The newest membership that any waiting node has known.
     pub(super) newest: Membership,
 }
@@ -149,7 +149,7 @@ enum Answer {
 
 impl Survey {
     /// Asks all members of the newest membership, and the nodes at the `configured` addresses.
-    pub(super) fn ask(me: &Account, address: SocketAddrV4, configured: &[SocketAddrV4], secrets: &[Secret]) -> Self {
+    pub(super) fn ask(me: &Account, address: Address, configured: &[Address], secrets: &[Secret]) -> Self {
         let mut asked = vec![address];
         let (waiting, newest) = (BTreeMap::from([(me.node, me.clone())]), me.newest.clone());
         let mut survey = Self { waiting, running: Vec::new(), newest };
@@ -158,7 +158,7 @@ impl Survey {
             let next = members.chain(configured.iter().copied()).find(|address| !asked.contains(address));
             let Some(next) = next else { return survey };
             asked.push(next);
-            match ask(*address.ip(), next, secrets) {
+            match ask(address.ip(), next, secrets) {
                 Answer::Waiting(account) if account.group == me.group => {
                     // Of two memberships with the same epoch, all nodes must choose the same one.
                     let rank = |membership: &Membership| (membership.epoch, membership.emit());
@@ -174,7 +174,7 @@ impl Survey {
     }
 
     /// The members that neither run nor have said that they lost their state.
-    pub(super) fn unreachable(&self) -> Vec<(NodeId, SocketAddrV4)> {
+    pub(super) fn unreachable(&self) -> Vec<(NodeId, Address)> {
         let members = self.newest.members.iter().map(|(id, member)| (id.node(), member.addresses.peers));
         members.filter(|(node, at)| !self.waiting.contains_key(node) && !self.running.contains(at)).collect()
     }
@@ -194,7 +194,7 @@ impl Survey {
 }
 
 /// Connects to a member and reads who it is.
-fn ask(source: Ipv4Addr, to: SocketAddrV4, secrets: &[Secret]) -> Answer {
+fn ask(source: IpAddr, to: Address, secrets: &[Secret]) -> Answer {
     let Ok(mut stream) = connect(source, to) else { return Answer::None };
     let (mut magic, mut bytes) = ([0; MAGIC.len()], Vec::new());
     // A process that accepts connections and sends nothing may be a paused member.
@@ -207,10 +207,10 @@ fn ask(source: Ipv4Addr, to: SocketAddrV4, secrets: &[Secret]) -> Answer {
 }
 
 /// Members accept only connections from the address of a member, so the source is explicit.
-fn connect(source: Ipv4Addr, to: SocketAddrV4) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
-    socket.bind(&SocketAddrV4::new(source, 0).into())?;
-    socket.connect_timeout(&to.into(), TIMEOUT)?;
+fn connect(source: IpAddr, to: Address) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
+    socket.bind(&SocketAddr::new(source, 0).into())?;
+    socket.connect_timeout(&SocketAddr::from(to).into(), TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     Ok(socket.into())
 }
@@ -242,12 +242,14 @@ impl Evidence {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
     use hovercraft_core::id::{Incarnation, MemberId};
     use hovercraft_core::membership::Addresses;
 
-    fn address(node: u16) -> SocketAddrV4 {
-        SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7000 + node)
+    fn address(node: u16) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, 7000 + node)
     }
 
     fn membership(epoch: u64, nodes: &[u16]) -> Membership {
@@ -306,15 +308,15 @@ mod tests {
     #[test]
     fn a_waiting_node_answers_until_it_stops() {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
-        let at = SocketAddrV4::new(Ipv4Addr::LOCALHOST, free);
+        let at = Address::v4(Ipv4Addr::LOCALHOST, free);
         let account = account(7, &membership(3, &[7, 8]));
         let (own, other) = ([Secret::new([1; 32])], [Secret::new([2; 32])]);
         for secrets in [&[][..], &own] {
             let answering = Answering::start(at, &account, secrets).unwrap();
-            assert!(matches!(ask(Ipv4Addr::LOCALHOST, at, secrets), Answer::Waiting(answer) if answer == account));
-            assert!(matches!(ask(Ipv4Addr::LOCALHOST, at, &other), Answer::None), "without the key of the cluster");
+            assert!(matches!(ask(at.ip(), at, secrets), Answer::Waiting(answer) if answer == account));
+            assert!(matches!(ask(at.ip(), at, &other), Answer::None), "without the key of the cluster");
             drop(answering);
-            assert!(matches!(ask(Ipv4Addr::LOCALHOST, at, secrets), Answer::None));
+            assert!(matches!(ask(at.ip(), at, secrets), Answer::None));
         }
     }
 }

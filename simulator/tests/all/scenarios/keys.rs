@@ -1,14 +1,13 @@
 //! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a sealed
 //! packet puts the number and the rights of the key into its header. Here the test does so.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
 use r2p2::message::{Message, MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
-use r2p2::{DigestKey, Instant};
+use r2p2::{Address, DigestKey, Instant};
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 use simulator::world::request_address;
@@ -18,7 +17,7 @@ const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
 
 /// A client that writes its own packets.
 struct Client {
-    at: SocketAddrV4,
+    at: Address,
     key: ClientKey,
     rid: u16,
     session: u64,
@@ -27,7 +26,7 @@ struct Client {
 impl Client {
     /// Opens a session with a key.
     fn open(s: &mut Scenario<Registers>, number: u32, rights: u8) -> Self {
-        let at = SocketAddrV4::new([10, 9, 9, number as u8].into(), 900);
+        let at = Address::new([10, 9, 9, number as u8].into(), 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
         let answer = client.ask(s, 0, 77, b"").expect("the group opens a session");
         client.session = answer.extensions.session.expect("the answer names the session").client;

@@ -1,10 +1,11 @@
 //! Members whose addresses change (protocol.md §7.14).
 
 use std::cell::RefCell;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::time::Duration;
 
+use r2p2::Address;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::peer_address;
@@ -67,7 +68,7 @@ pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
     let [leader, follower, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.run_for(Duration::from_millis(100));
-    let thief = SocketAddrV4::new(Ipv4Addr::new(10, 9, 0, 9), 9100);
+    let thief = Address::v4(Ipv4Addr::new(10, 9, 0, 9), 9100);
     let seen = Rc::new(RefCell::new(None));
     let there = Rc::clone(&seen);
     let keep = move |flight: &Flight<'_>| {

@@ -1,9 +1,9 @@
 //! Clients without sessions, such as those of the published C implementation (protocol.md §3.3).
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::Address;
 use simulator::Scenario;
 use simulator::registers::Request::Add;
 use simulator::world::request_address;
@@ -14,7 +14,7 @@ use simulator::world::request_address;
 pub(crate) fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
-    let client: SocketAddrV4 = "10.9.9.9:33000".parse().unwrap();
+    let client: Address = "10.9.9.9:33000".parse().unwrap();
     let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()].concat().into();
     for (value, node) in [(1, follower), (2, leader), (3, follower)] {
         s.send_raw(client, request_address(node), packet.clone());

@@ -6,11 +6,10 @@ mod builder;
 mod tests;
 
 use std::io;
-use std::net::SocketAddrV4;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
 use crate::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake, cut};
 use crate::losses::Losses;
@@ -84,7 +83,7 @@ impl UdpDatapath {
     }
 
     /// Returns the address to which a socket is bound.
-    pub fn local_address(&self, socket: SocketId) -> SocketAddrV4 {
+    pub fn local_address(&self, socket: SocketId) -> Address {
         self.sender.sockets[socket.0].local
     }
 

@@ -179,7 +179,7 @@ fn one_packet_to_several_receivers() {
     let mut builder = UdpDatapath::builder(clock);
     let ids: Vec<SocketId> = (0..4).map(|_| builder.socket(bind(), SocketOptions::default())).collect();
     let mut datapath = builder.build().expect("the sockets are valid");
-    let addresses: Vec<SocketAddrV4> = ids.iter().map(|&id| datapath.local_address(id)).collect();
+    let addresses: Vec<Address> = ids.iter().map(|&id| datapath.local_address(id)).collect();
     let mut batch = TransmitBatch::new();
     batch.push_many(ids[0], &addresses[1..], Bytes::from_static(b"to all of you"));
     datapath.transmit(&mut batch).expect("the sockets are usable");
@@ -211,7 +211,7 @@ fn a_closed_port_does_not_affect_other_receivers() {
 #[test]
 fn an_invalid_destination_does_not_affect_other_receivers() {
     let Pair { mut left, mut right, a, b } = pair(SocketOptions::default());
-    let impossible = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0);
+    let impossible = Address::v4(Ipv4Addr::LOCALHOST, 0);
     let open = right.local_address(b);
     let mut batch = TransmitBatch::new();
     for i in 0..3 {
@@ -461,14 +461,11 @@ fn bind() -> UdpSocket {
 
 /// Returns a port that is not bound now. If another process binds it during the test, it only
 /// receives a few bytes.
-fn closed_port() -> SocketAddrV4 {
-    match bind().local_addr().expect("the socket is bound") {
-        std::net::SocketAddr::V4(address) => address,
-        std::net::SocketAddr::V6(_) => unreachable!("the socket is bound to an IPv4 address"),
-    }
+fn closed_port() -> Address {
+    Address::from(bind().local_addr().expect("the socket is bound"))
 }
 
-fn send(datapath: &mut impl Datapath, socket: SocketId, to: SocketAddrV4, count: usize, len: usize) {
+fn send(datapath: &mut impl Datapath, socket: SocketId, to: Address, count: usize, len: usize) {
     let mut batch = TransmitBatch::new();
     for _ in 0..count {
         batch.push(socket, to, Bytes::from(vec![7; len]));

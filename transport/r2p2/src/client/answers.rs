@@ -1,20 +1,18 @@
 //! Matching of answers, DROPs and ACKs to operations.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
 
 use super::operations::{Path, Role};
 use super::outcome::{Kind, NotExecuted, Outcome, Target, Ticket};
 use super::session::Current;
 use super::{Client, NewestEpoch};
-use crate::Instant;
 use crate::message::{Message, MessageHead, write_later_packets};
 use crate::reassembly::Reject;
 use crate::wire::{Extensions, Header, MessageType, ReplyStatus};
+use crate::{Address, Instant};
 
 impl Client {
-    pub(super) fn handle_response(&mut self, now: Instant, from: SocketAddrV4, header: &Header, payload: &[u8]) {
+    pub(super) fn handle_response(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
         let session = header.extensions.session;
         let operation = self.rids.find(header.rid).and_then(|ticket| Some((ticket, self.operations.find(ticket)?)));
         // Two clusters may have sessions with the same id.
@@ -45,7 +43,7 @@ impl Client {
     }
 
     /// Processes a complete answer to the operation `ticket`.
-    fn handle_answer(&mut self, now: Instant, from: SocketAddrV4, ticket: Ticket, answer: Message) {
+    fn handle_answer(&mut self, now: Instant, from: Address, ticket: Ticket, answer: Message) {
         if let Some(epoch) = answer.extensions.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
@@ -145,7 +143,7 @@ impl Client {
 
     /// Sends the remaining packets of a multi-packet request without a session to the server that
     /// acknowledged the first packet.
-    pub(super) fn handle_ack(&mut self, from: SocketAddrV4, header: &Header) {
+    pub(super) fn handle_ack(&mut self, from: Address, header: &Header) {
         let ticket = self.rids.find(header.rid);
         let Some(operation) = ticket.and_then(|ticket| self.operations.find_mut(ticket)) else {
             self.counters.acks_ignored += 1;

@@ -1,12 +1,10 @@
 //! The end of operations.
 
-use std::net::SocketAddrV4;
-
 use super::Client;
 use super::operations::Role;
 use super::outcome::{Completion, NotExecuted, Outcome, Ticket};
 use super::session::Current;
-use crate::Instant;
+use crate::{Address, Instant};
 
 impl Client {
     pub(super) fn give_up(&mut self, now: Instant, ticket: Ticket) {
@@ -29,13 +27,7 @@ impl Client {
     }
 
     /// Removes an operation and all references to it, and queues its completion.
-    pub(super) fn end(
-        &mut self,
-        ticket: Ticket,
-        outcome: Outcome,
-        entry_index: Option<u64>,
-        from: Option<SocketAddrV4>,
-    ) {
+    pub(super) fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
         let Some(operation) = self.operations.remove(ticket) else { return };
         if let Some(wake) = operation.wake {
             self.timers.remove(&(wake, ticket));

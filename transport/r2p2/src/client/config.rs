@@ -1,9 +1,9 @@
 //! Configuration of the client endpoint: modes, limits and timeouts.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use super::operations::SLOTS_MAX;
+use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::{DigestKey, Extensions, HEADER_LEN, PAYLOAD_MAX, Policy};
 
@@ -39,7 +39,7 @@ pub struct ClientConfig {
     /// [`Client::set_nodes`] replaces them.
     ///
     /// [`Client::set_nodes`]: super::Client::set_nodes
-    pub nodes: Vec<SocketAddrV4>,
+    pub nodes: Vec<Address>,
     /// Destination of first copies.
     pub fan_out: Route,
     /// Only with sessions: send the first copy of a read to a single node, which answers it without

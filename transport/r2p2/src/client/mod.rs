@@ -20,17 +20,16 @@ mod upkeep;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::Instant;
 use crate::reassembly::{Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
 use crate::wire::{Header, MessageType, Packet};
+use crate::{Address, Instant};
 
 pub use config::{ClientConfig, Route};
 pub use counters::ClientCounters;
@@ -118,7 +117,7 @@ pub struct Client {
     /// Id of the cluster; 0 while it is not known.
     cluster: u64,
     /// Node that sent the latest answer, used with `Route::Sticky`.
-    sticky: Option<SocketAddrV4>,
+    sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
     newest: Option<NewestEpoch>,
@@ -137,7 +136,7 @@ pub struct NewestEpoch {
     /// The epoch.
     pub epoch: u64,
     /// The node that has named it last.
-    pub node: SocketAddrV4,
+    pub node: Address,
     /// Time of that answer.
     pub at: Instant,
 }
@@ -210,7 +209,7 @@ impl Client {
     /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
     /// `admin_max` admin requests are in flight or too many packets wait for the caller. Admin
     /// requests are never held.
-    pub fn submit_admin(&mut self, now: Instant, node: SocketAddrV4, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.admin_in_flight >= self.config.admin_max || self.transmits.len() >= self.config.transmits_max {
             self.counters.refused_full += 1;
@@ -238,7 +237,7 @@ impl Client {
     /// The client immediately resends all operations in flight with the same rid and seq, because
     /// the nodes that received them may be gone. Operations that a server has refused keep their
     /// retry time. The call has no effect if the nodes are the same as before.
-    pub fn set_nodes(&mut self, now: Instant, nodes: &[SocketAddrV4]) {
+    pub fn set_nodes(&mut self, now: Instant, nodes: &[Address]) {
         if self.config.nodes == nodes {
             return;
         }
@@ -302,7 +301,7 @@ impl Client {
     }
 
     /// Processes a UDP payload from `from`. No input causes a panic.
-    pub fn handle_datagram(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) {
+    pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
         self.counters.packets_received += 1;
         let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
         let (header, payload) = match parsed {

@@ -1,13 +1,12 @@
 //! Table of the outstanding operations by ticket.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::outcome::{Kind, Ticket};
-use crate::Instant;
 use crate::wire::Digest;
+use crate::{Address, Instant};
 
 /// Limit on the number of operations that exist at the same time.
 pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
@@ -60,16 +59,16 @@ pub(super) enum Role {
     /// In flight without a session. `handshake`: the first packet waits for an ACK.
     Plain { handshake: bool },
     /// Admin request to a single node.
-    Admin { node: SocketAddrV4 },
+    Admin { node: Address },
 }
 
 /// Destination of a copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Path {
     /// Only the node that sent the latest answer.
-    Sticky(SocketAddrV4),
+    Sticky(Address),
     /// Only this node, as a direct read.
-    Reader(SocketAddrV4),
+    Reader(Address),
     /// The group and possibly a single node, or the node of an admin request.
     Full,
 }

@@ -1,12 +1,10 @@
 //! Input and output types of the client endpoint.
 
-use std::net::SocketAddrV4;
-
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::Instant;
 use crate::wire::Policy;
+use crate::{Address, Instant};
 
 /// Identifies one submitted operation until its [`Completion`]. Tickets are never reused, and later
 /// submissions have greater ones.
@@ -41,7 +39,7 @@ pub enum Target {
     /// A single node: one of `ClientConfig::nodes` or
     /// [`Client::set_nodes`](super::Client::set_nodes), the node of an admin request, or the source
     /// of a received packet.
-    Address(SocketAddrV4),
+    Address(Address),
 }
 
 /// Result of an operation.
@@ -121,7 +119,7 @@ pub struct Completion<R = Bytes> {
     /// Index of the log entry in which the operation was executed, if the server stated it.
     pub entry_index: Option<u64>,
     /// Node that answered, or `None` without an answer.
-    pub from: Option<SocketAddrV4>,
+    pub from: Option<Address>,
     /// How often the request was sent. Copies sent to several targets at the same time count once.
     pub attempts: u32,
     /// Time of the submission.

@@ -1,9 +1,8 @@
 //! Choice of the node for each direct read.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use crate::Instant;
+use crate::{Address, Instant};
 
 /// Number of consecutive reads that go to the same node. Packets sent together to one address pass
 /// through the kernel as one buffer.
@@ -21,7 +20,7 @@ pub(super) struct Readers {
 
 #[derive(Clone, Copy, Debug)]
 struct Reader {
-    node: SocketAddrV4,
+    node: Address,
     /// Time of the node's latest answer to any operation.
     heard: Instant,
     spared_until: Instant,
@@ -30,22 +29,22 @@ struct Reader {
 impl Readers {
     /// Creates the table. `first` selects the node that gets the first reads, so that clients can
     /// start at different nodes.
-    pub(super) fn new(nodes: &[SocketAddrV4], first: usize) -> Self {
+    pub(super) fn new(nodes: &[Address], first: usize) -> Self {
         let mut readers = Self { nodes: Vec::new(), turn: first.wrapping_mul(IN_A_ROW) };
         readers.set_nodes(nodes);
         readers
     }
 
     /// Replaces the nodes, and keeps the state of those that stay.
-    pub(super) fn set_nodes(&mut self, nodes: &[SocketAddrV4]) {
+    pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
         let known = std::mem::take(&mut self.nodes);
-        let reader = |node: &SocketAddrV4| known.iter().find(|reader| reader.node == *node).copied();
+        let reader = |node: &Address| known.iter().find(|reader| reader.node == *node).copied();
         let fresh = |node| Reader { node, heard: Instant::ZERO, spared_until: Instant::ZERO };
         self.nodes = nodes.iter().map(|node| reader(node).unwrap_or_else(|| fresh(*node))).collect();
     }
 
     /// Returns the node for the next read, or `None` if all nodes are silent.
-    pub(super) fn next(&mut self, now: Instant) -> Option<SocketAddrV4> {
+    pub(super) fn next(&mut self, now: Instant) -> Option<Address> {
         let able = self.nodes.iter().filter(|reader| reader.spared_until <= now);
         let turn = (self.turn / IN_A_ROW).checked_rem(able.clone().count())?;
         self.turn = self.turn.wrapping_add(1);
@@ -53,7 +52,7 @@ impl Readers {
     }
 
     /// Records that `node` has answered an operation.
-    pub(super) fn answered(&mut self, now: Instant, node: SocketAddrV4) {
+    pub(super) fn answered(&mut self, now: Instant, node: Address) {
         if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node) {
             (reader.heard, reader.spared_until) = (now, now);
         }
@@ -62,7 +61,7 @@ impl Readers {
     /// Records that `node` did not answer an operation sent at `sent` in time. If it has answered
     /// another operation since, it is only slow and still gets reads: otherwise the other nodes,
     /// which may be as slow, would get more.
-    pub(super) fn timed_out(&mut self, now: Instant, node: SocketAddrV4, sent: Instant) {
+    pub(super) fn timed_out(&mut self, now: Instant, node: Address, sent: Instant) {
         if let Some(reader) = self.nodes.iter_mut().find(|reader| reader.node == node && reader.heard <= sent) {
             reader.spared_until = now + SPARED_FOR;
         }

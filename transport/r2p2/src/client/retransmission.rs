@@ -1,6 +1,5 @@
 //! Copies of requests: their destinations, packets and timers.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,9 +10,9 @@ use super::config::Route;
 use super::operations::{Path, Role};
 use super::outcome::{Kind, Target, Ticket};
 use super::session::Current;
-use crate::Instant;
 use crate::message::{MessageHead, write_first_packet, write_packets};
 use crate::wire::{self, Extensions, MessageType, digest};
+use crate::{Address, Instant};
 
 impl Client {
     /// Sends a copy to the destinations that are due, and sets the timer.
@@ -104,7 +103,7 @@ impl Client {
     }
 
     /// Returns the node to which this operation goes as a direct read, if it is one.
-    fn reader(&mut self, now: Instant, ticket: Ticket) -> Option<SocketAddrV4> {
+    fn reader(&mut self, now: Instant, ticket: Ticket) -> Option<Address> {
         let operation = self.operations.find(ticket)?;
         let Role::Session { client, .. } = operation.role else { return None };
         if !self.config.direct_reads || operation.kind != Kind::Read || operation.attempts > 0 {

@@ -3,7 +3,6 @@
 //!
 //! All three are *updates*, requests with seq 0. One is in flight at a time, and has whatever is due.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use super::Client;
@@ -11,9 +10,9 @@ use super::inbox::{Event, Inbox};
 use super::operations::{Operation, Role};
 use super::outcome::{Kind, Outcome, Ticket};
 use super::session::Current;
-use crate::Instant;
 use crate::message::Message;
 use crate::wire::{Header, ReplyStatus};
+use crate::{Address, Instant};
 
 /// Time for which the leader collects updates, which is not part of the round-trip time.
 pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
@@ -154,7 +153,7 @@ impl Client {
     }
 
     /// Processes a packet with a message of the service.
-    pub(super) fn handle_event(&mut self, now: Instant, from: SocketAddrV4, header: &Header, payload: &[u8]) {
+    pub(super) fn handle_event(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
         let is_of_cluster = header.extensions.cluster.is_none_or(|cluster| [0, cluster].contains(&self.cluster));
         let session =
             header.extensions.session.filter(|session| is_of_cluster && Some(session.client) == self.session());

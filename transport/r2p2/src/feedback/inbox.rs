@@ -1,8 +1,8 @@
 //! Receiving end of numbered FEEDBACK, used by gateways and routers.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 
+use crate::Address;
 use crate::wire::{Answered, Feedback};
 
 /// Limit on the streams remembered per sender. A server has one or two streams, and each restart
@@ -22,7 +22,7 @@ const WORDS: usize = (WINDOW / 64) as usize;
 #[derive(Debug, Default)]
 pub struct Inbox {
     /// Streams by sender and epoch.
-    streams: BTreeMap<(SocketAddrV4, u64), Stream>,
+    streams: BTreeMap<(Address, u64), Stream>,
     serial: u64,
     counters: InboxCounters,
 }
@@ -61,7 +61,7 @@ impl Inbox {
 
     /// Processes the body of a FEEDBACK from `from` with the extension *answered*. Passes its new
     /// items to `take`, oldest first.
-    pub fn accept(&mut self, from: SocketAddrV4, answered: Answered, payload: &[u8], take: &mut dyn FnMut(Feedback)) {
+    pub fn accept(&mut self, from: Address, answered: Answered, payload: &[u8], take: &mut dyn FnMut(Feedback)) {
         let items = payload.chunks_exact(Feedback::LEN);
         let len = items.len() as u64;
         if !items.remainder().is_empty() || len > answered.count || answered.count >= u64::MAX - WINDOW {
@@ -95,7 +95,7 @@ impl Inbox {
     }
 
     /// Removes all streams of a sender.
-    pub fn forget(&mut self, from: SocketAddrV4) {
+    pub fn forget(&mut self, from: Address) {
         while let Some((&key, _)) = self.streams.range((from, 0)..=(from, u64::MAX)).next() {
             self.streams.remove(&key);
         }
@@ -112,7 +112,7 @@ impl Inbox {
     }
 
     /// Removes the least recently used streams of a sender that has too many.
-    fn forget_streams(&mut self, from: SocketAddrV4) {
+    fn forget_streams(&mut self, from: Address) {
         let range = || (from, 0)..=(from, u64::MAX);
         while self.streams.range(range()).nth(STREAMS_PER_SENDER).is_some() {
             let oldest = self.streams.range(range()).min_by_key(|(_, stream)| stream.used).map(|(key, _)| *key);

@@ -1,19 +1,20 @@
 //! Every answered request is reported exactly once, whatever happens to the packets.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
+use crate::Address;
 use crate::wire::{Answered, Feedback, Packet};
 
-const SERVER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 9), 5);
+const SERVER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 9), 5);
 
 fn item(number: u64) -> Feedback {
     let [.., a, b, high, low] = number.to_be_bytes();
-    let client = SocketAddrV4::new(Ipv4Addr::new(10, 0, a, b), 1000);
+    let client = Address::v4(Ipv4Addr::new(10, 0, a, b), 1000);
     Feedback { rid: u16::from_be_bytes([high, low]), client }
 }
 
@@ -23,7 +24,7 @@ fn flush(outbox: &mut Outbox) -> Vec<Bytes> {
     packets
 }
 
-fn accept(inbox: &mut Inbox, from: SocketAddrV4, packet: &Bytes) -> Vec<Feedback> {
+fn accept(inbox: &mut Inbox, from: Address, packet: &Bytes) -> Vec<Feedback> {
     let packet = Packet::new_checked(&packet[..]).unwrap();
     let answered = Answered::of(&packet).unwrap().unwrap();
     let mut taken = Vec::new();

@@ -9,13 +9,12 @@ mod slot;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use crate::Instant;
 use crate::message::{Message, MessageHead};
 use crate::short;
 use crate::wire::{DigestKey, Header, Packet, digest};
+use crate::{Address, Instant};
 
 pub use counters::ReassemblyCounters;
 pub use limits::ReassemblyLimits;
@@ -45,7 +44,7 @@ pub struct Reassembler {
     /// Incomplete messages in the order of their first received packet, oldest first.
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
-    by_peer: BTreeMap<SocketAddrV4, BTreeSet<Serial>>,
+    by_peer: BTreeMap<Address, BTreeSet<Serial>>,
     next_serial: Serial,
     bytes: usize,
     counters: ReassemblyCounters,
@@ -55,6 +54,7 @@ type Serial = u64;
 
 /// Effect of a packet.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub(crate) enum Progress {
     /// The packet completed its message.
     Complete(Message),
@@ -89,7 +89,7 @@ impl Reassembler {
     ///
     /// [`Reject`] if the packet is malformed or contradicts earlier packets, if its message is too
     /// long, or if the digest of the message does not match. No input causes a panic.
-    pub fn accept(&mut self, now: Instant, from: SocketAddrV4, packet: &[u8]) -> Result<Option<Message>, Reject> {
+    pub fn accept(&mut self, now: Instant, from: Address, packet: &[u8]) -> Result<Option<Message>, Reject> {
         let packet = Packet::new_checked(packet)?;
         let header = Header::parse(&packet)?;
         self.accept_parsed(now, from, &header, packet.payload())
@@ -100,7 +100,7 @@ impl Reassembler {
     pub fn accept_parsed(
         &mut self,
         now: Instant,
-        from: SocketAddrV4,
+        from: Address,
         header: &Header,
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
@@ -161,7 +161,7 @@ impl Reassembler {
     pub(crate) fn advance(
         &mut self,
         now: Instant,
-        from: SocketAddrV4,
+        from: Address,
         header: &Header,
         body: &[u8],
     ) -> Result<Progress, Reject> {

@@ -1,17 +1,16 @@
 //! One incomplete message.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddrV4;
 
 use super::Reject;
-use crate::Instant;
 use crate::message::MessageHead;
 use crate::wire::{Header, MessageType};
+use crate::{Address, Instant};
 
 /// Key of an incomplete message. The rid alone does not identify a message (protocol.md §3.2).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Key {
-    pub(super) from: SocketAddrV4,
+    pub(super) from: Address,
     kind: MessageType,
     rid: u16,
     /// Client id and seq.
@@ -22,7 +21,7 @@ pub(super) struct Key {
 }
 
 impl Key {
-    pub(super) fn new(from: SocketAddrV4, header: &Header) -> Self {
+    pub(super) fn new(from: Address, header: &Header) -> Self {
         let session = header.extensions.session.map(|session| (session.client, session.seq));
         let entry_index = header.extensions.entry_index;
         let client_key = header.extensions.key.map_or(0, |key| key.number);

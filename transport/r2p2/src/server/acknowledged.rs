@@ -2,12 +2,11 @@
 //! implementation.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddrV4;
 
-use crate::Instant;
 use crate::reassembly::COPY_AGE_MAX;
+use crate::{Address, Instant};
 
-type RpcId = (SocketAddrV4, u16);
+type RpcId = (Address, u16);
 
 /// RPC ids acknowledged within the last [`COPY_AGE_MAX`], at most `limit` of them.
 #[derive(Debug)]
@@ -55,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+    const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 
     #[test]
     fn age_at_the_limit_and_one_past_it() {

@@ -1,8 +1,8 @@
 //! Configuration of the server endpoint.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddrV4;
 
+use crate::Address;
 use crate::reassembly::ReassemblyLimits;
 use crate::wire::DigestKey;
 
@@ -15,7 +15,7 @@ pub struct ServerConfig {
     pub digest_key: DigestKey,
     /// Addresses of the gateways and routers that may forward requests. Forwarded requests from
     /// other addresses are dropped.
-    pub forwarders: BTreeSet<SocketAddrV4>,
+    pub forwarders: BTreeSet<Address>,
     /// Accept requests that name no cluster. Clients of other implementations cannot name one. A
     /// server that accepts them needs addresses that no other cluster uses.
     pub anonymous: bool,

@@ -9,14 +9,13 @@ mod counters;
 mod tests;
 
 use std::collections::VecDeque;
-use std::net::SocketAddrV4;
 
 use bytes::Bytes;
 
-use crate::Instant;
 use crate::message::{Message, MessageHead, TooLong, write_packets};
 use crate::reassembly::{Progress, Reassembler, ReassemblyCounters, Reject};
 use crate::wire::{ClientKey, Extensions, Feedback, Header, MessageType, Packet, Policy};
+use crate::{Address, Instant};
 
 use crate::wire::write_ack_for;
 pub use crate::wire::{write_ack, write_drop, write_feedback};
@@ -67,7 +66,7 @@ pub struct Server {
     events: VecDeque<ServerEvent>,
     events_bytes: usize,
     too_long: VecDeque<TooLongRequest>,
-    transmits: VecDeque<(SocketAddrV4, Bytes)>,
+    transmits: VecDeque<(Address, Bytes)>,
     counters: ServerCounters,
 }
 
@@ -82,6 +81,7 @@ pub enum Via {
 
 /// Event for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub enum ServerEvent {
     /// A complete request.
     Request(IncomingRequest),
@@ -89,7 +89,7 @@ pub enum ServerEvent {
     /// servers behind them.
     Feedback {
         /// Address of the server that answered.
-        from: SocketAddrV4,
+        from: Address,
         /// The answered request.
         feedback: Feedback,
     },
@@ -97,7 +97,7 @@ pub enum ServerEvent {
     /// one server to [`acknowledge`](Server::acknowledge) it.
     Handshake {
         /// Address of the client.
-        from: SocketAddrV4,
+        from: Address,
         /// The client's number for the request.
         rid: u16,
         /// The client's key.
@@ -110,7 +110,7 @@ pub enum ServerEvent {
 pub struct IncomingRequest {
     /// Address for the answer: the client, which for a forwarded request differs from the packet's
     /// source.
-    pub from: SocketAddrV4,
+    pub from: Address,
     /// Address that received the request. For several packets that of the packet which completed
     /// it.
     pub via: Via,
@@ -122,7 +122,7 @@ pub struct IncomingRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Misdirected {
     /// Address of the client.
-    pub from: SocketAddrV4,
+    pub from: Address,
     /// The cluster that the request names, if it names one.
     pub cluster: Option<u64>,
 }
@@ -131,7 +131,7 @@ pub struct Misdirected {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TooLongRequest {
     /// Address for the answer.
-    pub from: SocketAddrV4,
+    pub from: Address,
     /// Address that received the packet which exceeded the limit.
     pub via: Via,
     /// Header of the packet that exceeded the limit. If it is not the first packet, some extensions
@@ -161,7 +161,7 @@ impl Server {
     }
 
     /// Processes a UDP payload from `from`. No input causes a panic.
-    pub fn handle_datagram(&mut self, now: Instant, via: Via, from: SocketAddrV4, packet: &[u8]) {
+    pub fn handle_datagram(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
         self.now = now;
         self.counters.packets_received += 1;
         let packet = match Packet::new_checked(packet) {
@@ -212,14 +212,14 @@ impl Server {
     }
 
     /// Returns the oldest packet to send to a client.
-    pub fn poll_transmit(&mut self) -> Option<(SocketAddrV4, Bytes)> {
+    pub fn poll_transmit(&mut self) -> Option<(Address, Bytes)> {
         self.transmits.pop_front()
     }
 
     /// Asks `from`, a client with this key, for the remaining packets of its request `rid`, as response to
     /// [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
     /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
-    pub fn acknowledge(&mut self, from: SocketAddrV4, rid: u16, key: Option<ClientKey>) {
+    pub fn acknowledge(&mut self, from: Address, rid: u16, key: Option<ClientKey>) {
         if self.acknowledged.is_recent(self.now, (from, rid)) {
             return;
         }
@@ -294,7 +294,7 @@ pub fn write_response(
 
 /// Receiving.
 impl Server {
-    fn handle_request(&mut self, via: Via, from: SocketAddrV4, header: &Header, body: &[u8]) {
+    fn handle_request(&mut self, via: Via, from: Address, header: &Header, body: &[u8]) {
         let from = match header.extensions.forwarded {
             None => from,
             Some(forwarded) if self.config.forwarders.contains(&from) => forwarded.client,
@@ -303,8 +303,7 @@ impl Server {
                 return;
             }
         };
-        let address = from.ip();
-        if from.port() == 0 || address.is_unspecified() || address.is_multicast() || address.is_broadcast() {
+        if !from.is_host() {
             self.counters.packets_refused_unusable_source += 1;
             return;
         }
@@ -345,7 +344,7 @@ impl Server {
 
     /// Returns whether the request of this packet is for the cluster of this server. Requests about
     /// the server itself need no cluster: clients learn it by them.
-    fn is_addressed(&mut self, from: SocketAddrV4, header: &Header) -> bool {
+    fn is_addressed(&mut self, from: Address, header: &Header) -> bool {
         let cluster = header.extensions.cluster;
         let counter = match cluster {
             Some(cluster) if cluster == self.cluster && cluster != 0 => return true,
@@ -358,7 +357,7 @@ impl Server {
         false
     }
 
-    fn shake_hands(&mut self, via: Via, from: SocketAddrV4, header: &Header) {
+    fn shake_hands(&mut self, via: Via, from: Address, header: &Header) {
         let (rid, key) = (header.rid, header.extensions.key);
         match via {
             Via::Unicast => self.acknowledge(from, rid, key),
@@ -370,7 +369,7 @@ impl Server {
         }
     }
 
-    fn handle_feedback(&mut self, from: SocketAddrV4, payload: &[u8]) {
+    fn handle_feedback(&mut self, from: Address, payload: &[u8]) {
         match Feedback::parse(payload) {
             Ok(feedback) => {
                 if self.push_event(ServerEvent::Feedback { from, feedback }) {

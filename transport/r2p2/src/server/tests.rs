@@ -11,8 +11,8 @@ use crate::wire::tests::plausible_packet;
 use crate::wire::{Forwarded, HEADER_LEN, PAYLOAD_MAX, ReplyStatus, Session};
 
 const NOW: Instant = Instant::ZERO;
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 5000);
-const ROUTER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 2), 8000);
+const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 5000);
+const ROUTER: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 2), 8000);
 const C_PACKET_MAX: usize = HEADER_LEN + PAYLOAD_MAX;
 
 #[test]
@@ -176,7 +176,7 @@ fn forwarded_requests_belong_to_the_client() {
 #[test]
 fn packets_of_two_clients_behind_one_forwarder_do_not_mix() {
     let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
-    let other = SocketAddrV4::new(*CLIENT.ip(), 5001);
+    let other = Address::new(CLIENT.ip(), 5001);
     let [packets, others] = [(CLIENT, 1), (other, 2)].map(|(client, byte)| {
         let extensions =
             Extensions { forwarded: Some(Forwarded { client, hop: 1 }), no_handshake: true, ..Extensions::default() };
@@ -195,7 +195,7 @@ fn forwarded_requests_from_other_addresses_are_dropped() {
     let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
     let forwarded = Some(Forwarded { client: CLIENT, hop: 1 });
     let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
-    let strangers = [CLIENT, SocketAddrV4::new(*ROUTER.ip(), 8001), SocketAddrV4::new(*CLIENT.ip(), ROUTER.port())];
+    let strangers = [CLIENT, Address::new(ROUTER.ip(), 8001), Address::new(CLIENT.ip(), ROUTER.port())];
     for stranger in strangers {
         world.0.handle_datagram(NOW, Via::Unicast, stranger, &cut(&head, b"x")[0]);
     }
@@ -207,10 +207,10 @@ fn forwarded_requests_from_other_addresses_are_dropped() {
 fn requests_from_unusable_sources_are_dropped() {
     let mut world = World::new(ServerConfig { forwarders: [ROUTER].into(), ..ServerConfig::default() });
     let sources = [
-        SocketAddrV4::new(*CLIENT.ip(), 0),
-        SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 1),
-        SocketAddrV4::new(Ipv4Addr::BROADCAST, 1),
-        SocketAddrV4::new(Ipv4Addr::new(239, 1, 1, 1), 1),
+        Address::new(CLIENT.ip(), 0),
+        Address::v4(Ipv4Addr::UNSPECIFIED, 1),
+        Address::v4(Ipv4Addr::BROADCAST, 1),
+        Address::v4(Ipv4Addr::new(239, 1, 1, 1), 1),
     ];
     for source in sources {
         world.0.handle_datagram(NOW, Via::Unicast, source, &large(7).1[0]);
@@ -389,7 +389,7 @@ proptest! {
             events_bytes_max: 500,
             transmits_max: 8,
             acknowledged_max: 8,
-            forwarders: [SocketAddrV4::new(*CLIENT.ip(), 3)].into(),
+            forwarders: [Address::new(CLIENT.ip(), 3)].into(),
             ..ServerConfig::default()
         };
         let mut server = Server::new(config);
@@ -397,7 +397,7 @@ proptest! {
         for (group, port, packet, wait) in packets {
             now += Duration::from_nanos(wait);
             let via = if group { Via::Group } else { Via::Unicast };
-            server.handle_datagram(now, via, SocketAddrV4::new(*CLIENT.ip(), port), &packet);
+            server.handle_datagram(now, via, Address::new(CLIENT.ip(), port), &packet);
             prop_assert!(server.reassembler.held_messages() <= 8);
             prop_assert!(server.reassembler.held_bytes() <= 4096);
             prop_assert!(server.events.len() <= 16 && server.transmits.len() <= 8);
@@ -447,7 +447,7 @@ impl World {
         }
     }
 
-    fn acks(&mut self) -> Vec<(SocketAddrV4, Bytes)> {
+    fn acks(&mut self) -> Vec<(Address, Bytes)> {
         std::iter::from_fn(|| self.0.poll_transmit()).collect()
     }
 

@@ -76,22 +76,23 @@ const _: () = assert!(Answered::HEADER_LEN <= super::HEADER_LEN_MAX);
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::net::Ipv4Addr;
 
     use proptest::prelude::*;
 
     use super::*;
+    use crate::Address;
     use crate::wire::Header;
 
-    const BYTES: [u8; 35] = [
+    const BYTES: [u8; 47] = [
         0xcc, 27, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
         0x0a, 17, 1, 2, 3, 4, 5, 6, 7, 8, 0, 0, 0, 0, 0, 0, 0, 9, 0x02, // answered
-        0x12, 0x34, 0x1f, 0x90, 10, 0, 0, 1, // rid, port, address
+        0x12, 0x34, 0x1f, 0x90, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, // rid, port, address
     ];
     const VALUE: Answered = Answered { epoch: 0x0102_0304_0506_0708, count: 9, registers: false, leaves: true };
 
     fn item() -> Feedback {
-        Feedback { rid: 0x1234, client: SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 8080) }
+        Feedback { rid: 0x1234, client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080) }
     }
 
     #[test]

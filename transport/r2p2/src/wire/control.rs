@@ -1,11 +1,12 @@
 //! Control packets: ACK, DROP and FEEDBACK.
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::IpAddr;
 
 use bytes::Bytes;
 
 use super::{ClientKey, Extensions, HEADER_LEN, Header, MessageType, ParseError, Policy};
+use crate::Address;
 
 /// Body of a FEEDBACK: a server tells a gateway or router that it has answered a request, which
 /// frees room for another one.
@@ -14,40 +15,43 @@ use super::{ClientKey, Extensions, HEADER_LEN, Header, MessageType, ParseError, 
 /// |---|---|
 /// | 0..2 | rid |
 /// | 2..4 | client port |
-/// | 4..8 | client IPv4 address |
+/// | 4..20 | client IP address; 4..8 in a packet of the C implementation, which has only IPv4 |
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Feedback {
     /// The client's number for the answered request.
     pub rid: u16,
     /// Address of the client.
-    pub client: SocketAddrV4,
+    pub client: Address,
 }
 
 impl Feedback {
-    /// Length of the body of a FEEDBACK with one item, in bytes.
-    pub const LEN: usize = 8;
+    /// Length of one item in bytes.
+    pub const LEN: usize = 2 + Address::LEN;
     /// Length of a FEEDBACK packet of the C implementation, in bytes.
-    pub const PACKET_LEN: usize = HEADER_LEN + Self::LEN;
+    pub const PACKET_LEN: usize = HEADER_LEN + 8;
 
     /// Parses the body of a FEEDBACK with one item.
     ///
     /// # Errors
     ///
-    /// [`ParseError::BadFeedback`] unless `payload` has [`LEN`](Self::LEN) bytes.
+    /// [`ParseError::BadFeedback`] unless `payload` has 8 or [`LEN`](Self::LEN) bytes.
     pub fn parse(payload: &[u8]) -> Result<Self, ParseError> {
-        let &[rid_high, rid_low, port_high, port_low, a, b, c, d] = payload else {
-            return Err(ParseError::BadFeedback { len: payload.len() });
+        let bad = ParseError::BadFeedback { len: payload.len() };
+        let (&[rid_high, rid_low, port_high, port_low], ip) = payload.split_first_chunk().ok_or(bad)?;
+        let ip = match *ip {
+            [a, b, c, d] => IpAddr::from([a, b, c, d]),
+            _ => IpAddr::from(<[u8; 16]>::try_from(ip).map_err(|_| bad)?),
         };
         let rid = u16::from_be_bytes([rid_high, rid_low]);
         let port = u16::from_be_bytes([port_high, port_low]);
-        Ok(Self { rid, client: SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), port) })
+        Ok(Self { rid, client: Address::new(ip, port) })
     }
 
     /// Writes the body of a FEEDBACK.
     pub fn emit(&self, payload: &mut [u8; Self::LEN]) {
         payload[0..2].copy_from_slice(&self.rid.to_be_bytes());
         payload[2..4].copy_from_slice(&self.client.port().to_be_bytes());
-        payload[4..8].copy_from_slice(&self.client.ip().octets());
+        payload[4..].copy_from_slice(&self.client.ipv6().octets());
     }
 }
 
@@ -77,10 +81,11 @@ pub fn write_drop_for(rid: u16, key: Option<ClientKey>) -> Bytes {
     write_control(MessageType::Drop, Policy::Fixed, rid, key, b"DROP")
 }
 
-/// Returns a FEEDBACK packet with one item.
+/// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C implementation.
 pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];
     feedback.emit(&mut payload);
+    let payload = feedback.client.ipv4().map_or_else(|| payload.to_vec(), |ip| [&payload[..4], &ip.octets()].concat());
     write_control(MessageType::Feedback, Policy::LoadBalanced, feedback.rid, None, &payload)
 }
 

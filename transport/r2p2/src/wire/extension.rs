@@ -1,9 +1,9 @@
 //! Typed extensions between header and body (protocol.md §3.3).
 
 use std::fmt;
-use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::{Digest, HEADER_LEN, ParseError};
+use crate::Address;
 
 /// Extensions of a header: the fields beyond its fixed part.
 ///
@@ -18,7 +18,7 @@ use super::{Digest, HEADER_LEN, ParseError};
 /// | 3 | 1 | reply status | first packet of a response |
 /// | 4 | 16 | digest | first packet of a request of several packets |
 /// | 5 | 0 | no handshake | first packet of a request of several packets |
-/// | 6 | 7 | forwarded: client IPv4 address, client port, hop | every packet from a forwarder |
+/// | 6 | 19 | forwarded: client IP address, client port, hop | every packet from a forwarder |
 /// | 7 | 0 | admin | first packet of a request |
 /// | 8 | 5 or 52 | key: its number u32 and rights u8; in a sealed packet also everything that opens it ([`KEY_LEN`]) | every packet of an authenticated client, both directions |
 /// | 9 | 8 | epoch of the membership | first packet of a response |
@@ -99,7 +99,7 @@ pub struct Session {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Forwarded {
     /// Address of the client, to which servers send the answer.
-    pub client: SocketAddrV4,
+    pub client: Address,
     /// How often the packet has been forwarded. It prevents loops.
     pub hop: u8,
 }
@@ -144,7 +144,7 @@ const SESSION_LEN: usize = 24;
 const ENTRY_INDEX_LEN: usize = 8;
 const STATUS_LEN: usize = 1;
 const DIGEST_LEN: usize = 16;
-const FORWARDED_LEN: usize = 7;
+const FORWARDED_LEN: usize = Address::LEN + 1;
 const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 /// Length of the extension *key* in a packet that is not sealed.
@@ -259,9 +259,8 @@ impl Extensions {
             }
             DIGEST => self.digest = Some(Digest(u128::from_be_bytes(value.try_into().map_err(|_| bad)?))),
             FORWARDED => {
-                let &[a, b, c, d, port_high, port_low, hop] = value else { return Err(bad) };
-                let port = u16::from_be_bytes([port_high, port_low]);
-                self.forwarded = Some(Forwarded { client: SocketAddrV4::new(Ipv4Addr::new(a, b, c, d), port), hop });
+                let Some((&client, &[hop])) = value.split_first_chunk() else { return Err(bad) };
+                self.forwarded = Some(Forwarded { client: Address::from_bytes(client), hop });
             }
             NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad),
             NO_HANDSHAKE => self.no_handshake = true,
@@ -305,9 +304,8 @@ impl Extensions {
         }
         if let Some(Forwarded { client, hop }) = self.forwarded {
             let value = put(&mut rest, FORWARDED, FORWARDED_LEN);
-            value[..4].copy_from_slice(&client.ip().octets());
-            value[4..6].copy_from_slice(&client.port().to_be_bytes());
-            value[6] = hop;
+            value[..Address::LEN].copy_from_slice(&client.to_bytes());
+            value[Address::LEN] = hop;
         }
         if self.admin {
             put(&mut rest, ADMIN, 0);

@@ -1,19 +1,18 @@
 //! The FEEDBACK extension *nodes*: nodes tell a gateway which nodes their group has (protocol.md
 //! §9).
 
-use std::net::{Ipv4Addr, SocketAddrV4};
-
 use bytes::Bytes;
 
 use super::control::feedback_with;
 use super::{Packet, ParseError};
+use crate::Address;
 
 /// Members of the group behind a gateway, as one of them knows it.
 ///
 /// On the wire this is a FEEDBACK with extension 11, whose value is the cluster and the epoch (u64
 /// each, network order).
-/// The body has 12 bytes for each node: the two addresses of [`NodeAddresses`], each as IPv4
-/// address and port.
+/// The body has 36 bytes for each node: the two addresses of [`NodeAddresses`], each as
+/// [`Address::to_bytes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nodes {
     /// Id of the cluster; 0 if the node does not know it yet.
@@ -28,16 +27,16 @@ pub struct Nodes {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeAddresses {
     /// Address for requests to this node alone. The node also sends from it.
-    pub requests: SocketAddrV4,
+    pub requests: Address,
     /// Address for requests to all nodes, where the network has no multicast.
-    pub group_requests: SocketAddrV4,
+    pub group_requests: Address,
 }
 
 /// Limit on the number of nodes in one FEEDBACK.
 pub const NODES_MAX: usize = 16;
 
 const KIND: u8 = 11;
-const NODE_LEN: usize = 12;
+const NODE_LEN: usize = 2 * Address::LEN;
 
 impl Nodes {
     /// Returns the nodes that a FEEDBACK names, or `None` if it has no such extension.
@@ -54,10 +53,7 @@ impl Nodes {
         let payload = packet.payload();
         let (items, rest) = payload.as_chunks::<NODE_LEN>();
         let nodes: Vec<NodeAddresses> = items.iter().take(NODES_MAX).map(NodeAddresses::parse).collect();
-        let is_host = |at: SocketAddrV4| {
-            at.port() != 0 && !at.ip().is_unspecified() && !at.ip().is_multicast() && !at.ip().is_broadcast()
-        };
-        let all_hosts = nodes.iter().all(|node| is_host(node.requests) && is_host(node.group_requests));
+        let all_hosts = nodes.iter().all(|node| node.requests.is_host() && node.group_requests.is_host());
         if !rest.is_empty() || !(1..=NODES_MAX).contains(&items.len()) || !all_hosts {
             return Err(ParseError::BadFeedback { len: payload.len() });
         }
@@ -66,9 +62,9 @@ impl Nodes {
 }
 
 impl NodeAddresses {
-    fn parse(&[a, b, c, d, high, low, e, f, g, h, group_high, group_low]: &[u8; NODE_LEN]) -> Self {
-        let at = |ip: [u8; 4], port| SocketAddrV4::new(Ipv4Addr::from(ip), u16::from_be_bytes(port));
-        Self { requests: at([a, b, c, d], [high, low]), group_requests: at([e, f, g, h], [group_high, group_low]) }
+    fn parse(bytes: &[u8; NODE_LEN]) -> Self {
+        let at = |start: usize| Address::from_bytes(std::array::from_fn(|i| bytes[start + i]));
+        Self { requests: at(0), group_requests: at(Address::LEN) }
     }
 }
 
@@ -79,10 +75,7 @@ pub fn write_nodes(cluster: u64, epoch: u64, nodes: impl ExactSizeIterator<Item 
     let mut packet = feedback_with(KIND, value.as_flattened(), count * NODE_LEN);
     let start = packet.len() - count * NODE_LEN;
     for (node, place) in nodes.zip(packet[start..].as_chunks_mut::<NODE_LEN>().0) {
-        for (at, place) in [node.requests, node.group_requests].iter().zip(place.as_chunks_mut::<6>().0) {
-            place[..4].copy_from_slice(&at.ip().octets());
-            place[4..].copy_from_slice(&at.port().to_be_bytes());
-        }
+        place.copy_from_slice([node.requests, node.group_requests].map(Address::to_bytes).as_flattened());
     }
     packet.into()
 }
@@ -94,14 +87,15 @@ mod tests {
     use super::*;
     use crate::wire::{Answered, Header};
 
-    const BYTES: [u8; 38] = [
+    const BYTES: [u8; 62] = [
         0xcc, 26, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
         0x0b, 16, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 2, // nodes, cluster 7, epoch 258
-        10, 0, 0, 1, 0x1c, 0xe8, 10, 0, 0, 1, 0x1c, 0xe9, // 7400, 7401
+        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe8, // 7400
+        0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe9, // 7401
     ];
 
     fn node(number: u8) -> NodeAddresses {
-        let at = |port| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, number), port);
+        let at = |port| Address::new([10, 0, 0, number], port);
         NodeAddresses { requests: at(7400), group_requests: at(7401) }
     }
 
@@ -134,13 +128,13 @@ mod tests {
     fn refuses_empty_lists_and_unusable_addresses() {
         assert!(matches!(read(&BYTES[..26]), Err(ParseError::BadFeedback { len: 0 })));
         assert!(matches!(read(&BYTES[..37]), Err(ParseError::BadFeedback { len: 11 })));
-        for (at, value) in [(26, 239), (32, 239)] {
+        for (at, value) in [(38, 239), (56, 239), (26, 0xff)] {
             let mut bytes = BYTES;
             bytes[at] = value;
             assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })));
         }
         let mut bytes = BYTES;
-        (bytes[30], bytes[31]) = (0, 0);
+        (bytes[42], bytes[43]) = (0, 0);
         assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })), "port 0");
         bytes[9] = 7;
         assert!(matches!(read(&bytes), Err(ParseError::BadExtension { .. })));

@@ -1,10 +1,11 @@
 //! Conversions between bytes and values.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
 
 use super::*;
+use crate::Address;
 
 /// First of three packets of a request with a session, with 4 bytes of body.
 const FIRST: [u8; 38] = [
@@ -35,14 +36,14 @@ const FIRST_HEADER: Header = Header {
 };
 
 /// A header with every extension, as bytes and as value. No real packet has all of them.
-const FULL: [u8; 105] = [
-    0xcc, 105, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
+const FULL: [u8; 117] = [
+    0xcc, 117, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, // session
     0x02, 8, 0, 0, 0, 0, 0, 1, 2, 3, // entry index
     0x03, 1, 4, // status
     0x04, 16, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, // digest
     0x05, 0, // no handshake
-    0x06, 7, 10, 0, 0, 1, 0x1f, 0x90, 2, // forwarded
+    0x06, 19, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1f, 0x90, 2, // forwarded
     0x07, 0, // admin
     0x09, 8, 0, 0, 0, 0, 0, 4, 5, 6, // epoch
     0x0c, 8, 0, 0, 0, 0, 0, 0, 7, 8, // cluster
@@ -65,7 +66,7 @@ const FULL_HEADER: Header = Header {
         status: Some(ReplyStatus::ServiceError),
         digest: Some(Digest(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f)),
         no_handshake: true,
-        forwarded: Some(Forwarded { client: SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 8080), hop: 2 }),
+        forwarded: Some(Forwarded { client: Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080), hop: 2 }),
         admin: true,
         epoch: Some(0x04_0506),
         cluster: Some(0x0708),
@@ -214,7 +215,7 @@ fn padding_and_unknown_extensions_are_skipped() {
 fn control_packets_match_the_c_implementation() {
     assert_eq!(write_ack(0x1234), b"\xcc\x08\x31\xc0\x12\x34\x00\x01ACK"[..]);
     assert_eq!(write_drop(0x1234), b"\xcc\x08\x41\xc0\x12\x34\x00\x01DROP"[..]);
-    let feedback = Feedback { rid: 0x1234, client: SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 9), 0x5678) };
+    let feedback = Feedback { rid: 0x1234, client: Address::v4(Ipv4Addr::new(10, 0, 0, 9), 0x5678) };
     let packet = write_feedback(&feedback);
     assert_eq!(packet, b"\xcc\x08\x20\xc0\x12\x34\x00\x01\x12\x34\x56\x78\x0a\x00\x00\x09"[..]);
     assert_eq!(Feedback::parse(Packet::new_checked(&packet).unwrap().payload()), Ok(feedback));
@@ -223,8 +224,7 @@ fn control_packets_match_the_c_implementation() {
 #[test]
 fn feedback_with_uninitialised_fields_is_accepted() {
     for garbage in [0x00, 0x09, 0xa5, 0xff] {
-        let mut packet =
-            write_feedback(&Feedback { rid: 5, client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 6) }).to_vec();
+        let mut packet = write_feedback(&Feedback { rid: 5, client: Address::v4(Ipv4Addr::LOCALHOST, 6) }).to_vec();
         for at in [1, 3, 4, 5, 6, 7] {
             packet[at] = garbage;
         }
@@ -233,13 +233,13 @@ fn feedback_with_uninitialised_fields_is_accepted() {
         assert_eq!((header.kind, header.first, header.last, header.order), (MessageType::Feedback, true, true, 1));
         assert_eq!(header.extensions, Extensions::default());
         let feedback = Feedback::parse(packet.payload()).unwrap();
-        assert_eq!(feedback, Feedback { rid: 5, client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 6) });
+        assert_eq!(feedback, Feedback { rid: 5, client: Address::v4(Ipv4Addr::LOCALHOST, 6) });
     }
 }
 
 #[test]
 fn refuses_feedback_of_invalid_length() {
-    for len in (0..20).filter(|len| *len != Feedback::LEN) {
+    for len in (0..40).filter(|len| ![8, Feedback::LEN].contains(len)) {
         assert_eq!(Feedback::parse(&vec![0; len]), Err(ParseError::BadFeedback { len }));
     }
 }
@@ -306,7 +306,7 @@ proptest! {
 
     #[test]
     fn feedback_parse_inverts_emit(rid: u16, ip: u32, port: u16) {
-        let feedback = Feedback { rid, client: SocketAddrV4::new(ip.into(), port) };
+        let feedback = Feedback { rid, client: Address::new(ip.into(), port) };
         let packet = write_feedback(&feedback);
         prop_assert_eq!(Feedback::parse(Packet::new_checked(&packet[..]).unwrap().payload()), Ok(feedback));
     }
@@ -363,8 +363,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                 status,
                 digest: digest.map(Digest),
                 no_handshake,
-                forwarded: forwarded
-                    .map(|(ip, port, hop)| Forwarded { client: SocketAddrV4::new(ip.into(), port), hop }),
+                forwarded: forwarded.map(|(ip, port, hop)| Forwarded { client: Address::new(ip.into(), port), hop }),
                 admin,
                 epoch,
                 cluster,

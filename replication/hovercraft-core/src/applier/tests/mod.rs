@@ -84,7 +84,7 @@ struct Group {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Received {
     from: u16,
-    to: SocketAddrV4,
+    to: Address,
     kind: MessageType,
     policy: Policy,
     rid: u16,
@@ -97,8 +97,8 @@ const TICK: Duration = Duration::from_millis(1);
 
 const PACKET_MAX: usize = 400;
 
-fn client() -> SocketAddrV4 {
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4000)
+fn client() -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, 4000)
 }
 
 fn config(node: u16) -> ApplierConfig {
@@ -190,7 +190,7 @@ impl Group {
     }
 }
 
-fn receive(from: u16, to: SocketAddrV4, packet: &[u8]) -> Received {
+fn receive(from: u16, to: Address, packet: &[u8]) -> Received {
     let header = Header::parse(&Packet::new_checked(packet).unwrap()).unwrap();
     let Header { kind, policy, rid, extensions, .. } = header;
     let body = packet[header.header_len()..].to_vec();

@@ -27,7 +27,7 @@ fn a_retransmission_is_answered_at_its_present_address() {
     let session = group.open();
     let write = group.request(1, Some((session, 1, 1)), "append x");
     group.apply(write.clone());
-    let moved = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9);
+    let moved = Address::v4(Ipv4Addr::LOCALHOST, 9);
     let retransmission = RequestHead { client: moved, rid: 6, ..write.0.request };
     let answer = only(group.answer_again(1, &retransmission).1);
     assert_eq!((answer.to, answer.rid), (moved, 6));

@@ -14,10 +14,9 @@ mod replication;
 mod transfer;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use self::follower::Follower;
 use self::ordering::ByteWindow;
@@ -208,7 +207,7 @@ impl Leading {
         &mut self,
         now: Instant,
         me: NodeId,
-        writer: Option<SocketAddrV4>,
+        writer: Option<Address>,
         (last, applied): (LogIndex, LogIndex),
         timing: &Timing,
         limits: &Limits,

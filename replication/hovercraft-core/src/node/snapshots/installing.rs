@@ -1,10 +1,9 @@
 //! Continues from a snapshot: one that was received, or the newest one after a restart.
 
-use std::net::SocketAddrV4;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use super::Growth;
 use super::meta::{self, Meta};
@@ -138,7 +137,7 @@ pub(in crate::node) fn parse_meta(info: &SnapshotInfo, meta: Option<&[u8]>) -> R
 pub(in crate::node) fn remembered(
     now: Instant,
     limits: SessionlessDedupLimits,
-    requests: &[(SocketAddrV4, Digest, Duration)],
+    requests: &[(Address, Digest, Duration)],
 ) -> SessionlessDedup {
     let mut dedup = SessionlessDedup::new(limits);
     let mut last = Instant::ZERO;

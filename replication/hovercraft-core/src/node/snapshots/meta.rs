@@ -9,16 +9,15 @@
 //! | 4, n | length and bytes of the membership at that index |
 //! | 4, n | length and bytes of the settings at that index |
 //! | 4 | number of sessionless requests |
-//! | 30 each | sessionless requests that were ordered lately, the oldest first |
+//! | 42 each | sessionless requests that were ordered lately, the oldest first |
 //!
-//! Each sessionless request has the client's address (4) and port (2), its age in nanoseconds (8),
+//! Each sessionless request has the client's address (16) and port (2), its age in nanoseconds (8),
 //! and its identity (16).
 
-use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use crate::id::{ClusterId, LogIndex, Term};
 use crate::membership::Membership;
@@ -26,7 +25,7 @@ use crate::session::{mix, mix_bytes};
 use crate::settings::Settings;
 
 /// The only format version that this program writes and reads.
-pub(super) const VERSION: u16 = 2;
+pub(super) const VERSION: u16 = 3;
 
 /// Maximum number of sessionless requests in the metadata. A node that continues from a snapshot
 /// may execute a late copy of an older one again. Clients that need more protection use a session.
@@ -34,6 +33,9 @@ pub(super) const SESSIONLESS_MAX: usize = 65_536;
 
 /// Length of the part before the membership, in bytes.
 const HEAD_LEN: usize = 2 + 4 * 8;
+
+/// Length of a sessionless request in bytes.
+const REQUEST_LEN: usize = Address::LEN + 8 + 16;
 
 /// Metadata of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,14 +49,15 @@ pub(in crate::node) struct Meta {
     pub(in crate::node) log_time: Instant,
     pub(in crate::node) membership: Membership,
     pub(in crate::node) settings: Settings,
-    pub(in crate::node) sessionless: Vec<(SocketAddrV4, Digest, Duration)>,
+    pub(in crate::node) sessionless: Vec<(Address, Digest, Duration)>,
 }
 
 impl Meta {
     pub(super) fn emit(&self) -> Bytes {
         let (membership, settings) = (self.membership.emit(), self.settings.emit());
-        let mut to =
-            Vec::with_capacity(HEAD_LEN + 12 + membership.len() + settings.len() + 30 * self.sessionless.len());
+        let mut to = Vec::with_capacity(
+            HEAD_LEN + 12 + membership.len() + settings.len() + REQUEST_LEN * self.sessionless.len(),
+        );
         to.put_u16(VERSION);
         for number in [self.index, self.term, self.known_in, self.log_time.as_nanos()] {
             to.put_u64(number);
@@ -65,8 +68,7 @@ impl Meta {
         to.put_slice(&settings);
         to.put_u32(self.sessionless.len() as u32);
         for (client, identity, age) in &self.sessionless {
-            to.put_slice(&client.ip().octets());
-            to.put_u16(client.port());
+            to.put_slice(&client.to_bytes());
             to.put_u64(u64::try_from(age.as_nanos()).unwrap_or(u64::MAX));
             to.put_u128(identity.0);
         }
@@ -88,12 +90,11 @@ impl Meta {
         let (settings, mut from) = from.split_at_checked(settings_len)?;
         let settings = Settings::parse(settings)?;
         let count = from.try_get_u32().ok()? as usize;
-        if from.len() != count.checked_mul(30)? || known_in < term {
+        if from.len() != count.checked_mul(REQUEST_LEN)? || known_in < term {
             return None;
         }
         let sessionless = (0..count).map(|_| {
-            let ip = Ipv4Addr::from(from.try_get_u32().ok()?);
-            let client = SocketAddrV4::new(ip, from.try_get_u16().ok()?);
+            let client = Address::v6(from.try_get_u128().ok()?.into(), from.try_get_u16().ok()?);
             let age = Duration::from_nanos(from.try_get_u64().ok()?);
             Some((client, Digest(from.try_get_u128().ok()?), age))
         });
@@ -135,6 +136,8 @@ pub(super) fn version_of(mut from: &[u8]) -> Option<u16> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -144,7 +147,7 @@ mod tests {
     use crate::storage::StorageError;
 
     fn sample() -> Meta {
-        let at = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+        let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
         let member = MemberId::new(NodeId(1), Incarnation(2));
         let addresses = Addresses { peers: at(1), requests: at(2), group_requests: None };
         Meta {

@@ -1,12 +1,12 @@
 //! Tests of one node. They play its leader and the source of a snapshot, and check the outputs of
 //! the node one by one.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
 
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy};
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 
 use super::meta::Meta;
 use super::*;
@@ -25,7 +25,7 @@ use crate::snapshot::{Archive, MemoryArchive, carry_out};
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 
 /// Address of a sessionless client.
-const SESSIONLESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 999);
+const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
 
 /// The source of a snapshot knows a later term than the leader that this node follows. The node
 /// adopts that term with the snapshot, because the leader of the earlier term may have another
@@ -376,7 +376,7 @@ fn member(id: u16) -> MemberId {
 }
 
 fn addresses(id: u16) -> Addresses {
-    let at = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port + id);
+    let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port + id);
     Addresses { peers: at(7000), requests: at(8000), group_requests: None }
 }
 

@@ -26,7 +26,7 @@ struct Log {
     time: Instant,
 }
 
-const CLIENT: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 4000);
+const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 4000);
 
 /// Number of the key of all clients.
 const OWNER: u32 = 7;

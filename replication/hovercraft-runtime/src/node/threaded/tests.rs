@@ -1,9 +1,9 @@
-use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
+use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Digest, Instant};
+use r2p2::{Address, Digest, Instant};
 use r2p2_udp::datapath::Datapath;
 use r2p2_udp::{SocketOptions, UdpDatapath};
 
@@ -120,7 +120,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
 
 fn committed(index: LogIndex) -> Committed {
     let request = RequestHead {
-        client: SocketAddrV4::new(Ipv4Addr::LOCALHOST, 9),
+        client: Address::v4(Ipv4Addr::LOCALHOST, 9),
         rid: 1,
         session: None,
         identity: Digest(index.into()),

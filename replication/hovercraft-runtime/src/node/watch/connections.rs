@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +20,7 @@ use hovercraft_core::membership::MEMBERS_MAX;
 use mio::net::{TcpListener, TcpStream};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 use r2p2_seal::Secret;
 use r2p2_udp::Clock;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
@@ -69,7 +69,7 @@ pub(super) struct Connections<'a> {
     /// Secrets of the cluster; none without a key.
     secrets: Vec<Secret>,
     /// Address to which other members connect.
-    address: SocketAddrV4,
+    address: Address,
     clock: Clock,
     wake_up: &'a UnixStream,
     counters: &'a Counters,
@@ -77,7 +77,7 @@ pub(super) struct Connections<'a> {
     listener: io::Result<TcpListener>,
     /// Source address of outgoing connections. The other members accept connections from it,
     /// because it is the address of a member.
-    source: Ipv4Addr,
+    source: IpAddr,
     members: BTreeMap<MemberId, Target>,
     connections: BTreeMap<Token, Connection>,
     last_token: Token,
@@ -85,7 +85,7 @@ pub(super) struct Connections<'a> {
 
 /// A member to which this node keeps a connection.
 struct Target {
-    address: SocketAddrV4,
+    address: Address,
     retry_at: Instant,
     retry_delay: Duration,
     /// Number of immediate reconnections since a connection with this member last proved stable.
@@ -97,7 +97,7 @@ struct Connection {
     /// The member to which this node has connected; `None` if the peer has connected.
     to: Option<MemberId>,
     /// Configured address of the side that accepts the connection.
-    address: SocketAddrV4,
+    address: Address,
     is_connected: bool,
     exchange: Exchange,
     /// The process at the other end, once it has identified itself.
@@ -125,15 +125,15 @@ enum Status {
 impl<'a> Connections<'a> {
     pub(super) fn new(
         hello: Hello,
-        (secrets, own): (Vec<Secret>, SocketAddrV4),
-        address: SocketAddrV4,
+        (secrets, own): (Vec<Secret>, Address),
+        address: Address,
         clock: Clock,
         wake_up: &'a UnixStream,
         counters: &'a Counters,
     ) -> io::Result<Self> {
         let poll = Poll::new()?;
         poll.registry().register(&mut SourceFd(&wake_up.as_raw_fd()), WAKE_UP, Interest::READABLE)?;
-        let mut listener = TcpListener::bind(SocketAddr::V4(address));
+        let mut listener = TcpListener::bind(address.into());
         if let Ok(listener) = &mut listener {
             poll.registry().register(listener, LISTENER, Interest::READABLE)?;
         }
@@ -146,7 +146,7 @@ impl<'a> Connections<'a> {
             counters,
             poll,
             listener,
-            source: *address.ip(),
+            source: address.ip(),
             members: BTreeMap::new(),
             connections: BTreeMap::new(),
             last_token: WAKE_UP,
@@ -161,7 +161,7 @@ impl<'a> Connections<'a> {
 
     /// Watches the members that arrive through `members`, until that channel is closed. Passes each
     /// process that has ended to `report`.
-    pub(super) fn watch(mut self, members: &Receiver<Vec<(MemberId, SocketAddrV4)>>, mut report: impl FnMut(Process)) {
+    pub(super) fn watch(mut self, members: &Receiver<Vec<(MemberId, Address)>>, mut report: impl FnMut(Process)) {
         let mut events = Events::with_capacity(CONNECTIONS_MAX);
         loop {
             loop {
@@ -191,7 +191,7 @@ impl<'a> Connections<'a> {
         }
     }
 
-    fn set_members(&mut self, members: Vec<(MemberId, SocketAddrV4)>) {
+    fn set_members(&mut self, members: Vec<(MemberId, Address)>) {
         let now = self.clock.now();
         self.members.retain(|id, target| members.contains(&(*id, target.address)));
         for (id, address) in members {
@@ -255,7 +255,7 @@ impl<'a> Connections<'a> {
 
     fn accept(&mut self, report: &mut impl FnMut(Process)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
-            let is_source = |target: &Target| IpAddr::V4(*target.address.ip()) == from.ip();
+            let is_source = |target: &Target| target.address.ip() == from.ip().to_canonical();
             // Many connections of strangers must not keep members out, who identify themselves at once.
             let unproved = |connection: &Connection| connection.to.is_none() && connection.peer.is_none();
             let mut unproved = self.connections.iter().filter(|(_, connection)| unproved(connection));
@@ -302,10 +302,10 @@ impl<'a> Connections<'a> {
         let was_identified = connection.peer.is_some();
         let status = connection.advance(&self.hello, &self.secrets);
         if let (Status::Open, false, Some((id, boot_id))) = (&status, was_identified, connection.peer) {
-            let from = connection.stream.peer_addr().map(|address| address.ip()).ok();
+            let from = connection.stream.peer_addr().map(|address| address.ip().to_canonical()).ok();
             let suspect = connection.suspect.take();
             self.counters.connections.fetch_add(1, Ordering::Relaxed);
-            let address = self.members.get(&id).map(|target| IpAddr::V4(*target.address.ip()));
+            let address = self.members.get(&id).map(|target| target.address.ip());
             if address.is_none() || from != address {
                 self.counters.refused.fetch_add(1, Ordering::Relaxed);
                 self.connections.remove(&token);
@@ -350,11 +350,11 @@ impl<'a> Connections<'a> {
 
 /// Starts to connect from `source`. Without the explicit source address, the system would choose
 /// any address of this machine.
-fn start_connecting(source: Ipv4Addr, to: SocketAddrV4) -> io::Result<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, Some(Protocol::TCP))?;
+fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
-    socket.bind(&SocketAddrV4::new(source, 0).into())?;
-    match socket.connect(&to.into()) {
+    socket.bind(&SocketAddr::new(source, 0).into())?;
+    match socket.connect(&SocketAddr::from(to).into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
         _ => Ok(TcpStream::from_std(socket.into())),
     }

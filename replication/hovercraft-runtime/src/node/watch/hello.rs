@@ -5,9 +5,8 @@
 //! both messages and the address to which the connection was made. So a process without the key can
 //! neither pretend to be a member nor connect two members through itself.
 
-use std::net::SocketAddrV4;
-
 use hovercraft_core::id::{GroupId, MemberId};
+use r2p2::Address;
 use r2p2_seal::{Secret, is_equal};
 
 /// Length of the message in bytes.
@@ -51,7 +50,7 @@ impl Exchange {
 
     /// Takes bytes of the peer. `to` is the configured address of the side that has accepted the
     /// connection, and `opened` says whether this is the other side.
-    pub(super) fn take(&mut self, bytes: &[u8], secrets: &[Secret], to: SocketAddrV4, opened: bool) -> Step {
+    pub(super) fn take(&mut self, bytes: &[u8], secrets: &[Secret], to: Address, opened: bool) -> Step {
         self.received.extend_from_slice(bytes);
         let (hello_len, tag_len) = if secrets.is_empty() { (HELLO_LEN, 0) } else { (HELLO_LEN + NONCE_LEN, TAG_LEN) };
         if self.received.len() > hello_len + tag_len {
@@ -110,12 +109,12 @@ mod tests {
         Hello { group: GroupId(7), member: MemberId::new(NodeId(node), Incarnation(1)), boot_id: node.into() }
     }
 
-    fn at(port: u16) -> SocketAddrV4 {
-        SocketAddrV4::new([127, 0, 0, 1].into(), port)
+    fn at(port: u16) -> Address {
+        Address::new([127, 0, 0, 1].into(), port)
     }
 
     /// Runs both sides of a connection, with its address as each side knows it.
-    fn meet(secrets: [&[Secret]; 2], seen: [SocketAddrV4; 2]) -> [Step; 2] {
+    fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
         let mut sides = [Exchange::default(), Exchange::default()];
         let mut waiting = [0, 1]
             .map(|side: usize| sides[side].begin(&hello(side as u16 + 1), secrets[side], &[side as u8; 32]).to_vec());

@@ -16,7 +16,6 @@ mod descriptors;
 mod hello;
 
 use std::io::{self, Write};
-use std::net::SocketAddrV4;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -24,6 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 
 use connections::{Connections, Counters, Process};
+use r2p2::Address;
 
 use crate::metrics::{WatchCounters, of_part};
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
@@ -44,7 +44,7 @@ const ENDED_QUEUE_MAX: usize = 64;
 pub(super) struct Watch {
     me: MemberId,
     /// Sends the other members to the thread. Closing this channel ends the thread.
-    members: Option<Sender<Vec<(MemberId, SocketAddrV4)>>>,
+    members: Option<Sender<Vec<(MemberId, Address)>>>,
     /// Wakes the thread.
     wake_up: UnixStream,
     /// The thread's end of `wake_up`. It is kept here so that the descriptor stays open, because it
@@ -61,8 +61,8 @@ impl Watch {
     /// With `secrets`, they have to prove that they are members.
     pub(super) fn spawn(
         (group, me, boot_id): (GroupId, MemberId, u64),
-        (secrets, own): (Vec<Secret>, SocketAddrV4),
-        address: SocketAddrV4,
+        (secrets, own): (Vec<Secret>, Address),
+        address: Address,
         clock: Clock,
         waker: Waker,
         realtime: bool,

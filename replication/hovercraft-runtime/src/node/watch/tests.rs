@@ -18,22 +18,22 @@ const fn member(id: u16) -> MemberId {
 }
 
 /// Returns an address at which no process listens.
-fn free_address() -> SocketAddrV4 {
+fn free_address() -> Address {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    SocketAddrV4::new(Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())
+    Address::v4(Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())
 }
 
 /// Returns a membership of members 1, 2 and so on at these addresses.
-fn group(addresses: &[SocketAddrV4]) -> Membership {
+fn group(addresses: &[Address]) -> Membership {
     let at = |peers| Addresses { peers, requests: peers, group_requests: None };
     Membership::of_voters((1..).zip(addresses).map(|(id, peers)| (member(id), at(*peers))))
 }
 
-fn watch(id: u16, addresses: &[SocketAddrV4]) -> (Watch, UdpDatapath) {
+fn watch(id: u16, addresses: &[Address]) -> (Watch, UdpDatapath) {
     watch_with(id, addresses, Vec::new())
 }
 
-fn watch_with(id: u16, addresses: &[SocketAddrV4], secrets: Vec<Secret>) -> (Watch, UdpDatapath) {
+fn watch_with(id: u16, addresses: &[Address], secrets: Vec<Secret>) -> (Watch, UdpDatapath) {
     let clock = Clock::new();
     let mut builder = UdpDatapath::builder(clock);
     builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());

@@ -20,10 +20,10 @@ use super::*;
 use crate::message::{MessageHead, write_packets};
 use crate::wire::{self, Digest, Extensions, Policy, ReplyStatus, digest};
 
-const NODES: [SocketAddrV4; 3] = [
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 1), 9000),
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 2), 9000),
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 3), 9000),
+const NODES: [Address; 3] = [
+    Address::v4(Ipv4Addr::new(10, 0, 0, 1), 9000),
+    Address::v4(Ipv4Addr::new(10, 0, 0, 2), 9000),
+    Address::v4(Ipv4Addr::new(10, 0, 0, 3), 9000),
 ];
 /// Id of the session in [`World::open`].
 const SESSION: u64 = 100;
@@ -164,28 +164,28 @@ impl World {
         self.sent();
     }
 
-    fn receive(&mut self, from: SocketAddrV4, packet: &[u8]) {
+    fn receive(&mut self, from: Address, packet: &[u8]) {
         self.client.handle_datagram(self.now, from, packet);
         self.drain();
     }
 
-    fn receive_message(&mut self, from: SocketAddrV4, head: &MessageHead, body: &[u8]) {
+    fn receive_message(&mut self, from: Address, head: &MessageHead, body: &[u8]) {
         for packet in packets_of(head, body) {
             self.receive(from, &packet);
         }
     }
 
-    fn answer(&mut self, request: &Sent, from: SocketAddrV4, body: &[u8]) {
+    fn answer(&mut self, request: &Sent, from: Address, body: &[u8]) {
         self.answer_with(request, from, reply(request), body);
     }
 
-    fn answer_status(&mut self, request: &Sent, from: SocketAddrV4, status: ReplyStatus, body: &[u8]) {
+    fn answer_status(&mut self, request: &Sent, from: Address, status: ReplyStatus, body: &[u8]) {
         let mut head = reply(request);
         head.extensions.status = Some(status);
         self.answer_with(request, from, head, body);
     }
 
-    fn answer_with(&mut self, request: &Sent, from: SocketAddrV4, head: MessageHead, body: &[u8]) {
+    fn answer_with(&mut self, request: &Sent, from: Address, head: MessageHead, body: &[u8]) {
         assert_eq!(head.rid, request.head.rid);
         self.receive_message(from, &head, body);
     }

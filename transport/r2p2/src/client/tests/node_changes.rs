@@ -2,13 +2,13 @@
 
 use super::*;
 
-const NEW: [SocketAddrV4; 3] = [
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 4), 9000),
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 5), 9000),
-    SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, 6), 9000),
+const NEW: [Address; 3] = [
+    Address::v4(Ipv4Addr::new(10, 0, 0, 4), 9000),
+    Address::v4(Ipv4Addr::new(10, 0, 0, 5), 9000),
+    Address::v4(Ipv4Addr::new(10, 0, 0, 6), 9000),
 ];
 
-fn set_nodes(world: &mut World, nodes: &[SocketAddrV4]) {
+fn set_nodes(world: &mut World, nodes: &[Address]) {
     world.client.set_nodes(world.now, nodes);
     world.drain();
 }

@@ -39,14 +39,14 @@ pub(super) struct Pair {
     submitted: Vec<(Ticket, Bytes, usize)>,
     pub(super) done: Vec<Completion>,
     /// Current epoch and addresses of the nodes.
-    listening: (u64, Vec<SocketAddrV4>),
+    listening: (u64, Vec<Address>),
     /// Epoch and addresses that the client's caller uses for the group.
-    group: (u64, Vec<SocketAddrV4>),
+    group: (u64, Vec<Address>),
 }
 
 enum Datagram {
     ToServer(Bytes),
-    ToClient(SocketAddrV4, Bytes),
+    ToClient(Address, Bytes),
 }
 
 impl Pair {
@@ -75,7 +75,7 @@ impl Pair {
     /// Replaces the node at index `place` by one with a new address.
     pub(super) fn replace(&mut self, place: usize) {
         self.listening.0 += 1;
-        let address = SocketAddrV4::new(Ipv4Addr::new(10, 0, 1, self.listening.0 as u8), 9000);
+        let address = Address::v4(Ipv4Addr::new(10, 0, 1, self.listening.0 as u8), 9000);
         self.listening.1[place] = address;
     }
 
@@ -274,7 +274,7 @@ impl Server {
 
     fn handle(&mut self, now: Instant, packet: &[u8], refuse: bool, epoch: u64) -> Vec<Bytes> {
         self.reassembler.expire(now);
-        let client = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 5000);
+        let client = Address::v4(Ipv4Addr::LOCALHOST, 5000);
         let Some(request) = self.reassembler.accept(now, client, packet).unwrap() else { return Vec::new() };
         if refuse {
             return vec![control_packet(MessageType::Drop, request.rid, b"DROP")];

@@ -44,7 +44,7 @@ fn a_message_is_refused_as_soon_as_its_length_is_known() {
 #[test]
 fn slots_per_peer_at_the_limit_and_one_past_it() {
     let mut world = World::new(ReassemblyLimits { slots_per_peer: 3, ..ReassemblyLimits::default() });
-    let other = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2);
+    let other = Address::v4(Ipv4Addr::LOCALHOST, 2);
     world.0.accept(NOW, other, &start(0)).unwrap();
     for rid in 1..=3 {
         world.accept(&start(rid)).unwrap();
@@ -63,7 +63,7 @@ fn slots_per_peer_at_the_limit_and_one_past_it() {
 #[test]
 fn slots_at_the_limit_and_one_past_it() {
     let mut world = World::new(ReassemblyLimits { slots_max: 3, ..ReassemblyLimits::default() });
-    let peer = |port| SocketAddrV4::new(Ipv4Addr::LOCALHOST, port);
+    let peer = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
     for port in 1..=3 {
         world.0.accept(NOW, peer(port), &start(1)).unwrap();
     }

@@ -95,7 +95,7 @@ fn a_first_packet_allocates_only_its_own_body() {
 #[test]
 fn packets_of_different_messages_do_not_mix() {
     let here = PEER;
-    let there = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2);
+    let there = Address::v4(Ipv4Addr::LOCALHOST, 2);
     let mut at_index = session(1, 1);
     at_index.kind = MessageType::Response;
     at_index.extensions.entry_index = Some(5);
@@ -288,7 +288,7 @@ fn retransmissions_with_a_session_fill_the_gaps() {
     }
 }
 
-const PEER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
+const PEER: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 
 struct World(Reassembler);
 

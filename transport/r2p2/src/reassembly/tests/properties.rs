@@ -63,7 +63,7 @@ proptest! {
                     head.extensions.session.map(|session| (session.client, session.seq)),
                     &body,
                 ));
-                let from = SocketAddrV4::new(Ipv4Addr::LOCALHOST, port + 1);
+                let from = Address::v4(Ipv4Addr::LOCALHOST, port + 1);
                 (from, head, cut(&head, &body, head.extensions.header_len() + 10), body)
             })
             .collect();
@@ -98,7 +98,7 @@ proptest! {
         let mut now = NOW;
         for (port, packet, wait) in packets {
             now += Duration::from_nanos(wait);
-            let message = world.0.accept(now, SocketAddrV4::new(Ipv4Addr::LOCALHOST, port), &packet);
+            let message = world.0.accept(now, Address::v4(Ipv4Addr::LOCALHOST, port), &packet);
             if let Ok(Some(message)) = message {
                 prop_assert!(message.body.len() <= limits.message_max);
             }
