@@ -291,8 +291,8 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
             .prop_map(|(process, number, index, term)| Message::ReadPlace(ReadPlace { process, number, index, term })),
         number().prop_map(|min| Message::Behind(Behind { min })),
         any::<u64>().prop_map(Message::Locate),
-        (any::<u64>(), 1..1u64 << 48, any::<bool>()).prop_map(|(proof, word, has_group)| {
-            let at = crate::membership::address_of(word).expect("a word of 48 bits is an address");
+        (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
+            let at = Address::new(ip, 7400);
             let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };
             Message::Located(Located { proof, addresses })
         }),
