@@ -26,7 +26,7 @@ struct Client {
 impl Client {
     /// Opens a session with a key.
     fn open(s: &mut Scenario<Registers>, number: u32, rights: u8) -> Self {
-        let at = Address::new([10, 9, 9, number as u8].into(), 900);
+        let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
         let answer = client.ask(s, 0, 77, b"").expect("the group opens a session");
         client.session = answer.extensions.session.expect("the answer names the session").client;
