@@ -126,6 +126,9 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
         Some(22) => "agg_commit",
         Some(23) => "read_index",
         Some(24) => "read_place",
+        Some(25) => "state_hash",
+        Some(26) => "locate",
+        Some(27) => "located",
         _ => "fragment",
     }
 }

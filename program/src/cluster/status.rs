@@ -55,6 +55,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(settings(status));
         }
         for (id, _, status) in &all {
+            if let Some(index) = status.as_ref().and_then(|status| status.diverged_at) {
+                say(format_args!(
+                    "{} differs from the majority at entry {index}, and fetches a fresh state",
+                    name(*id)
+                ));
+            }
+            if let Some(index) = status.as_ref().and_then(|status| status.disputed_at) {
+                say(format_args!(
+                    "{} differs from another replica at entry {index}, and no majority agrees; its log says more",
+                    name(*id)
+                ));
+            }
             if let Some(index) = status.as_ref().and_then(|status| status.halted) {
                 say(format_args!(
                     "{} executes nothing, because the service has panicked on entry {index}; its log says more, and \
@@ -123,6 +135,9 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
         json["applied"] = status.applied.into();
         json["durability"] = status.durability.clone().into();
         json["halted"] = status.halted.into();
+        json["diverged_at"] = status.diverged_at.into();
+        json["disputed_at"] = status.disputed_at.into();
+        json["confirmed"] = status.confirmed.into();
     }
     json
 }

@@ -60,6 +60,14 @@ macro_rules! mutations {
                         | Self::OtherClusterHeard
                         | Self::ExecutedSkipped
                         | Self::SettingsOfConfig
+                        | Self::HashesIgnored
+                        | Self::RepliesNotCompared
+                        | Self::HashesOfAnyVersion
+                        | Self::MinorityConvicts
+                        | Self::DivergedAnswers
+                        | Self::DivergedLeads
+                        | Self::DivergedServes
+                        | Self::DivergedStays
                         | Self::EveryNodeAcknowledges
                         | Self::CopyIgnored
                         | Self::NewestSessionEvicted
@@ -367,6 +375,23 @@ mutations! {
     SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
     ReadersWrite "readers-write" "§3.5" "A client whose key permits only reads can write";
     AnyClientOperates "any-client-operates" "§3.5" "Every client can send commands of an operator";
+    // Replicas that check each other.
+    HashesIgnored "hashes-ignored" "§7.13"
+        "Replicas do not compare their hashes";
+    RepliesNotCompared "replies-not-compared" "§7.13"
+        "The hash does not cover replies that have left the cache";
+    HashesOfAnyVersion "hashes-of-any-version" "§7.13"
+        "Replicas compare hashes of different versions of the service";
+    MinorityConvicts "minority-convicts" "§7.13"
+        "One other hash suffices to quarantine a replica";
+    DivergedAnswers "diverged-answers" "§7.13"
+        "A diverged replica answers clients";
+    DivergedLeads "diverged-leads" "§7.13"
+        "A diverged leader stays in office";
+    DivergedServes "diverged-serves" "§7.13"
+        "A diverged replica gives its snapshots to others";
+    DivergedStays "diverged-stays" "§7.13"
+        "A diverged replica fetches no fresh state";
     // Settings and service versions.
     ExecutedSkipped "executed-skipped" "§7.9" "The leader skips entries that nodes have executed";
     SettingsOfConfig "settings-of-config" "§7.12"

@@ -217,6 +217,11 @@ impl Checkers {
         self.replier_queue.started(node);
     }
 
+    /// Records that the state of a node may differ from that of the others.
+    pub fn excuse_state(&mut self, node: NodeId) {
+        self.same_state.excused.insert(node);
+    }
+
     /// Records that the group admits an empty node as this member.
     ///
     /// # Errors

@@ -1,7 +1,7 @@
 //! Equal logs lead to equal states: the hashes of service and session table agree at equal indices
 //! (protocol.md §6.10).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hovercraft_core::{LogIndex, NodeId};
 
@@ -11,6 +11,8 @@ use super::{Result, Violation, bound};
 #[derive(Debug, Default)]
 pub struct SameState {
     hashes: BTreeMap<LogIndex, u64>,
+    /// Nodes whose service a scenario damages on purpose.
+    pub(super) excused: BTreeSet<NodeId>,
 }
 
 impl SameState {
@@ -19,6 +21,9 @@ impl SameState {
     /// # Errors
     /// Another node had a different hash at this index.
     pub fn applied(&mut self, node: NodeId, index: LogIndex, hash: u64) -> Result {
+        if self.excused.contains(&node) {
+            return Ok(());
+        }
         let known = *self.hashes.entry(index).or_insert(hash);
         bound(&mut self.hashes);
         if known == hash { Ok(()) } else { Err(Violation::StatesDiffer { node, index, found: hash, known }) }

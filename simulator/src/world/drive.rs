@@ -175,6 +175,7 @@ impl<S: StateMachine> World<S> {
                         Work::Apply(committed) => Some((committed.index, committed.entry)),
                         Work::Answer { .. }
                         | Work::Epoch(_)
+                        | Work::Checkpoint
                         | Work::Snapshot(_)
                         | Work::Install(_)
                         | Work::Skip(_)
@@ -190,6 +191,9 @@ impl<S: StateMachine> World<S> {
                         .handle(work, &mut |to, packet| drained.replies.push((to, packet)))
                         .expect("simulated services do not panic");
                     running.applier.flush_feedback(&mut |to, packet| drained.feedback.push((to, packet)));
+                    if let Some(checkpoint) = running.applier.take_checkpoint() {
+                        running.node.handle_checkpoint(now, checkpoint);
+                    }
                     if let Some((index, entry)) = entry {
                         let applied =
                             self.checkers[group].applied(&running.node, index, &entry, effect, &running.applier);

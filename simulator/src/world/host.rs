@@ -198,6 +198,13 @@ impl<S: StateMachine> World<S> {
         self.host_mut(id).sessions = Some(limits);
     }
 
+    /// Lets the state of a node differ from that of the others without a violation. This is for
+    /// scenarios in which the replicas have to find the difference themselves.
+    pub fn excuse_state(&mut self, id: u16) {
+        let group = self.group_of(id);
+        self.checkers[group].excuse_state(NodeId(id));
+    }
+
     /// Asks a node to stop; see [`hovercraft_core::Node::resign`].
     pub fn resign(&mut self, id: u16) -> bool {
         let now = self.local_now(Party::Node(id));

@@ -1,13 +1,11 @@
 //! Statistics of every kind of message.
 
-use std::collections::BTreeMap;
-
 use crate::flight::Party;
 
 /// Names of all kinds of datagrams, as in [`crate::Flight::what`]: messages between clients and
 /// nodes first, then internal messages (protocol.md §4). A datagram that arrives with a flipped bit
 /// counts as garbage, whatever it looks like.
-pub const KINDS: [&str; 32] = [
+pub const KINDS: [&str; 35] = [
     "request",
     "response",
     "event",
@@ -38,6 +36,9 @@ pub const KINDS: [&str; 32] = [
     "agg_commit",
     "read_index",
     "read_place",
+    "state_hash",
+    "locate",
+    "located",
     "fragment",
     "garbage",
 ];
@@ -61,11 +62,17 @@ pub struct Fates {
 }
 
 /// Statistics of every kind of message.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Traffic {
     fates: [Fates; KINDS.len()],
     /// Highest number that has arrived, by sender and receiver.
-    newest: BTreeMap<(Party, Party), u64>,
+    newest: Vec<Vec<u64>>,
+}
+
+impl Default for Traffic {
+    fn default() -> Self {
+        Self { fates: [Fates::default(); KINDS.len()], newest: Vec::new() }
+    }
 }
 
 impl Traffic {
@@ -80,7 +87,7 @@ impl Traffic {
 
     /// Counts a datagram that arrives. Datagrams that were sent later have higher numbers.
     pub(super) fn delivered(&mut self, from: Party, to: Party, number: u64, what: &str) {
-        let newest = self.newest.entry((from, to)).or_default();
+        let newest = slot(slot(&mut self.newest, from), to);
         let is_late = number < *newest;
         *newest = number.max(*newest);
         let fates = self.of(what);
@@ -101,9 +108,25 @@ impl Traffic {
     }
 
     fn of(&mut self, what: &str) -> &mut Fates {
-        let at = KINDS.iter().position(|kind| *kind == what).expect("`KINDS` lists every kind that `describe` returns");
-        &mut self.fates[at]
+        // The comparison of one byte saves most calls of `memcmp`.
+        let is_it = |kind: &&str| kind.as_bytes().first() == what.as_bytes().first() && *kind == what;
+        &mut self.fates[KINDS.iter().position(is_it).expect("`KINDS` lists every kind that `describe` returns")]
     }
+}
+
+/// Returns the item of a party, and extends the list if necessary.
+fn slot<T: Default>(all: &mut Vec<T>, party: Party) -> &mut T {
+    let at = match party {
+        Party::Raw => 0,
+        Party::Gateway => 1,
+        Party::Node(id) => 2 + 3 * usize::from(id),
+        Party::Client(number) => 3 + 3 * number,
+        Party::Aggregator(number) => 4 + 3 * usize::from(number),
+    };
+    if all.len() <= at {
+        all.resize_with(at + 1, T::default);
+    }
+    &mut all[at]
 }
 
 #[cfg(test)]

@@ -42,6 +42,8 @@ pub enum Effect {
     NothingToAnswer,
     /// Unacknowledged messages were repeated.
     Repeated,
+    /// The state was hashed.
+    Hashed,
 }
 
 r2p2::counters! {
@@ -103,7 +105,8 @@ r2p2::counters! {
 impl ApplierCounters {
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {
-            Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Upkeep | Effect::Repeated => return,
+            Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Upkeep => return,
+            Effect::Repeated | Effect::Hashed => return,
             Effect::SessionOpened => &mut self.sessions_opened,
             Effect::Wrote => &mut self.writes_applied,
             Effect::Queried => &mut self.reads_executed,

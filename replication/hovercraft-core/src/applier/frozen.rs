@@ -6,7 +6,8 @@
 //!    u64.
 //! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2 is
 //!    [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the unacknowledged
-//!    messages. Kind 0 ends the sections, without a length.
+//!    messages. Kind 4 is the hash of all replies to writes, u64. Kind 0 ends the sections, without a
+//!    length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a
@@ -26,12 +27,13 @@ use crate::session::{SessionTable, SnapshotError};
 use crate::settings::Settings;
 
 /// Version of this layout.
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;
 const SECTION_SESSIONS: u16 = 2;
 const SECTION_UPKEEP: u16 = 3;
+const SECTION_REPLIES: u16 = 4;
 
 /// Maximum length of a written block in bytes. A reader accepts any length.
 const BLOCK_MAX: usize = 64 << 10;
@@ -44,6 +46,7 @@ pub struct Frozen {
     applied: LogIndex,
     settings: Settings,
     hash: Option<u64>,
+    replies_hash: u64,
     sessions: SessionTable,
     upkeep: (AgreedClock, Timers, Unacknowledged),
     service: Box<dyn SnapshotView>,
@@ -67,6 +70,7 @@ impl SnapshotView for Frozen {
         write_section(to, SECTION_SETTINGS, &self.settings.emit())?;
         write_section(to, SECTION_SESSIONS, &self.sessions.snapshot())?;
         write_section(to, SECTION_UPKEEP, &emit_upkeep(&self.upkeep))?;
+        write_section(to, SECTION_REPLIES, &self.replies_hash.to_be_bytes())?;
         to.write_all(&SECTION_END.to_be_bytes())?;
         let mut blocks = BlockWriter { to, block: Vec::with_capacity(BLOCK_MAX) };
         let service = self.service;
@@ -93,6 +97,7 @@ impl<S: StateMachine> Applier<S> {
             applied: self.applied,
             settings: self.settings.clone(),
             hash: self.state_hash(),
+            replies_hash: self.replies_hash,
             sessions: if mutated!(SnapshotWithoutSessions) {
                 SessionTable::new(*self.sessions.limits())
             } else {
@@ -149,6 +154,7 @@ impl<S: StateMachine> Applier<S> {
         }
         let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
         let upkeep = parse_upkeep(&read_section(from, SECTION_UPKEEP)?)?;
+        let replies_hash = read_section(from, SECTION_REPLIES)?.try_into().map_err(|_| Bad::Truncated)?;
         if u16::from_be_bytes(array(from)?) != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
@@ -169,6 +175,7 @@ impl<S: StateMachine> Applier<S> {
             return Err(Bad::Damaged("there are bytes after the end").into());
         }
         self.sessions = sessions;
+        self.replies_hash = u64::from_be_bytes(replies_hash);
         (self.clock, self.effects.timers, self.unacknowledged) = upkeep;
         self.effects.messages.clear();
         self.applied = applied;

@@ -23,6 +23,7 @@ use r2p2::feedback::Outbox;
 use r2p2::wire::{Feedback, ReplyStatus, Session};
 use r2p2::{Address, Instant};
 
+pub use crate::checkpoints::Checkpoint;
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
@@ -67,6 +68,11 @@ pub struct Applier<S> {
     unacknowledged: Unacknowledged,
     /// The agreed time of day.
     clock: AgreedClock,
+    /// Sum of the hashes of all replies to writes since the first entry. It shows differences between
+    /// replicas whose service has no state hash.
+    replies_hash: u64,
+    /// The newest hash that the driver has not taken.
+    checkpoint: Option<Checkpoint>,
     /// Whether an error has left the service's state unspecified.
     broken: bool,
     /// The entry on which the service has panicked.
@@ -107,6 +113,8 @@ impl<S: StateMachine> Applier<S> {
             effects: Effects::default(),
             unacknowledged: Unacknowledged::default(),
             clock: AgreedClock::default(),
+            replies_hash: 0,
+            checkpoint: None,
             settings: config.settings,
             broken: false,
             halted: None,
@@ -150,6 +158,11 @@ impl<S: StateMachine> Applier<S> {
                 self.set_membership_epoch(epoch);
                 Ok(Effect::Membership)
             }
+            Work::Checkpoint => {
+                let hash = self.hash_with(self.service.state_hash().unwrap_or(0));
+                self.checkpoint = Some(Checkpoint { index: self.applied, hash });
+                Ok(Effect::Hashed)
+            }
             work @ (Work::Snapshot(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs an archive: {work:?}")
             }
@@ -175,7 +188,7 @@ impl<S: StateMachine> Applier<S> {
             return Effect::Halted;
         }
         self.sessions = SessionTable::new(settings.sessions);
-        (self.effects, self.unacknowledged, self.clock) = Default::default();
+        (self.effects, self.unacknowledged, self.clock, self.replies_hash) = Default::default();
         self.adopt(settings.clone());
         (self.applied, self.halted, self.skip, self.broken) = (0, None, 0, false);
         Effect::Settings
@@ -222,9 +235,21 @@ impl<S: StateMachine> Applier<S> {
         if self.broken && self.halted.is_some() {
             return None;
         }
+        Some(self.hash_with(self.service.state_hash()?))
+    }
+
+    /// Returns the result of the last [`Work::Checkpoint`], once. The driver passes it to
+    /// [`Node::handle_checkpoint`](crate::Node::handle_checkpoint).
+    pub fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+        self.checkpoint.take()
+    }
+
+    /// Combines the hash of the service with that of all other replicated state.
+    fn hash_with(&self, service: u64) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let upkeep = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        Some(mix(&[self.service.state_hash()?, self.sessions.hash(), self.applied, self.settings_hash, upkeep]))
+        let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
+        mix(&[service, self.sessions.hash(), self.applied, self.settings_hash, upkeep, replies])
     }
 
     /// Counters of this applier since its start. They are not part of the replicated state.
@@ -403,8 +428,11 @@ impl<S: StateMachine> Applier<S> {
         }
         status = self.check_reply().or(status);
         let read_only = entry.read_only && !mutated!(ReadChangesState);
-        if let (false, Some(session)) = (read_only, entry.request.session) {
-            self.sessions.record(session.client, session.seq, index, status, self.reply.as_bytes());
+        if !read_only {
+            let (session, reply) = (entry.request.session, self.reply.as_bytes());
+            let cached = session.and_then(|of| self.sessions.record(of.client, of.seq, index, status, reply));
+            let hash = cached.unwrap_or_else(|| mix(&[index, mix_bytes(reply)]));
+            self.replies_hash = self.replies_hash.wrapping_add(hash);
         }
         if answers {
             let answer = Answer { index: Some(index), status, body: self.reply.as_bytes() };

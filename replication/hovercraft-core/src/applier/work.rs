@@ -50,6 +50,8 @@ pub enum Work {
     /// epoch. It follows the installation of a snapshot, whose membership the applier does not
     /// read. Log entries need no such call.
     Epoch(u64),
+    /// Hash the state, for [`Applier::take_checkpoint`](super::Applier::take_checkpoint).
+    Checkpoint,
     /// Repeat unacknowledged messages to clients. Only the leader does so.
     Repeat {
         /// The time, on the clock of this node.

@@ -94,6 +94,9 @@ impl Node {
             AdminCommand::Snapshot if !self.has_snapshots() => {
                 return AdminReply::refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots");
             }
+            AdminCommand::Snapshot if self.diverged_at().is_some() => {
+                return AdminReply::refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
+            }
             AdminCommand::Snapshot => {
                 // If there is nothing new to take, the last snapshot already has everything.
                 self.take_snapshot();

@@ -238,6 +238,10 @@ r2p2::counters! {
     recoveries,
     /// Times that the service has panicked on an entry, so that this node executes nothing more.
     halts,
+    /// Times that the state of this replica has differed from that of a majority.
+    states_diverged,
+    /// Times that the snapshot of another member has replaced such a state.
+    states_repaired,
     /// Versions of the service proposed by this leader.
     versions_proposed,
     /// Internal messages of another process than the first one heard with the same identity.

@@ -32,7 +32,7 @@ impl Node {
     /// Gives the applier the entries that are committed and persisted, in order. At most a window
     /// of them may be unapplied, so that a slow service does not accumulate work without bound.
     pub(super) fn dispatch(&mut self) {
-        if !self.may_execute() {
+        if self.diverged_at().is_some() || !self.may_execute() {
             return;
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
@@ -66,7 +66,12 @@ impl Node {
                 self.following.owe_reply(index);
                 self.counters.replies_assigned += 1;
             }
+            let begins_period = self.divergence.begins_period(committed.entry.time);
             self.outbox.apply(Work::Apply(committed));
+            // The other members have long forgotten their hashes of replayed entries.
+            if begins_period && !replayed {
+                self.request_checkpoint();
+            }
         }
     }
 

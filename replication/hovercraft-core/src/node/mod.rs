@@ -38,7 +38,8 @@
 //!   [`NodeConfig::durable`] return it.
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
 //!   another thread. Entries are reported to [`Node::handle_applied`] and [`Node::handle_agenda`]
-//!   after their answers have been sent. Snapshots that were taken or installed are reported to [`Node::handle_archive`].
+//!   after their answers have been sent. Hashes of the state are reported to
+//!   [`Node::handle_checkpoint`], and snapshots to [`Node::handle_archive`].
 //! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive), which may be slow
 //!   and must not block the network. It is reported to [`Node::handle_archive`]. Only nodes with
 //!   [`NodeConfig::archive`] return it.
@@ -67,7 +68,7 @@
 //! | `upkeep` | log time, the time of day, timers, sessions, and messages to clients |
 //! | `cluster`, `members`, `membership_changes`, `settings` | the cluster, and its changes |
 //! | `roster`, `inquiries`, `patience`, `lag` | knowledge about the other members |
-//! | `old_copies` | detection of outdated data |
+//! | `old_copies`, `divergence` | detection of outdated data, and of a state that differs |
 //! | `feedback`, `status`, `queues`, `counters` | reports to gateways, routers and operators |
 //! | `restore` | the state after a restart |
 
@@ -76,6 +77,7 @@ mod aggregation;
 mod bodies;
 mod cluster;
 mod counters;
+mod divergence;
 mod election;
 mod execution;
 mod feedback;
@@ -110,6 +112,7 @@ use r2p2::server::{Server, Via};
 use r2p2::{Address, Instant};
 
 use self::cluster::Belonging;
+use self::divergence::Divergence;
 use self::election::Election;
 use self::execution::Execution;
 use self::feedback::Forwarders;
@@ -192,6 +195,7 @@ pub struct Node {
     roster: Roster,
     inquiries: Inquiries,
     old_copies: OldCopies,
+    divergence: Divergence,
 
     counters: Counters,
 }
@@ -263,6 +267,7 @@ impl Node {
             roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids, &stored.peers),
             inquiries: Inquiries::new(now),
             old_copies: OldCopies::new(now, stored.number, config.old_copy),
+            divergence: Divergence::default(),
             counters: Counters::default(),
             config,
         };
@@ -499,6 +504,7 @@ impl Node {
         }
         self.introduce_itself(now);
         self.exchange_storage_news(now);
+        self.compare_states(now);
         self.maintain_snapshots(now);
         self.server.set_acknowledging(self.acknowledges_handshakes(now));
     }

@@ -36,6 +36,8 @@ pub(super) struct Outbox {
     packet_max: usize,
     /// R2P2 request id of the last message to other nodes.
     rid: u16,
+    /// Whether work for the applier is dropped.
+    withholds_work: bool,
 }
 
 impl Outbox {
@@ -50,6 +52,7 @@ impl Outbox {
             stored: 0,
             packet_max: config.limits.packet_max,
             rid: 0,
+            withholds_work: false,
         }
     }
 
@@ -80,7 +83,15 @@ impl Outbox {
 
     /// Gives work to the applier.
     pub(super) fn apply(&mut self, work: Work) {
-        self.push(Output::Apply(work));
+        if !self.withholds_work {
+            self.push(Output::Apply(work));
+        }
+    }
+
+    /// Sets whether work for the applier is dropped, because its state has diverged. Clients then get
+    /// their answers from another node, after a retransmission.
+    pub(super) fn withhold_work(&mut self, withholds: bool) {
+        self.withholds_work = withholds;
     }
 
     /// Gives work to the archive.

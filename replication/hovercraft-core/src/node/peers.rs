@@ -163,7 +163,7 @@ impl Node {
             Message::Located(_) => self.counters.peer_messages_ignored_unexpected += 1,
             Message::Refused(refused) => self.handle_refusal(now, from, refused),
             Message::MembersQuery(query) => self.handle_members_query(envelope, query),
-            Message::StateHash(_) => {}
+            Message::StateHash(state) => self.handle_state_hash(now, from, state),
             Message::Members(membership) => {
                 self.handle_members(from.node(), &membership, false);
                 self.advance(now);

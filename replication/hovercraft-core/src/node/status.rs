@@ -87,6 +87,16 @@ pub struct StatusReport {
     /// The entry on which the service has panicked on this node, which executes nothing since then.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,
+    /// The index at which this replica differs from a majority. It answers no client until it has a
+    /// fresh state.
+    #[prost(uint64, optional, tag = "70")]
+    pub diverged_at: Option<u64>,
+    /// The index from which on the replicas differ, if no majority of them agrees.
+    #[prost(uint64, optional, tag = "71")]
+    pub disputed_at: Option<u64>,
+    /// The last index at which a majority had the same state as this replica.
+    #[prost(uint64, tag = "72")]
+    pub confirmed: u64,
     /// Microseconds since the last time for which this node has executed everything that was
     /// committed then; absent if there is none since its start.
     #[prost(uint64, optional, tag = "40")]
@@ -103,6 +113,7 @@ impl StatusReport {
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
+            _ if self.diverged_at.is_some() => Some("its state differs from that of the majority".to_owned()),
             (0, _) => Some("it knows no leader".to_owned()),
             (_, None) => Some(format!("it has executed its log up to entry {} and continues", self.applied)),
             (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => {
@@ -214,6 +225,9 @@ impl Node {
             settings: if settings.is_complete() { values.into() } else { Vec::new() },
             skipped: settings.skipped.clone(),
             halted: self.execution.halted,
+            diverged_at: self.divergence.diverged_at,
+            disputed_at: self.divergence.disputed_at,
+            confirmed: self.divergence.confirmed,
             node: u32::from(self.config.me.node().0),
             incarnation: self.config.me.incarnation().0,
             mode: self.config.mode.name().to_owned(),

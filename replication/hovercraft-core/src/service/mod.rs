@@ -36,7 +36,7 @@ pub use wall_clock::{AgreedClock, UnixTime};
 ///
 /// # Determinism
 /// [`apply`](Self::apply) must compute its changes and its reply from three things only: the state,
-/// the request and the [`Context`]. Copies that compute anything else diverge silently. In
+/// the request and the [`Context`]. Copies that compute anything else diverge. In
 /// particular `apply` must not use:
 ///
 /// - a clock: use [`Context::now`](QueryContext::now);
@@ -45,7 +45,8 @@ pub use wall_clock::{AgreedClock, UnixTime};
 ///   every process: use a `BTreeMap` or `BTreeSet`;
 /// - the environment: files, sockets, environment variables, thread ids or addresses in memory.
 ///
-/// Implement [`state_hash`](Self::state_hash) so that tests and snapshots can detect divergence.
+/// Replicas compare their replies to writes. With [`state_hash`](Self::state_hash) they also notice
+/// differences that no such reply has shown yet.
 ///
 /// # Threads
 /// One thread at a time uses the service, but that may be a different thread later. While a call
@@ -138,11 +139,10 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a hash of the whole state, equal on all nodes that executed the same writes.
     ///
-    /// A node calls this when it takes a snapshot, when it has restored one and when it reports its
-    /// status, so the hash should be cheap: update it with each write. A node that restores a
-    /// snapshot and gets another hash stops. The simulator compares the hashes of all nodes.
+    /// Replicas compare it four times per second (protocol.md §7.13), so it should be cheap: update it
+    /// with each write. A node that restores a snapshot and gets another hash stops.
     ///
-    /// The default, `None`, disables these checks.
+    /// With the default, `None`, replicas compare only their replies to writes.
     fn state_hash(&self) -> Option<u64> {
         None
     }

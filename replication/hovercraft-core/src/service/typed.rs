@@ -18,7 +18,7 @@ use super::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMach
 ///
 /// # Determinism
 /// [`apply`](Self::apply) must compute its changes and its reply from three things only: the state,
-/// the request and the [`Context`]. Copies that compute anything else diverge silently. In
+/// the request and the [`Context`]. Copies that compute anything else diverge. In
 /// particular `apply` must not use:
 ///
 /// - a clock: use [`Context::now`](QueryContext::now);
@@ -81,6 +81,11 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Self::Event>) {
         let _ = (client, reason, context);
     }
+
+    /// Returns a hash of the state, which replicas compare; see [`StateMachine::state_hash`].
+    fn state_hash(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
@@ -129,6 +134,10 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
         self.0.session_closed(client, reason, &mut context.with_events());
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.0.state_hash()
     }
 
     fn snapshot(&self) -> Vec<u8> {

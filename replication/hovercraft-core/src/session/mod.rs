@@ -308,13 +308,22 @@ impl SessionTable {
     /// Caches the reply to the write that was admitted at `index`. If there is no room, the oldest
     /// replies in log order are evicted.
     ///
+    /// Returns the hash of the reply and its index if it was cached, so that it is hashed only once.
+    ///
     /// # Panics
     /// If the write was not admitted last, or if its reply was already recorded.
-    pub fn record(&mut self, client: u64, seq: u64, index: LogIndex, status: Option<ReplyStatus>, body: &[u8]) {
+    pub fn record(
+        &mut self,
+        client: u64,
+        seq: u64,
+        index: LogIndex,
+        status: Option<ReplyStatus>,
+        body: &[u8],
+    ) -> Option<u64> {
         #[cfg(feature = "mutations")]
         match self.by_client.get(&client).map(|key| self.lookup(client, self.sessions.get(*key).owner, seq)) {
-            None if mutated!(ExpiredExecuted) => return,
-            Some(Lookup::Executed(Remembered::Reply(_))) if mutated!(DuplicatesExecuted) => return,
+            None if mutated!(ExpiredExecuted) => return None,
+            Some(Lookup::Executed(Remembered::Reply(_))) if mutated!(DuplicatesExecuted) => return None,
             _ => {}
         }
         // `admit` has moved the session of the write to the end.
@@ -323,14 +332,16 @@ impl SessionTable {
         assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
         if cost(body) > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
-            return;
+            return None;
         }
         while self.reply_bytes + cost(body) > self.limits.cache_bytes_max {
             let Some(oldest) = self.replies.front() else { break };
             self.evict(oldest);
             self.counters.replies_evicted += 1;
         }
+        let before = self.sum;
         self.keep(key, seq, index, status, body);
+        Some(self.sum.wrapping_sub(before))
     }
 
     /// Returns the state of an operation of a client with the key `owner` at this point of the log,

@@ -109,6 +109,10 @@ r2p2::counters! {
     log_commit_index,
     /// Index of the last executed entry.
     log_applied_index,
+    /// Last index at which a majority had the same state as this replica.
+    log_confirmed_index,
+    /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
+    diverged,
     /// Requests that were received but are not in the log yet.
     unordered_requests,
     /// Requests that the leader has not ordered yet.

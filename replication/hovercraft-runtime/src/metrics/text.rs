@@ -19,6 +19,8 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_last_index: report.last,
         log_commit_index: report.commit,
         log_applied_index: report.applied,
+        log_confirmed_index: report.confirmed,
+        diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
         unordered_requests: report.unordered,
         pending_requests: report.pending,
         missing_bodies: report.missing,

@@ -374,6 +374,9 @@ impl<E: Execution> Driver<E> {
         let applied = self.execution.applied();
         self.node.handle_agenda(self.execution.agenda());
         self.node.handle_applied(now, applied);
+        if let Some(checkpoint) = self.execution.take_checkpoint() {
+            self.node.handle_checkpoint(now, checkpoint);
+        }
     }
 
     fn take_persisted(&mut self, now: Instant) {

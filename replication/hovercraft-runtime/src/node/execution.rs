@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Work};
+use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::service::StateMachine;
 use r2p2_udp::TransmitBatch;
@@ -26,6 +26,9 @@ pub(super) trait Execution {
     /// Work for the leader that follows from the applied state. It is at least as new as [`Execution::applied`] was before
     /// this call.
     fn agenda(&self) -> Agenda;
+
+    /// Returns a new hash of the state, once.
+    fn take_checkpoint(&mut self) -> Option<Checkpoint>;
 
     /// The entry on which the service has panicked, until its state is restored.
     fn halted(&self) -> Option<LogIndex>;

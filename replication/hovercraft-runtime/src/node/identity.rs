@@ -37,6 +37,9 @@ use crate::storage::{DiskStorage, Safety};
 use r2p2_seal::Secret;
 use r2p2_udp::Clock;
 
+/// A store, and the cluster to which it belongs.
+type ClusterStore = (DiskStorage, ClusterId);
+
 /// Time to look for a leader before a node without state asks again whether the other members have
 /// lost theirs.
 const ATTEMPT: Duration = Duration::from_millis(300);
@@ -206,7 +209,7 @@ fn replace_old_copy(
     entry: &NodeEntry,
     path: &Path,
     safety: Safety,
-) -> Result<(Option<(DiskStorage, ClusterId)>, Option<OldCopy>), StartError> {
+) -> Result<(Option<ClusterStore>, Option<OldCopy>), StartError> {
     let (group, node) = (GroupId(config.group), entry.node());
     let Some((last, proof)) = old_copy::read(path)? else { return Ok((None, None)) };
     match DiskStorage::open(path, group, node, safety) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, RestoreError, Work};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, RestoreError, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::service::StateMachine;
 use r2p2_udp::Clock;
@@ -118,6 +118,11 @@ impl<S: StateMachine> Execution for Inline<S> {
 
     fn agenda(&self) -> Agenda {
         self.agenda
+    }
+
+    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+        let Slot::Ready(applier) = &mut self.applier else { return None };
+        applier.take_checkpoint()
     }
 
     fn halted(&self) -> Option<LogIndex> {

@@ -11,6 +11,7 @@ use hovercraft_runtime::cluster::{FanOut, Threads};
 use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, GUARD, counter, number};
+use crate::ledger::Ledger;
 
 #[test]
 fn mode_unreplicated_executes_requests() {
@@ -225,4 +226,20 @@ fn a_panic_in_query_becomes_an_error_reply() {
     let outcome = client.read(b"get panic");
     assert!(matches!(outcome, Outcome::ServiceError(_)), "{outcome:?}");
     assert_eq!(number(client.write(b"add a 1")), 1);
+}
+
+#[test]
+fn a_replica_whose_state_differs_is_repaired() {
+    for threads in [Threads::One, Threads::Two] {
+        let started = std::cell::Cell::new(0);
+        let service = || {
+            let is_first = started.replace(started.get() + 1) == 0;
+            Ledger { numbers: [(Bytes::from("b"), u64::from(is_first))].into(), ..Ledger::default() }
+        };
+        let cluster = Cluster::with_service(3, |config| config.threads = threads, service);
+        assert_eq!(number(cluster.client().write(b"add a 5")), 5);
+        cluster.until(|| counter(&cluster.status(0), "node.states_repaired") == 1);
+        assert_eq!(number(cluster.client().write(b"add b 2")), 2);
+        cluster.converge();
+    }
 }

@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, clients, clusters, elections, keys, leaders, members, messages, moves, multicast, old_copies,
-    overload, plain, reads, upkeep,
+    aggregator, bodies, clients, clusters, divergence, elections, keys, leaders, members, messages, moves, multicast,
+    old_copies, overload, plain, reads, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -19,6 +19,14 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::MoveUnproved, moves::a_repeated_datagram_does_not_move_a_member),
     (Mutation::MovesNotRecorded, moves::all_nodes_move_one_after_the_other_and_no_request_fails),
     (Mutation::SettingsOfConfig, clusters::replicas_with_different_configurations_stay_equal),
+    (Mutation::HashesIgnored, divergence::a_diverged_follower_fetches_a_fresh_state),
+    (Mutation::RepliesNotCompared, divergence::a_wrong_reply_is_found_without_a_state_hash),
+    (Mutation::HashesOfAnyVersion, divergence::other_versions_of_the_service_are_not_compared),
+    (Mutation::MinorityConvicts, divergence::without_a_majority_replicas_only_report),
+    (Mutation::DivergedAnswers, divergence::a_diverged_replica_answers_nothing),
+    (Mutation::DivergedLeads, divergence::a_diverged_leader_transfers_leadership),
+    (Mutation::DivergedServes, divergence::a_diverged_replica_serves_no_snapshot),
+    (Mutation::DivergedStays, divergence::a_diverged_follower_fetches_a_fresh_state),
     (Mutation::ExecutedSkipped, clusters::an_executed_entry_cannot_be_skipped),
     (Mutation::PlainCopyOrdered, clients::a_reused_rid_names_a_new_request),
     (Mutation::NoticeBeyondVerified, messages::a_commit_notice_commits_nothing_in_a_divergent_log),

@@ -147,6 +147,7 @@
 //!   `leaders::a_deposed_leader_serves_no_stale_read_after_a_pause`
 //! - §7.7, heartbeats without acknowledgements prevent the election of a leader with a quorum:
 //!   `leaders::a_leader_that_receives_no_acknowledgements_is_replaced`
+//! - §7.13, a bug of the service damages the state of one replica, or of all: `divergence`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
 
@@ -156,6 +157,7 @@ mod bodies;
 mod broken;
 mod clients;
 mod clusters;
+mod divergence;
 mod elections;
 mod following;
 mod keys;

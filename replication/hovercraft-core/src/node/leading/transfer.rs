@@ -109,6 +109,17 @@ impl Node {
         self.start_transfer(now, to);
     }
 
+    /// Hands leadership to the follower that has executed most, because the state of this leader has
+    /// diverged. Other diverged nodes execute nothing, so they are chosen last.
+    pub(in crate::node) fn abdicate(&mut self, now: Instant) {
+        let (fresh, membership) = (self.config.timing.fresh, self.consensus.membership());
+        let leading = self.leading.as_ref().filter(|_| !self.consensus.is_transferring());
+        let best = leading.and_then(|leading| leading.most_applied(now, fresh, |id| membership.may_lead(id)));
+        if let Some((to, _)) = best.filter(|_| !mutated!(DivergedLeads)) {
+            self.start_transfer(now, to);
+        }
+    }
+
     /// Hands leadership to a voter as soon as that has the whole log. Does nothing on other nodes
     /// than the leader.
     pub fn transfer_leadership(&mut self, now: Instant, to: MemberId) {

@@ -104,6 +104,7 @@ impl Node {
 
     /// Lets the applier continue from a snapshot.
     pub(in crate::node) fn install(&mut self, info: SnapshotInfo) {
+        self.note_state_replaced(info.index);
         self.snapshots.installing = Some(info.index);
         self.outbox.apply(Work::Install(info));
         let epoch = self.consensus.log().membership_at(info.index).epoch;

@@ -154,6 +154,11 @@ impl Snapshots {
         self.kept.last().map_or(0, |kept| kept.info.index)
     }
 
+    /// Index of the newest snapshot, including one that is being taken; 0 if there is none.
+    pub(super) fn newest_begun(&self) -> LogIndex {
+        self.newest().max(self.taking.map_or(0, |(index, _)| index))
+    }
+
     fn keep(&mut self, now: Instant, info: SnapshotInfo) {
         if self.kept.iter().all(|kept| kept.info != info) {
             self.kept.push(Kept { info, used: now, is_read: false });
@@ -187,9 +192,9 @@ impl Snapshots {
 }
 
 impl Node {
-    /// The snapshots in the archive, by index.
+    /// The snapshots in the archive, by index, without those that may contain a diverged state.
     pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
-        self.snapshots.kept.iter().map(|kept| kept.info)
+        self.snapshots.kept.iter().map(|kept| kept.info).filter(|info| info.index >= self.divergence.trusted_from)
     }
 
     /// Whether this node takes, gives and receives snapshots.

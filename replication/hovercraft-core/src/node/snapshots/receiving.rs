@@ -12,7 +12,7 @@ use r2p2::Instant;
 use super::meta;
 use super::receiver::{ATTEMPTS_MAX, Chunks, Receiver, ranges};
 use crate::consensus::Role;
-use crate::id::{MemberId, Term};
+use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{
     Behind, CHUNKS_MAX, Installed, Message, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing,
 };
@@ -63,6 +63,21 @@ impl Node {
         self.continue_transfer(now);
     }
 
+    /// Receives a snapshot of at least this index, because the state of this node has diverged.
+    pub(in crate::node) fn fetch_snapshot(&mut self, now: Instant, min: LogIndex) {
+        let leader = self.consensus.leader().filter(|leader| *leader != self.config.me && self.has_snapshots());
+        let Some(sources) = leader.map(|leader| self.snapshot_sources(leader)) else { return };
+        match &mut self.snapshots.receiver {
+            Some(receiver) => receiver.set_sources(sources),
+            None => self.snapshots.receiver = Some(Receiver::new(now, min, sources)),
+        }
+    }
+
+    /// The lowest index of a snapshot that this node can use.
+    fn useful_from(&self) -> LogIndex {
+        if self.diverged_at().is_some() { self.divergence.trusted_from } else { self.consensus.commit() + 1 }
+    }
+
     /// Tells the leader that this node has everything up to its commit index, and the term of that
     /// entry.
     pub(in crate::node) fn report_installed(&mut self) {
@@ -81,7 +96,9 @@ impl Node {
     /// Tells the leader which snapshot is being received, so that it keeps the log behind that.
     fn report_receiving(&mut self) {
         let chunks = self.snapshots.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref());
-        let Some(index) = chunks.map(|chunks| chunks.info.index) else { return };
+        // A diverged node has the log behind the snapshot itself.
+        let index = chunks.map(|chunks| chunks.info.index).filter(|index| *index > self.consensus.commit());
+        let Some(index) = index else { return };
         if let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me) {
             self.send(leader.node(), self.consensus.term(), &Message::Receiving(Receiving { index }));
         }
@@ -122,10 +139,9 @@ impl Node {
     /// Whether this node already knows everything that the snapshot contains.
     fn is_transfer_needless(&self) -> bool {
         let Some(receiver) = &self.snapshots.receiver else { return false };
-        let commit = self.consensus.commit();
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
         let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
-        let is_needless = self.consensus.role() == Role::Leader || index <= commit;
+        let is_needless = self.consensus.role() == Role::Leader || index < self.useful_from();
         is_needless && !is_sealing
     }
 
@@ -203,7 +219,7 @@ impl Node {
 
     pub(in crate::node) fn handle_snapshot_chunk(&mut self, now: Instant, from: MemberId, message: SnapshotChunk) {
         let SnapshotChunk { info, chunk } = message;
-        let commit = self.consensus.commit();
+        let useful_from = self.useful_from();
         let window = self.config.limits.snapshots.chunks_in_flight_max as u64;
         let number = chunk.number;
         let (me, counters) = (self.config.me, &mut self.counters);
@@ -221,7 +237,7 @@ impl Node {
         }
         let is_new = receiver.chunks.is_none();
         if is_new {
-            if info.index < receiver.min || info.index <= commit || receiver.source() != Some(from) || !is_readable {
+            if info.index < receiver.min.max(useful_from) || receiver.source() != Some(from) || !is_readable {
                 counters.snapshot_chunks_ignored_unexpected += 1;
                 return;
             }

@@ -17,11 +17,13 @@ impl Node {
     /// enough.
     pub(in crate::node) fn handle_snapshot_fetch(&mut self, now: Instant, from: MemberId, fetch: &SnapshotFetch) {
         let SnapshotFetch { id, min, first, count } = *fetch;
-        let suits = |info: &SnapshotInfo| if id == 0 { info.index >= min } else { info.id == id };
+        let trusted_from = if mutated!(DivergedServes) { 0 } else { self.divergence.trusted_from };
+        let suits =
+            |info: &SnapshotInfo| info.index >= trusted_from && if id == 0 { info.index >= min } else { info.id == id };
         let reads_max = self.config.limits.snapshots.reads_in_flight_max;
         let snapshots = &mut self.snapshots;
         let Some(kept) = snapshots.kept.iter_mut().rev().find(|kept| suits(&kept.info)) else {
-            let soon = id == 0 && self.can_take_soon(min);
+            let soon = id == 0 && self.diverged_at().is_none() && self.can_take_soon(min);
             if soon {
                 self.snapshots.wanted = self.snapshots.wanted.max(Some(min));
             }
@@ -58,6 +60,9 @@ impl Node {
 
     /// The archive has read a chunk.
     pub(super) fn send_chunk(&mut self, to: Reader, info: SnapshotInfo, chunk: Chunk) {
+        if info.index < self.divergence.trusted_from && !mutated!(DivergedServes) {
+            return self.refuse_chunk(to, info.id);
+        }
         self.snapshots.reads = self.snapshots.reads.saturating_sub(1);
         self.counters.snapshot_chunks_sent += 1;
         match to {

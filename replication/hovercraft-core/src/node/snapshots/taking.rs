@@ -44,6 +44,7 @@ impl Node {
             && snapshots.kept.len() < KEPT_MAX
             && index > newest
             && self.execution.halted.is_none()
+            && self.divergence.diverged_at.is_none()
             // A node that has not seen the decision to skip an entry may have executed the entry.
             && (log.settings().skipped.is_empty() || log.settings_since() <= index);
         if !self.has_snapshots() || !is_possible || !(is_wanted || is_due) {

@@ -62,7 +62,7 @@ proptest! {
                         if let Some(len) = reply {
                             let body = vec![index as u8; len];
                             model.record(client, seq, index, &body);
-                            tables.iter_mut().for_each(|table| table.record(client, seq, index, None, &body));
+                            tables.iter_mut().for_each(|table| _ = table.record(client, seq, index, None, &body));
                         }
                     }
                 }

@@ -1,11 +1,11 @@
 //! The apply thread. It executes work, sends the replies itself and then publishes its progress.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Work};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::service::{AgreedClock, StateMachine, UnixTime};
 use r2p2::Instant;
@@ -31,6 +31,8 @@ pub(super) enum Item {
 pub(super) struct Shared {
     pub(super) applied: AppliedIndex,
     pub(super) agenda: SharedAgenda,
+    /// The newest hash of the state. The network thread only tries this lock, so it never waits.
+    pub(super) checkpoint: Mutex<Option<Checkpoint>>,
     /// The entry on which the service has panicked, until its state is restored; else 0.
     pub(super) halted: AtomicU64,
     /// Whether the network thread sleeps.
@@ -46,6 +48,7 @@ impl Shared {
         Self {
             applied: AppliedIndex::new(applied),
             agenda: SharedAgenda::default(),
+            checkpoint: Mutex::default(),
             halted: AtomicU64::new(0),
             network: WakeFlag::new(),
             stop: AtomicBool::new(false),
@@ -213,6 +216,11 @@ impl<S: StateMachine> ApplyThread<S> {
             self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
         }
         self.shared.agenda.publish(self.applier.agenda());
+        if let Some(checkpoint) = self.applier.take_checkpoint()
+            && let Ok(mut newest) = self.shared.checkpoint.lock()
+        {
+            *newest = Some(checkpoint);
+        }
         // While the state before a panic is restored, the index is lower than before.
         self.shared.applied.publish(self.applier.applied().max(self.shared.applied.read()));
         self.shared.halted.store(self.applier.halted().unwrap_or(0), Ordering::Release);

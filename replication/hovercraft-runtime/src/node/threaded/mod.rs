@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Work};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::StateMachine;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -140,6 +140,10 @@ impl Execution for Threaded {
 
     fn agenda(&self) -> Agenda {
         self.shared.agenda.read()
+    }
+
+    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+        self.shared.checkpoint.try_lock().ok()?.take()
     }
 
     fn halted(&self) -> Option<LogIndex> {
