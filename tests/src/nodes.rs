@@ -60,11 +60,11 @@ impl Nodes {
         self.start_by(id, &[], &self.path());
     }
 
-    /// Starts a node with the option `--new`.
+    /// Starts a node with further options, such as `--new`.
     #[track_caller]
-    pub fn start_new(&mut self, id: u16) {
-        // The shell appends the option to the usual arguments.
-        let wrapper = ["sh", "-c", "exec \"$0\" \"$@\" --new"].map(OsString::from);
+    pub fn start_with_options(&mut self, id: u16, options: &str) {
+        // The shell appends the options to the usual arguments.
+        let wrapper = ["sh", "-c", &format!("exec \"$0\" \"$@\" {options}")].map(OsString::from);
         self.start_by(id, &wrapper, &self.path());
     }
 

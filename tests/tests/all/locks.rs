@@ -4,6 +4,10 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use hovercraft_runtime::cluster::{ClusterConfig, Durability, LocalPorts};
+use rand::Rng;
+use simulator::streams::stream;
+use system_tests::nodes::Nodes;
 use system_tests::{Finished, Scratch, Up, alive, program, run, signal, until};
 
 /// Ten shell loops increment a number in a file, each increment under the lock. The shell reads the
@@ -37,6 +41,58 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
         assert!(shell.wait().expect("the process can be waited for").success());
     }
     assert_eq!(count(), LOOPS * INCREMENTS);
+}
+
+/// Nodes lose and repeat datagrams, and are paused, killed and restarted, also all at once. Each command
+/// writes its token twice. With two holders at a time, a lower token would follow a higher one. A
+/// forgotten client would never finish.
+#[test]
+fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
+    let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("this machine has free ports"));
+    (config.durability, config.faults.loss, config.faults.duplicate) = (Durability::Os, 0.05, 0.05);
+    let mut nodes = Nodes::new(config);
+    let start = |nodes: &mut Nodes, id| nodes.start_with_options(id, "--app locks");
+    (1..=3).for_each(|id| start(&mut nodes, id));
+    let (file, stop) = (nodes.directory().join("tokens"), nodes.directory().join("stop"));
+    let command = "echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"; sleep 0.02; echo $HOVERCRAFT_LOCK_TOKEN >> \"$0\"";
+    let lock = format!("\"$1\" lock --config \"$2\" --lease 2 a -- sh -c '{command}' \"$3\"");
+    let script = format!("until {lock} && [ -e \"$4\" ]; do [ -e \"$2\" ] || exit 1; done");
+    let mut loops = [(); 5].map(|()| {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script, "sh"]).arg(program()).arg(nodes.path()).arg(&file).arg(&stop);
+        shell.stdin(Stdio::null()).spawn().expect("a shell can be started")
+    });
+    let tokens =
+        || -> Vec<u64> { fs::read_to_string(&file).unwrap_or_default().lines().flat_map(str::parse).collect() };
+    let progress = || {
+        let before = tokens().len();
+        until("the lock has passed on", || tokens().len() >= before + 4);
+    };
+    let mut rng = stream(1, "faults", 0);
+    for round in 0..9 {
+        progress();
+        let id = rng.random_range(1..=3);
+        match round % 3 {
+            0 => {
+                nodes.signal(id, libc::SIGSTOP);
+                progress();
+                nodes.signal(id, libc::SIGCONT);
+            }
+            1 => {
+                nodes.signal(id, libc::SIGKILL);
+                nodes.ended(id);
+                progress();
+                start(&mut nodes, id);
+            }
+            _ => {
+                nodes.kill_all();
+                (1..=3).for_each(|id| start(&mut nodes, id));
+            }
+        }
+    }
+    fs::write(&stop, "").expect("the file can be written");
+    assert!(loops.iter_mut().all(|shell| wait(shell).success()));
+    assert!(tokens().is_sorted(), "{:?}", tokens());
 }
 
 /// Without a majority the lease cannot be renewed. The command ignores SIGTERM and has a child of

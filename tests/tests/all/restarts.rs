@@ -57,12 +57,12 @@ fn an_operator_starts_an_empty_cluster_without_a_lost_node() {
         let log = cluster.log(id);
         assert!(log.contains("n1 at") && log.contains("hovercraft node --new"), "{log}");
     }
-    cluster.start_new(2);
-    cluster.start_new(3);
+    cluster.start_with_options(2, "--new");
+    cluster.start_with_options(3, "--new");
     until("the cluster serves again", || kv(&cluster, &["set", "y", "1"]) == Some(0));
     until("both nodes vote", || [2, 3].iter().all(|id| cluster.role(*id).as_deref() == Some("voter")));
     // A late node joins the running cluster, also with `--new`.
-    cluster.start_new(1);
+    cluster.start_with_options(1, "--new");
     until("the late node votes", || cluster.role(1).as_deref() == Some("voter"));
     assert_eq!(kv(&cluster, &["get", "x"]), Some(1), "the cluster must be empty");
     assert_eq!(kv(&cluster, &["get", "y"]), Some(0));
