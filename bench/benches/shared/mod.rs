@@ -1,6 +1,7 @@
 //! The hot pieces of the system as repeatable operations in memory, without sockets or clocks.
 
 mod group;
+mod typed;
 
 use std::hint::black_box;
 use std::net::Ipv4Addr;
@@ -44,6 +45,7 @@ pub(crate) const PIECES: &[Piece] = &[
     Piece { name: "append_parse_64", make: append_parse },
     Piece { name: "histogram_record", make: histogram },
     Piece { name: "timer_set_100k_pending", make: timer_set },
+    Piece { name: "typed_classify_apply", make: typed::write },
     Piece { name: "unreplicated_64_writes", make: || group(Mode::Unreplicated, 1) },
     Piece { name: "raft_3_64_writes", make: || group(Mode::Raft, 3) },
     Piece { name: "hovercraft_3_64_writes", make: || group(Mode::Hovercraft, 3) },

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::Reply;
 use super::keys::KEY_LEN_MAX;
 
 /// A value that clients and services exchange. Every type with serde's `Serialize` and `Deserialize` is
@@ -19,6 +20,14 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// If the type's own `Serialize` implementation returns an error. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_allocvec(value).expect("the Serialize implementation of this type returned an error").into()
+}
+
+/// Encodes a value as a reply. Short values need no allocation.
+pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
+    match postcard::to_slice(value, &mut [0; 128]) {
+        Ok(short) => reply.write(short),
+        Err(_) => reply.write(&encode(value)),
+    }
 }
 
 /// Decodes a value, which must take up all bytes.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{Message, decode, decode_request, encode};
+use super::codec::{Message, decode, decode_request, encode, encode_into};
 use super::keys::KeyTable;
 use super::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMachine};
 
@@ -111,7 +111,7 @@ impl<S: Service> StateMachine for Typed<S> {
         if key.is_some_and(|key| self.1.repeat(context.now(), key, request, reply)) {
             return;
         }
-        reply.write(&encode(&self.0.apply(value, &mut context.with_events())));
+        encode_into(&self.0.apply(value, &mut context.with_events()), reply);
         if let Some(key) = key {
             self.1.record(context.now(), key, request, reply);
         }
@@ -119,7 +119,7 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         match decode_request(request) {
-            Ok((request, _)) => reply.write(&encode(&self.0.query(request, context))),
+            Ok((request, _)) => encode_into(&self.0.query(request, context), reply),
             Err(error) => reply.fail(&error),
         }
     }

@@ -5,9 +5,9 @@
 //! use hovercraft_core::NodeId;
 //! use hovercraft_runtime::node;
 //! # use bytes::Bytes;
-//! # use hovercraft_core::{Class, Context, Reply, Service};
+//! # use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 //! # struct Counter(u64);
-//! # impl Service for Counter {
+//! # impl StateMachine for Counter {
 //! #     fn classify(_: &[u8]) -> Class { Class::Write }
 //! #     fn apply(&mut self, _: &mut Context, _: &Bytes, _: &mut Reply) { self.0 += 1 }
 //! #     fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
