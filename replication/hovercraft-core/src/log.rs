@@ -53,6 +53,8 @@ pub struct Log {
     records: VecDeque<LogRecord>,
     /// Index and term of the last entry that was removed from the front of the log.
     compacted: (LogIndex, Term),
+    /// Log time at that entry.
+    compacted_time: Instant,
     bytes: usize,
     request_index: RequestIndex,
     memberships: ConfigHistory<Membership>,
@@ -73,6 +75,7 @@ impl Log {
         Self {
             records: VecDeque::new(),
             compacted,
+            compacted_time: Instant::ZERO,
             bytes: 0,
             request_index: RequestIndex::default(),
             memberships: ConfigHistory::new(base),
@@ -90,6 +93,20 @@ impl Log {
     /// Sets the settings that are in force at the start of the log.
     pub fn with_settings(self, base: Settings) -> Self {
         Self { settings: ConfigHistory::new(base), ..self }
+    }
+
+    /// Sets log time at the start of the log.
+    pub fn with_time(self, compacted_time: Instant) -> Self {
+        Self { compacted_time, ..self }
+    }
+
+    /// Log time at `index`. The first entry of a term has no time of its own.
+    ///
+    /// Replaced entries must not count. They may be far ahead of the log that has replaced them, and a
+    /// leader that continued from there would end all leases at once.
+    pub fn time_at(&self, index: LogIndex) -> Instant {
+        let mut times = (self.first()..=index).rev().filter_map(|at| Some(self.get(at)?.entry.time));
+        times.find(|time| *time != Instant::ZERO).unwrap_or(self.compacted_time)
     }
 
     /// Settings set by the latest entry, committed or not. They are incomplete before the first
@@ -229,6 +246,7 @@ impl Log {
             let index = self.first();
             let Some(record) = self.records.pop_front() else { break };
             self.compacted = (index, record.term);
+            self.compacted_time = self.compacted_time.max(record.entry.time);
             self.memberships.forget(index);
             self.settings.forget(index);
             self.bytes -= record.bytes();

@@ -283,10 +283,10 @@ fn up_removes_its_processes_and_files_when_stopped() {
         let (directory, pids) = (up.directory.clone(), up.ids().into_iter().map(|id| up.pid(id)).collect::<Vec<_>>());
         assert!(directory.exists() && pids.iter().all(|&pid| alive(pid)));
         signal(up.own_pid(), stop);
+        until("`up` has removed its files", || !directory.exists());
         let (ended, complaints) = up_ended(up);
         assert_eq!((ended, complaints.as_str()), (Some(0), ""));
         assert!(!pids.into_iter().any(alive), "some processes still run");
-        assert!(!directory.exists(), "some files were not removed");
     }
 }
 

@@ -37,6 +37,9 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 /// the resource that the lock protects. A later holder has a greater token, so the resource can
 /// refuse smaller ones.
 ///
+/// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait for
+/// the longest lease before you use it again.
+///
 /// Processes that COMMAND leaves in the background continue without the lock.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit codes: that of COMMAND, or 128 and the number of the signal that ended it.\n\
@@ -210,6 +213,8 @@ impl Holder {
             code: EXIT_NOT_STARTED,
             failure: Failure::new(format!("cannot start {}: {error}", words[0].display())),
         })?;
+        // A blocked standard error must not delay the signals.
+        hovercraft_runtime::log_output::start();
         let result = self.supervise(&mut command);
         if result.is_err() {
             command.kill();
@@ -223,6 +228,10 @@ impl Holder {
         let mut is_terminated = false;
         loop {
             if let Some(status) = command.status() {
+                if is_terminated {
+                    // A shell ends at SIGTERM, although its children may not.
+                    command.kill();
+                }
                 return Ok(status);
             }
             // The terminal sends its signals to the command too.

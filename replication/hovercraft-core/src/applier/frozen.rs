@@ -6,8 +6,8 @@
 //!    u64.
 //! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2 is
 //!    [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the unacknowledged
-//!    messages. Kind 4 is the hash of all replies to writes, u64. Kind 0 ends the sections, without a
-//!    length.
+//!    messages. Kind 4 has the hash of all replies to writes u64, and the service version of the
+//!    program u32. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a
@@ -33,7 +33,7 @@ const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;
 const SECTION_SESSIONS: u16 = 2;
 const SECTION_UPKEEP: u16 = 3;
-const SECTION_REPLIES: u16 = 4;
+const SECTION_HASHES: u16 = 4;
 
 /// Maximum length of a written block in bytes. A reader accepts any length.
 const BLOCK_MAX: usize = 64 << 10;
@@ -47,6 +47,8 @@ pub struct Frozen {
     settings: Settings,
     hash: Option<u64>,
     replies_hash: u64,
+    /// Version of the service that has computed `hash`. Other versions may compute other hashes.
+    program: u32,
     sessions: SessionTable,
     upkeep: (AgreedClock, Timers, Unacknowledged),
     service: Box<dyn SnapshotView>,
@@ -70,7 +72,11 @@ impl SnapshotView for Frozen {
         write_section(to, SECTION_SETTINGS, &self.settings.emit())?;
         write_section(to, SECTION_SESSIONS, &self.sessions.snapshot())?;
         write_section(to, SECTION_UPKEEP, &emit_upkeep(&self.upkeep))?;
-        write_section(to, SECTION_REPLIES, &self.replies_hash.to_be_bytes())?;
+        write_section(
+            to,
+            SECTION_HASHES,
+            &[&self.replies_hash.to_be_bytes()[..], &self.program.to_be_bytes()].concat(),
+        )?;
         to.write_all(&SECTION_END.to_be_bytes())?;
         let mut blocks = BlockWriter { to, block: Vec::with_capacity(BLOCK_MAX) };
         let service = self.service;
@@ -98,6 +104,7 @@ impl<S: StateMachine> Applier<S> {
             settings: self.settings.clone(),
             hash: self.state_hash(),
             replies_hash: self.replies_hash,
+            program: S::VERSION,
             sessions: if mutated!(SnapshotWithoutSessions) {
                 SessionTable::new(*self.sessions.limits())
             } else {
@@ -154,7 +161,9 @@ impl<S: StateMachine> Applier<S> {
         }
         let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
         let upkeep = parse_upkeep(&read_section(from, SECTION_UPKEEP)?)?;
-        let replies_hash = read_section(from, SECTION_REPLIES)?.try_into().map_err(|_| Bad::Truncated)?;
+        let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
+        let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
+        let is_comparable = u32::from_be_bytes(array(&mut hashes)?) == S::VERSION && has_hash == 1;
         if u16::from_be_bytes(array(from)?) != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
@@ -175,13 +184,13 @@ impl<S: StateMachine> Applier<S> {
             return Err(Bad::Damaged("there are bytes after the end").into());
         }
         self.sessions = sessions;
-        self.replies_hash = u64::from_be_bytes(replies_hash);
+        self.replies_hash = replies_hash;
         (self.clock, self.effects.timers, self.unacknowledged) = upkeep;
         self.effects.messages.clear();
         self.applied = applied;
         self.adopt(settings);
         match self.state_hash() {
-            Some(found) if has_hash == 1 && found != expected => Err(RestoreError::StateHash { found, expected }),
+            Some(found) if is_comparable && found != expected => Err(RestoreError::StateHash { found, expected }),
             _ => {
                 self.broken = false;
                 Ok(())

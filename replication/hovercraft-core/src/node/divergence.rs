@@ -128,6 +128,15 @@ impl Node {
         }
     }
 
+    /// Uses the state again, because an operator lets this node continue alone.
+    pub(super) fn accept_diverged_state(&mut self) {
+        if let Some(index) = std::mem::take(&mut self.divergence).diverged_at {
+            let node = self.config.me.node();
+            tracing::warn!(%node, index, "continuing from a state that has differed from that of the majority");
+            self.outbox.withhold_work(false);
+        }
+    }
+
     /// Sends the newest hash to each member by unicast, which also works without multicast.
     fn send_state_hash(&mut self, now: Instant) {
         self.divergence.round = (now + PERIOD, self.execution.dispatched);
@@ -185,6 +194,8 @@ impl Node {
             Some(info) if info.index <= self.consensus.applicable() => {
                 self.divergence.repair_at = now + REPAIR_PAUSE;
                 self.execution.dispatched = info.index;
+                // The snapshot also revives a service that has panicked.
+                self.execution.revived = self.execution.halted;
                 self.install(info);
             }
             None if now >= self.divergence.repair_at && !mutated!(DivergedStays) => {

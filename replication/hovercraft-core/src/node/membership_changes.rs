@@ -139,13 +139,14 @@ impl Node {
             "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
         );
         let body = Bytes::from(alone.emit());
-        let entry = Entry::membership(body.len(), self.log_time);
+        let entry = Entry::membership(body.len(), self.consensus.log().time_at(self.consensus.log().last()));
         self.persistence.changed_from(self.consensus.log().last() + 1);
         let record = LogRecord { term: self.consensus.term() + RECOVERY_TERMS, entry, body, at: now };
         self.consensus.append_alone(record);
         self.counters.recoveries += 1;
         self.found_cluster();
         self.accept_old_copy();
+        self.accept_diverged_state();
         self.roster.invalidate();
         self.advance(now);
         self.campaign(now);

@@ -171,9 +171,6 @@ pub struct Node {
     execution: Execution,
     lag: Lag,
     snapshots: Snapshots,
-    /// Latest timestamp of all entries that this node has ever held. The log itself may have kept
-    /// only entries without one.
-    log_time: Instant,
     timekeeper: Timekeeper,
 
     /// Maximum length of a request in bytes, by the latest settings in the log.
@@ -223,7 +220,7 @@ impl Node {
         classify: fn(&[u8]) -> Class,
         stored: Stored,
     ) -> Result<Self, StorageError> {
-        let Restored { log, sessionless, log_time } = restore::restore(now, &config, &stored)?;
+        let Restored { log, sessionless } = restore::restore(now, &config, &stored)?;
         let execution = Execution {
             dispatched: log.first() - 1,
             applied: 0,
@@ -253,7 +250,6 @@ impl Node {
             execution,
             lag: Lag::default(),
             snapshots: Snapshots::new(now, snapshot, stored.base.0),
-            log_time,
             timekeeper: Timekeeper::default(),
             request_max: config.limits.request_max,
             server: Server::new(requests::server_config(&config)),

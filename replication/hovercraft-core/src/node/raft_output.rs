@@ -78,7 +78,6 @@ impl Node {
 
     /// Joins an entry with its body, which leaves the unordered set.
     fn record(&mut self, now: Instant, term: Term, AppendEntry { entry, body }: AppendEntry) -> LogRecord {
-        self.log_time = self.log_time.max(entry.time);
         if !entry.is_request() {
             return LogRecord { term, entry, body: body.unwrap_or_default(), at: now };
         }
@@ -177,7 +176,7 @@ impl Node {
         self.follow_election(now, before);
         self.following.reset();
         if let Some(leading) = self.leading.take() {
-            self.timekeeper.step_down(now, leading.time(now));
+            self.timekeeper.step_down(now, before.0, leading.time(now));
         }
         // The next leader names the bodies that are still needed. Those of the last one may no
         // longer exist anywhere.

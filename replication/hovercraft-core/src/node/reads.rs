@@ -233,7 +233,7 @@ impl Node {
 
     /// Proposes an entry without contents, if this leader may propose anything now. Returns whether
     /// it did and still leads.
-    fn propose_place(&mut self, now: Instant) -> bool {
+    pub(super) fn propose_place(&mut self, now: Instant) -> bool {
         let (last, window) = (self.consensus.log().last(), self.config.limits.window_entries_max as u64);
         let may_propose = self.persistence.is_term_safe()
             && last - self.execution.applied < window

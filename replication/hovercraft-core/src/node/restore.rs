@@ -14,8 +14,6 @@ use crate::storage::{HardState, StorageError, Stored, StoredRecord};
 pub(super) struct Restored {
     pub(super) log: Log,
     pub(super) sessionless: SessionlessDedup,
-    /// Latest timestamp of any entry.
-    pub(super) log_time: Instant,
 }
 
 /// Restores the log: the snapshot, if there is one, and the entries behind it. Sessionless requests
@@ -24,17 +22,13 @@ pub(super) struct Restored {
 /// # Errors
 /// [`StorageError::Damaged`] if no node can have written this storage.
 pub(super) fn restore(now: Instant, config: &NodeConfig, stored: &Stored) -> Result<Restored, StorageError> {
-    let mut restored = Restored {
-        log: Log::new(config.membership.clone()),
-        sessionless: SessionlessDedup::new(config.limits.plain),
-        log_time: Instant::ZERO,
-    };
+    let mut restored =
+        Restored { log: Log::new(config.membership.clone()), sessionless: SessionlessDedup::new(config.limits.plain) };
     let mut hard_state = stored.hard_state;
     if let Some((info, meta)) = &stored.snapshot {
         let meta = snapshots::parse_meta(info, Some(meta))?;
         restored.log = snapshots::log_after(info, &meta, &config.membership);
         restored.sessionless = snapshots::remembered(now, config.limits.plain, &meta.sessionless);
-        restored.log_time = meta.log_time;
         // The node may have received the snapshot without having heard of that term.
         if meta.known_in > hard_state.term {
             hard_state = HardState { term: meta.known_in, vote: None };
@@ -74,7 +68,6 @@ pub(super) fn restore(now: Instant, config: &NodeConfig, stored: &Stored) -> Res
         if entry.is_request() && entry.request.session.is_none() {
             restored.sessionless.remember(now, entry.request.client, entry.request.identity);
         }
-        restored.log_time = restored.log_time.max(entry.time);
         restored.log.append(LogRecord { term, entry, body: Bytes::clone(body), at: now });
     }
     Ok(restored)

@@ -16,7 +16,8 @@ use super::Node;
 use crate::applier::{Agenda, Committed, Work};
 use crate::config::Mode;
 use crate::entry::Entry;
-use crate::id::{LogIndex, MemberId};
+use crate::id::{LogIndex, MemberId, Term};
+use crate::log::Log;
 use crate::message::{AppendEntry, NUMBER_MAX};
 use crate::service::UnixTime;
 use crate::upkeep::{SessionUpdate, UPDATES_MAX, Upkeep};
@@ -43,13 +44,15 @@ const REPEAT_EVERY: Duration = Duration::from_millis(20);
 pub(super) struct Timekeeper {
     /// This node's time of day at [`Instant::ZERO`] of its monotonic clock.
     zero: UnixTime,
-    /// Log time in the last heartbeat, and when it came.
-    heard: Option<(Instant, Instant)>,
+    /// Term and log time of the last heartbeat, and when it came.
+    heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     agenda: Agenda,
 
     /// As the leader: the time of day at log time 0 that it has proposed last.
     proposed: Option<UnixTime>,
+    /// Whether a clock has confirmed the agreed time in this term. It stands still without a leader.
+    is_checked: bool,
     /// The correction that the next upkeep entry has.
     correction: Option<UnixTime>,
     /// Session updates that wait for an entry, by session and key.
@@ -72,22 +75,24 @@ impl Timekeeper {
     }
 
     /// Notes log time as the leader has stated it.
-    pub(super) fn follow(&mut self, now: Instant, time: Instant) {
-        self.heard = Some((time, now));
+    pub(super) fn follow(&mut self, now: Instant, term: Term, time: Instant) {
+        self.heard = Some((term, time, now));
     }
 
-    /// Begins to lead a term whose log ends at `last`. Returns log time as this node knows it.
-    pub(super) fn begin_to_lead(&mut self, now: Instant, last: LogIndex) -> Instant {
-        (self.proposed, self.correction, self.updated_at, self.wake) = Default::default();
+    /// Begins to lead the term of the last entry. Returns log time as this node knows it.
+    pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log) -> Instant {
+        let last = log.last();
+        (self.is_checked, self.proposed, self.correction, self.updated_at, self.wake) = Default::default();
         self.updates.clear();
         self.repeat_all_after = Some(last);
-        let heard = self.heard.filter(|_| !mutated!(LogTimeStops));
-        heard.map_or(Instant::ZERO, |(time, at)| time + now.since(at).min(LEADERLESS_MAX))
+        // A later leader may have continued from an earlier time than that of the heartbeat.
+        let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
+        heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
     }
 
     /// Notes that this node does not lead any longer. Log time was `time`.
-    pub(super) fn step_down(&mut self, now: Instant, time: Instant) {
-        self.follow(now, time);
+    pub(super) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
+        self.follow(now, term, time);
         self.updates.clear();
         (self.updated_at, self.wake) = (None, None);
     }
@@ -183,7 +188,7 @@ impl Node {
 
     /// Whether the members have agreed on a time of day, so that requests can be executed.
     pub(super) fn knows_time_of_day(&self) -> bool {
-        self.timekeeper.proposed.is_some() || self.timekeeper.agenda.clock.is_set()
+        self.timekeeper.proposed.is_some() || self.timekeeper.is_checked
     }
 
     /// As the leader, compares the agreed time of day with the members' clocks.
@@ -195,16 +200,19 @@ impl Node {
             if id == me { Some(own) } else { leading.follower(id).and_then(|follower| follower.clock) }
         };
         let membership = self.consensus.membership();
+        let applied = self.timekeeper.agenda.clock;
+        let agreed = self.timekeeper.proposed.or(applied.is_set().then_some(applied.zero));
         if !membership.is_quorum(|id| clock(id).is_some()) {
+            // So a quick failover does not wait for the clocks of the others.
+            self.timekeeper.is_checked |= is_near(agreed, own);
             return;
         }
         let mut clocks: Vec<UnixTime> = membership.voters().filter_map(clock).collect();
         clocks.sort_unstable();
         let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return };
         let median = if mutated!(TimeOfLeader) { own } else { median };
-        let agreed = self.timekeeper.proposed.unwrap_or(self.timekeeper.agenda.clock.zero);
-        let is_wrong = median.since(agreed).max(agreed.since(median)) > CLOCK_ERROR_MAX;
-        self.timekeeper.correction = (is_wrong || !self.knows_time_of_day()).then_some(median);
+        self.timekeeper.is_checked |= is_near(agreed, median);
+        self.timekeeper.correction = (!is_near(agreed, median)).then_some(median);
     }
 
     /// As the leader, orders an upkeep entry if one is due, and repeats messages to clients.
@@ -288,8 +296,7 @@ impl Node {
     /// In mode `unreplicated`, sets the time of day if it has changed.
     pub(super) fn set_time_alone(&mut self, now: Instant) {
         let (ours, agreed) = (self.timekeeper.zero, self.timekeeper.proposed);
-        let is_wrong = |agreed: UnixTime| ours.since(agreed).max(agreed.since(ours)) > CLOCK_ERROR_MAX;
-        if agreed.is_none_or(is_wrong) {
+        if !is_near(agreed, ours) {
             self.timekeeper.proposed = Some(ours);
             self.execute_upkeep(now, &Upkeep { clock: Some(ours), updates: Vec::new() });
         }
@@ -301,6 +308,11 @@ impl Node {
         let (index, entry) = (self.execution.dispatched, Entry::upkeep(self.config.me.node(), body.len(), now));
         self.outbox.apply(Work::Apply(Committed { index, entry, body, replayed: false }));
     }
+}
+
+/// Whether there is an agreed time, and `clock` would not correct it.
+fn is_near(agreed: Option<UnixTime>, clock: UnixTime) -> bool {
+    agreed.is_some_and(|agreed| clock.since(agreed).max(agreed.since(clock)) <= CLOCK_ERROR_MAX)
 }
 
 /// Parses the body of a session update: the number of the last message that the application has taken,

@@ -120,7 +120,6 @@ pub(super) fn a_diverged_replica_serves_no_snapshot() {
     s.run_for(SECOND);
     assert_eq!(served.hits(), 0);
     s.stop(&others);
-    s.client(0).value(Add(1, 1));
     until_repaired(&mut s, bad);
     until_repaired(&mut s, worse);
 }

@@ -445,6 +445,42 @@ pub(crate) fn the_time_of_day_never_goes_back() {
     assert!(third > second && right.since(third) > 1800 * MS, "{third:?} at {right:?}");
 }
 
+#[test]
+fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
+    let mut world = office(12, |_| ());
+    let leader = world.elect();
+    time_of_day(&mut world);
+    let votes = world.lose_when(|flight| flight.what.contains("vote"));
+    world.kill(leader);
+    world.run_for(4000 * MS);
+    world.remove_rule(votes);
+    let (agreed, right) = time_of_day(&mut world);
+    assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
+}
+
+#[test]
+fn the_time_of_a_replaced_entry_ends_no_lease() {
+    let mut world = office(13, |config| (config.node.durable, config.clients) = (true, 2));
+    let old = world.elect();
+    call(&mut world, 0, &Request::Time);
+    world.run_for(5000 * MS);
+    // Only the leader stores an entry with the late time. The others restart from the early one.
+    let others = (1..=3).filter(|id| *id != old);
+    others.clone().for_each(|id| world.kill(id));
+    submit(&mut world, 0, &Request::Time);
+    world.run_for(10 * MS);
+    world.kill(old);
+    others.for_each(|id| world.start(id));
+    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), Answer::Acquired(true));
+    world.start(old);
+    world.run_for(200 * MS);
+    let leader = world.elect();
+    world.lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
+    world.kill(leader);
+    assert_eq!(world.elect(), old);
+    assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), Answer::Acquired(false));
+}
+
 /// Faults of one random schedule.
 fn disturb(world: &mut Office, rng: &mut SmallRng) {
     let id = rng.random_range(1..=3);

@@ -38,6 +38,8 @@ impl Client {
         }
         match self.current {
             Current::Opening(_) => false,
+            // The end of the last session empties the inbox, which must not hit the next session.
+            Current::Closed if self.is_closing() => false,
             Current::Closed => {
                 self.ask_for_session(now);
                 false

@@ -62,6 +62,12 @@ impl Client {
         self.upkeep.in_flight.is_some()
     }
 
+    /// Whether the servers have not confirmed the end of the last session yet.
+    pub(super) fn is_closing(&self) -> bool {
+        let update = self.upkeep.in_flight.and_then(|ticket| self.operations.find(ticket));
+        update.is_some_and(|update| matches!(update.role, Role::Update { closes: true, .. }))
+    }
+
     /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it, or
     /// after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation opens
     /// another session.

@@ -159,7 +159,7 @@ impl Node {
         if mutated!(HeartbeatCommitUnclamped) {
             self.consensus.commit_unclamped(heartbeat.commit);
         }
-        self.timekeeper.follow(now, heartbeat.time);
+        self.timekeeper.follow(now, term, heartbeat.time);
         self.take_notice(heartbeat.commit);
         self.lag.note(now, heartbeat.commit, self.execution.applied);
         self.note_lag(now, heartbeat.last);

@@ -34,7 +34,7 @@ pub(super) struct Leading {
     /// Time of the election.
     elected: Instant,
     /// Log time at the election: that of the last heartbeat and the time since then, and at least the
-    /// latest timestamp of all entries that this node had ever held.
+    /// time of the last entry.
     log_time: Instant,
     /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
     /// set. A request that has left the set and returned is queued again under its new number, so
@@ -261,10 +261,10 @@ impl Node {
         // each follower is probed just before the new entry.
         let probed =
             |member: &MemberId| Follower { probe_due: Some(last - 1), ..Follower::new(*member, &config.timing) };
-        let heard_time = self.timekeeper.begin_to_lead(now, last);
+        let log_time = self.timekeeper.begin_to_lead(now, self.consensus.log());
         self.leading = Some(Leading {
             elected: now,
-            log_time: self.log_time.max(heard_time),
+            log_time,
             pending,
             repliers,
             by_hint: BTreeSet::new(),

@@ -57,7 +57,6 @@ impl Node {
         self.execution.dispatched = index;
         let restored = self.execution.restored;
         self.execution.restored = self.execution.restored.min(index);
-        self.log_time = self.log_time.max(meta.log_time);
         self.pending_appends.clear();
         self.fetcher.clear();
         for (_, identity, _) in &meta.sessionless {
@@ -156,5 +155,7 @@ pub(in crate::node) fn remembered(
 /// `configured`, because they may have changed since.
 pub(in crate::node) fn log_after(info: &SnapshotInfo, meta: &Meta, configured: &Membership) -> Log {
     let membership = if meta.membership.epoch == configured.epoch { configured } else { &meta.membership };
-    Log::after((info.index, info.term), membership.clone()).with_settings(meta.settings.clone())
+    Log::after((info.index, info.term), membership.clone())
+        .with_settings(meta.settings.clone())
+        .with_time(meta.log_time)
 }

@@ -5,7 +5,7 @@
 //! | 2 | format version ([`VERSION`]) |
 //! | 8, 8 | index and term of the last entry |
 //! | 8 | a term in which that entry was known to be committed |
-//! | 8 | latest timestamp of any entry, in nanoseconds of log time |
+//! | 8 | log time of its last entry, in nanoseconds |
 //! | 4, n | length and bytes of the membership at that index |
 //! | 4, n | length and bytes of the settings at that index |
 //! | 4 | number of sessionless requests |

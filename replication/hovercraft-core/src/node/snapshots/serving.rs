@@ -23,6 +23,10 @@ impl Node {
         let reads_max = self.config.limits.snapshots.reads_in_flight_max;
         let snapshots = &mut self.snapshots;
         let Some(kept) = snapshots.kept.iter_mut().rev().find(|kept| suits(&kept.info)) else {
+            // A diverged node needs a later snapshot than its own, also in an idle group.
+            if id == 0 && self.leading.is_some() && min == self.consensus.log().last() + 1 {
+                self.propose_place(now);
+            }
             let soon = id == 0 && self.diverged_at().is_none() && self.can_take_soon(min);
             if soon {
                 self.snapshots.wanted = self.snapshots.wanted.max(Some(min));

@@ -78,7 +78,7 @@ impl Node {
             index,
             term,
             known_in: self.consensus.term(),
-            log_time: self.log_time,
+            log_time: log.time_at(index),
             membership: log.membership_at(index).clone(),
             settings: if mutated!(SnapshotWithoutVersion) {
                 Settings { service_version: 0, ..log.settings_at(index).clone() }

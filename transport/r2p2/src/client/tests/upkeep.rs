@@ -84,3 +84,14 @@ fn a_client_without_an_expiry_time_sends_no_keep_alives() {
     world.client.close(world.now);
     assert!(world.sent().is_empty());
 }
+
+#[test]
+fn the_next_session_is_opened_after_the_last_one_has_ended() {
+    let mut world = World::open(config());
+    world.client.close(world.now);
+    let close = world.only_sent();
+    world.submit("x");
+    assert!(world.sent().is_empty());
+    world.answer(&close, NODES[0], b"");
+    assert_eq!(world.only_sent().session().client, 0);
+}
