@@ -333,7 +333,7 @@ mod tests {
         let key = DigestKey::default();
         let client = |port| Address::v4(Ipv4Addr::LOCALHOST, port);
         let session = |client, seq, first_unacked| Session { client, seq, first_unacked };
-        let id = |address(), rid, session: Option<Session>, body: &[u8]| {
+        let id = |address, rid, session: Option<Session>, body: &[u8]| {
             identity(&key, address, rid, session.as_ref(), 0, body)
         };
         // All retransmissions of an operation have the same identity, whatever address they come

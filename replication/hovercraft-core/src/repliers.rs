@@ -195,7 +195,7 @@ mod tests {
         let mut repliers = jbsq(100);
         let mut index = 0;
         let mut choose = |client: u16, count: usize| {
-            let writer = (client > 0).then(|| Address::new([127, 0, 0, 1].into(), client));
+            let writer = (client > 0).then(|| Address::v4([127, 0, 0, 1].into(), client));
             let mut chosen = Vec::new();
             for _ in 0..count {
                 let node = repliers.choose(NodeId(1), writer, |_| true).unwrap();
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn a_run_ends_when_its_node_is_not_eligible_and_when_all_queues_are_empty() {
-        let writer = Some(Address::new([127, 0, 0, 1].into(), 7));
+        let writer = Some(Address::v4([127, 0, 0, 1].into(), 7));
         let mut repliers = jbsq(2);
         assert_eq!(repliers.choose(NodeId(1), writer, |node| node == NodeId(3)), Some(NodeId(3)));
         repliers.announce(NodeId(3), 1);

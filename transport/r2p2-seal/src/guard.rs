@@ -593,7 +593,10 @@ const fn is_for(purpose: Purpose, kind: u8) -> bool {
         }
         Purpose::Request => kind == MessageType::Request as u8,
         Purpose::Answer => {
-            kind == MessageType::Response as u8 || kind == MessageType::Ack as u8 || kind == MessageType::Drop as u8
+            kind == MessageType::Response as u8
+                || kind == MessageType::Event as u8
+                || kind == MessageType::Ack as u8
+                || kind == MessageType::Drop as u8
         }
         Purpose::Refusal => kind == MessageType::Drop as u8,
     }

@@ -447,7 +447,7 @@ mod tests {
             [
                 keys.node(Vec::new(), false).is_ok(),
                 keys.aggregator(Vec::new()).is_ok(),
-                keys.gateway(Address::new([127, 0, 0, 1].into(), 1), false).is_ok(),
+                keys.gateway(Address::v4([127, 0, 0, 1].into(), 1), false).is_ok(),
                 keys.role_status().is_ok(),
                 keys.client(None).is_ok(),
             ]

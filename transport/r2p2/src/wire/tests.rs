@@ -306,7 +306,7 @@ proptest! {
 
     #[test]
     fn feedback_parse_inverts_emit(rid: u16, ip: u32, port: u16) {
-        let feedback = Feedback { rid, client: Address::new(ip.into(), port) };
+        let feedback = Feedback { rid, client: Address::v4(ip.into(), port) };
         let packet = write_feedback(&feedback);
         prop_assert_eq!(Feedback::parse(Packet::new_checked(&packet[..]).unwrap().payload()), Ok(feedback));
     }
@@ -363,7 +363,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
                 status,
                 digest: digest.map(Digest),
                 no_handshake,
-                forwarded: forwarded.map(|(ip, port, hop)| Forwarded { client: Address::new(ip.into(), port), hop }),
+                forwarded: forwarded.map(|(ip, port, hop)| Forwarded { client: Address::v4(ip.into(), port), hop }),
                 admin,
                 epoch,
                 cluster,

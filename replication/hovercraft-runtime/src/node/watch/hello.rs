@@ -110,7 +110,7 @@ mod tests {
     }
 
     fn at(port: u16) -> Address {
-        Address::new([127, 0, 0, 1].into(), port)
+        Address::v4([127, 0, 0, 1].into(), port)
     }
 
     /// Runs both sides of a connection, with its address as each side knows it.
