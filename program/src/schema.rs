@@ -38,11 +38,11 @@ pub(crate) fn of<T: DeserializeOwned>() -> Value {
 enum Node {
     Unknown,
     Leaf(Value),
-    Option(Box<Node>),
-    List(Box<Node>),
-    Map(Box<Node>),
-    Tuple(Vec<Node>),
-    Struct(Vec<(&'static str, Node)>),
+    Option(Box<Self>),
+    List(Box<Self>),
+    Map(Box<Self>),
+    Tuple(Vec<Self>),
+    Struct(Vec<(&'static str, Self)>),
     Enum(Vec<Variant>),
 }
 

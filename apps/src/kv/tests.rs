@@ -376,7 +376,7 @@ impl Group {
     }
 
     fn sleep(&mut self, time: Duration) {
-        self.now = self.now + time;
+        self.now += time;
         while let Some(timer) = self.effects.timers.take_due(self.now) {
             let context = QueryContext::at(self.index + 1).with_time(self.now);
             self.kv.timer(timer, &mut Context::new(context, &mut self.effects));

@@ -231,7 +231,7 @@ impl Group {
     }
 
     fn sleep(&mut self, time: Duration) {
-        self.now = self.now + time;
+        self.now += time;
         self.next_entry();
     }
 

@@ -328,7 +328,7 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
     read: &impl Fn(&Operation) -> Option<(Part, M::Op)>,
     answer: &impl Fn(&Bytes) -> Option<M::Ret>,
 ) -> ModelVerdict {
-    let mut parts: BTreeMap<Part, (History<M::Op, M::Ret>, Vec<_>)> = BTreeMap::new();
+    let mut parts = BTreeMap::<Part, (History<M::Op, M::Ret>, Vec<_>)>::new();
     for (operation, index) in operations.iter().zip(indices).filter(|(operation, _)| !operation.is_refused()) {
         let Some((part, op)) = read(operation) else { continue };
         let (history, order) = parts.entry(part).or_default();

@@ -15,7 +15,7 @@ pub(crate) struct Plan<M> {
     /// Creates the initial state.
     pub(crate) new: Arc<dyn Fn() -> M + Send + Sync>,
     /// Creates the request generator of a client.
-    pub(crate) clients: Arc<dyn Fn(&Options, usize) -> Generator + Send + Sync>,
+    pub(crate) clients: NewGenerator,
     /// Returns a request for the drill. Without it, the drill draws requests from `clients`.
     pub(crate) probe: Option<fn(Kind) -> Bytes>,
     pub(crate) invariants: Vec<Invariant<M>>,
@@ -28,6 +28,9 @@ pub(crate) struct Plan<M> {
     pub(crate) has_sessionless_writes: bool,
     pub(crate) texts: Texts,
 }
+
+/// Creates the generator of the client with this number.
+type NewGenerator = Arc<dyn Fn(&Options, usize) -> Generator + Send + Sync>;
 
 /// Draws the requests of one client.
 pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -> Bytes>;

@@ -268,7 +268,7 @@ mod tests {
     enum Order {
         Place { price: i64, owner: Option<String>, tags: Vec<char> },
         Cancel(NonZeroU8),
-        Both(Box<Order>, Box<Order>),
+        Both(Box<Self>, Box<Self>),
         Clear,
     }
 

@@ -7,10 +7,10 @@ use hovercraft_core::StateMachine;
 use r2p2::client::{Completion, Kind, Outcome, Ticket};
 
 use super::{PATIENCE, give_up};
+use crate::World;
 use crate::registers::{Request, decode_reply};
-use crate::{Registers, World};
 
-/// An operation that a client of a scenario can submit: a request of the [`Registers`], or any
+/// An operation that a client of a scenario can submit: a request of the registers, or any
 /// bytes with their kind.
 pub trait Operation {
     /// Returns whether the client considers it a read or a write. The service classifies the
@@ -106,9 +106,7 @@ impl<'a, S: StateMachine> ClientHandle<'a, S> {
         self.begin(operation);
         self.end(1).remove(0).outcome
     }
-}
 
-impl ClientHandle<'_, Registers> {
     /// Submits an operation on the registers and returns the number in its answer.
     ///
     /// # Panics

@@ -149,7 +149,7 @@ mod tests {
         let mut datapath = builder.build().expect("the sockets are valid");
         let mut batch = TransmitBatch::new();
         for payload in [&b"one"[..], b"", b"two"] {
-            batch.push(id, std::net::SocketAddr::V4(to).into(), write_datagram(named, to, payload));
+            batch.push(id, SocketAddr::V4(to).into(), write_datagram(named, to, payload));
         }
         datapath.transmit(&mut batch).expect("the socket is usable");
         let mut buffer = [0; 100];
