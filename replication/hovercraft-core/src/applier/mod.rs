@@ -9,6 +9,7 @@ mod config;
 mod effect;
 mod failure;
 mod frozen;
+mod pipeline;
 #[cfg(test)]
 mod tests;
 mod unacknowledged;
@@ -79,6 +80,8 @@ pub struct Applier<S> {
     halted: Option<LogIndex>,
     /// The next entry, if it is not to be executed; else 0.
     skip: LogIndex,
+    /// The last entry that [`Applier::look_ahead`] has passed.
+    begun: LogIndex,
     /// The service's state and the settings before the first entry.
     initial: (Option<Vec<u8>>, Settings),
     counters: ApplierCounters,
@@ -119,6 +122,7 @@ impl<S: StateMachine> Applier<S> {
             broken: false,
             halted: None,
             skip: 0,
+            begun: 0,
             initial,
             counters: ApplierCounters::default(),
         }
@@ -190,7 +194,7 @@ impl<S: StateMachine> Applier<S> {
         self.sessions = SessionTable::new(settings.sessions);
         (self.effects, self.unacknowledged, self.clock, self.replies_hash) = Default::default();
         self.adopt(settings.clone());
-        (self.applied, self.halted, self.skip, self.broken) = (0, None, 0, false);
+        (self.applied, self.begun, self.halted, self.skip, self.broken) = (0, 0, None, 0, false);
         Effect::Settings
     }
 

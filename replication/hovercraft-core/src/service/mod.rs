@@ -74,6 +74,9 @@ pub trait StateMachine: Send + 'static {
     /// it any longer (architecture.md, Upgrades).
     const VERSION: u32 = 1;
 
+    /// Maximum number of requests that have [begun](Self::begin) and are not complete.
+    const IN_FLIGHT_MAX: usize = 0;
+
     /// Decides whether a request is a read or a write.
     ///
     /// The node that accepts the request calls this before the request has a position in the log,
@@ -114,6 +117,24 @@ pub trait StateMachine: Send + 'static {
     /// # Panics
     /// A panic becomes an error reply with the panic's message, and the node continues.
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
+
+    /// Begins a request that completes later, and returns whether it has done so. A service that talks
+    /// to another process can thus send a batch before it waits for the first reply.
+    ///
+    /// The node completes all requests that have begun, in order: it calls [`apply`](Self::apply) or
+    /// [`query`](Self::query) with the same request and context. No other request, callback or snapshot
+    /// comes in between. After a panic, the node restores the state instead.
+    ///
+    /// Replicas begin different requests early, and some none. That must change neither replies nor
+    /// state, nor the [`state_hash`](Self::state_hash) between two requests. Return false for a request
+    /// that may set a timer, because the timer could be due before the next request.
+    ///
+    /// # Panics
+    /// Must not panic: a panic stops the node.
+    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+        let _ = (context, class, request);
+        false
+    }
 
     /// Handles a timer that the service has set with [`Context::set_timer`] and that is due.
     ///

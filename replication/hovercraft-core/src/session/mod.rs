@@ -359,6 +359,15 @@ impl SessionTable {
         }
     }
 
+    /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
+    pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
+        self.find(request.client, owner).is_some_and(|key| {
+            let window = &self.sessions.get(key).window;
+            let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
+            is_inside && !window.contains(request.seq)
+        })
+    }
+
     /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
     /// It is a sum that every change updates, so this call is cheap.
     #[must_use]

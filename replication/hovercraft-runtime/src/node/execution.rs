@@ -122,6 +122,10 @@ impl Backlog {
         self.work.pop_front()
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Work> {
+        self.work.iter()
+    }
+
     /// Returns work to the front of the queue, in its original order.
     pub(super) fn put_back(&mut self, work: &mut Vec<Work>) {
         for work in work.drain(..).rev() {

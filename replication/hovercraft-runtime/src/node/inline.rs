@@ -95,6 +95,7 @@ impl<S: StateMachine> Execution for Inline<S> {
                     }
                 }
                 work => {
+                    applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
                     if let Err(panic) = applier.handle(work, &mut |to, packet| answers.push(REQUESTS, to, packet)) {
                         self.on_panic.handle(panic)?;
                     }

@@ -155,11 +155,15 @@ impl<S: StateMachine> ApplyThread<S> {
             };
             match item {
                 Item::Work(mut batch) => {
-                    for work in batch.drain(..) {
+                    let mut upcoming = batch.drain(..);
+                    loop {
+                        self.applier.look_ahead(upcoming.as_slice());
+                        let Some(work) = upcoming.next() else { break };
                         if self.shared.stop.load(Ordering::Relaxed) || !self.execute(work)? {
                             return Ok(());
                         }
                     }
+                    drop(upcoming);
                     // If the ring has no room, the buffer is dropped.
                     let _ = returner.give(batch);
                 }

@@ -1,0 +1,113 @@
+use std::cell::RefCell;
+use std::collections::VecDeque;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+use crate::service::SessionEnd;
+
+#[test]
+fn requests_in_flight_change_neither_state_nor_answers() {
+    let mut deepest = 0;
+    for seed in 0..200 {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let log = random_log(&mut rng);
+        let [plain, pipelined] = [1, 20].map(|sight| {
+            let mut config = config(1);
+            config.settings.sessions.seq_window = 16;
+            config.settings.sessions.session_expiry = 30 * TICK;
+            let mut applier = Applier::new(Remote::default(), config);
+            let mut packets = Vec::new();
+            for (at, work) in log.iter().enumerate() {
+                applier.look_ahead(log[at..].iter().take(rng.random_range(0..sight)));
+                deepest = deepest.max(applier.service().in_flight.borrow().len());
+                applier.handle(work.clone(), &mut |_, packet| packets.push(packet)).unwrap();
+            }
+            (applier.snapshot(), packets)
+        });
+        assert!(plain == pipelined, "seed {seed}");
+    }
+    assert_eq!(deepest, Remote::IN_FLIGHT_MAX);
+}
+
+/// Returns a log with copies, fenced requests, seqs above the window, skipped entries and timers.
+fn random_log(rng: &mut SmallRng) -> Vec<Work> {
+    let (mut group, mut log) = (Group::new(), Vec::new());
+    for index in 1..100_u64 {
+        group.time += TICK;
+        let client = if rng.random_ratio(1, 20) { 2 } else { 1 };
+        let session = (client, index + rng.random_range(0..10), (index + 2).saturating_sub(rng.random_range(0..20)));
+        let body = if rng.random_ratio(1, 20) { "timer" } else { ["read", "write", "write"][rng.random_range(0..3)] };
+        let (entry, body) = match index {
+            1 | 2 => group.open_entry(1, index),
+            _ => group.request(rng.random_range(1..=2), Some(session), body),
+        };
+        log.extend(rng.random_ratio(1, 30).then_some(Work::Skip(index)));
+        log.push(Work::Apply(Committed { index, entry, body, replayed: rng.random_ratio(1, 10) }));
+    }
+    log
+}
+
+/// A service that executes a request as soon as it begins, like another process would.
+#[derive(Default)]
+struct Remote {
+    history: u64,
+    in_flight: RefCell<VecDeque<u64>>,
+}
+
+impl Remote {
+    fn after(&self, context: &QueryContext) -> u64 {
+        mix(&[self.history, mix_bytes(format!("{context:?}").as_bytes())])
+    }
+}
+
+impl StateMachine for Remote {
+    const IN_FLIGHT_MAX: usize = 6;
+
+    fn classify(request: &[u8]) -> Class {
+        Text::classify(request)
+    }
+
+    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+        if request == "timer" {
+            return false;
+        }
+        let result = self.after(context);
+        self.in_flight.get_mut().push_back(result);
+        if class == Class::Write {
+            self.history = result;
+        }
+        true
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if request == "timer" {
+            return context.set_timer(context.index(), context.now() + 4 * TICK).unwrap();
+        }
+        if self.in_flight.get_mut().is_empty() {
+            self.begin(context, Class::Write, request);
+        }
+        self.query(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, _: &Bytes, reply: &mut Reply) {
+        reply.write(&self.in_flight.borrow_mut().pop_front().unwrap_or_else(|| self.after(context)).to_be_bytes());
+    }
+
+    fn timer(&mut self, _: u64, context: &mut Context<'_>) {
+        self.history = self.after(context);
+    }
+
+    fn session_closed(&mut self, _: ClientId, _: SessionEnd, context: &mut Context<'_>) {
+        self.history = self.after(context);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.history.to_be_bytes().to_vec()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+        unreachable!("the test restores nothing")
+    }
+}
