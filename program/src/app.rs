@@ -39,7 +39,18 @@ pub struct App<S, K> {
     checked: Option<NewCheckedLoad>,
     counter: Option<fn(&str) -> CounterRequests>,
     simulation: Option<Box<dyn Simulation>>,
+    configure: fn(&mut ClusterConfig),
+    prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>,
+    front_end: Option<FrontEnd>,
     kind: PhantomData<fn(K)>,
+}
+
+/// A command of the program that serves clients on a TCP port.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FrontEnd {
+    pub(crate) command: &'static str,
+    /// Returns the command line of a client for this port.
+    pub(crate) client: fn(u16) -> String,
 }
 
 /// Creates the load of `demo` for clients that together keep this many operations in flight.
@@ -81,6 +92,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             checked: None,
             counter: None,
             simulation: None,
+            configure: |_| {},
+            prepare: |_, _| Ok(()),
+            front_end: None,
             kind: PhantomData,
         }
     }
@@ -125,6 +139,29 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             node::start(config, node, &name, Recorded::new(new().into_state_machine()))
         };
         self.requests = Some(DrawnRequests { draw, replay: Box::new(replay), start: Box::new(start) });
+        self
+    }
+
+    /// Sets a function that adapts the configuration to the service, in `up` and in every node.
+    #[must_use]
+    pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
+        self.configure = configure;
+        self
+    }
+
+    /// Sets a function that acquires the resources of a new copy of the service, such as another
+    /// process. If it returns an error, the node reports that and does not start.
+    #[must_use]
+    pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>) -> Self {
+        self.prepare = prepare;
+        self
+    }
+
+    /// Makes `up` start a [command](Program::command) with the options `--config FILE --listen ADDRESS`.
+    /// `client` gets the TCP port, and returns the command line that `up` suggests.
+    #[must_use]
+    pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
+        self.front_end = Some(FrontEnd { command, client });
         self
     }
 
@@ -184,12 +221,16 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     pub(crate) fn erase(self) -> AnyApp {
-        let Self { name, about, new, suggestion, requests, mut workloads, checked, counter, simulation, kind: _ } =
-            self;
+        let Self { name, about, new, suggestion, requests, mut workloads, checked, counter, simulation, .. } = self;
+        let Self { configure, prepare, front_end, .. } = self;
         let sample = requests.as_ref().map(|requests| Arc::clone(&requests.draw));
         let start = {
             let name = name.clone();
-            move |config: &ClusterConfig, node| node::start(config, node, &name, new())
+            move |config: &ClusterConfig, node| {
+                let mut service = new();
+                prepare(&mut service, config).map_err(StartError::Service)?;
+                node::start(config, node, &name, service)
+            }
         };
         let (mut replay, mut start_recording) = (None, None);
         if let Some(requests) = requests {
@@ -209,6 +250,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             checked: checked.or(replay),
             counter,
             simulation,
+            configure,
+            front_end,
             start: Box::new(start),
             start_recording,
             kind: kind::<K, S>,
@@ -245,6 +288,8 @@ pub(crate) struct AnyApp {
     pub(crate) checked: Option<NewCheckedLoad>,
     pub(crate) counter: Option<fn(&str) -> CounterRequests>,
     pub(crate) simulation: Option<Box<dyn Simulation>>,
+    pub(crate) configure: fn(&mut ClusterConfig),
+    pub(crate) front_end: Option<FrontEnd>,
     pub(crate) start: Start,
     /// Starts a node that records all writes, if `demo` needs such nodes.
     pub(crate) start_recording: Option<Start>,

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Outcome, SubmitError};
 use hovercraft_runtime::cluster::ClusterConfig;
 
+pub use crate::logging::start as start_logging;
 pub use crate::output::{EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, say, say_bytes, tell, to_hex};
 use crate::place::find_config;
 pub use crate::processes::die_with_us;
-pub use crate::signals::is_ignored;
+pub use crate::signals::{StopSignals, is_ignored};
 
 /// The cluster that a command uses.
 #[derive(clap::Args, Debug)]

@@ -17,6 +17,7 @@ mod call;
 mod cluster;
 pub mod command;
 pub mod demo;
+mod front_end;
 mod http;
 mod key;
 mod local;

@@ -13,7 +13,7 @@ use crate::words::own;
 
 /// Starts logging. The variable `RUST_LOG` sets the levels, such as `debug` or
 /// `info,hovercraft_core=trace`. A value that cannot be used never keeps a process from starting.
-pub(super) fn start() {
+pub fn start() {
     start_output();
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let parsed = wanted.parse::<Targets>();

@@ -85,6 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         )));
     }
     let (app, id) = (args.service.app()?, args.id);
+    (app.configure)(&mut config);
     let start = match &app.start_recording {
         Some(start) if args.record => start,
         _ => &app.start,

@@ -80,6 +80,10 @@ impl ClusterFiles {
         self.path.join("gateway.log")
     }
 
+    pub(crate) fn front_end_log(&self) -> PathBuf {
+        self.path.join("front-end.log")
+    }
+
     /// Directory for the boot markers of the nodes.
     pub(crate) fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
@@ -90,6 +94,7 @@ impl ClusterFiles {
         _ = fs::remove_file(self.config());
         _ = fs::remove_file(self.aggregator_log());
         _ = fs::remove_file(self.gateway_log());
+        _ = fs::remove_file(self.front_end_log());
         _ = fs::remove_dir_all(self.runtime_dir());
         for node in 1..=u16::from(u8::MAX) {
             _ = fs::remove_file(self.log(node));

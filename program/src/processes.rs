@@ -27,12 +27,15 @@ const LOG_TAIL: usize = 2000;
 pub(crate) const AGGREGATOR: u16 = 0;
 /// Id of the gateway's process; no node has it.
 pub(crate) const GATEWAY: u16 = u16::MAX;
+/// Id of the front end's process; no node has it.
+const FRONT_END: u16 = u16::MAX - 1;
 
 /// Name of a process, such as "node 3" or "the aggregator".
 pub(crate) fn name(id: u16) -> String {
     match id {
         AGGREGATOR => "the aggregator".to_owned(),
         GATEWAY => "the gateway".to_owned(),
+        FRONT_END => "the front end".to_owned(),
         _ => format!("node {id}"),
     }
 }
@@ -61,6 +64,13 @@ impl NodeProcess {
         let mut command = this_program();
         command.arg(if id == AGGREGATOR { "aggregator" } else { "gateway" }).arg("--config").arg(config);
         Self::spawn_with(id, command, log)
+    }
+
+    /// Starts the command `name` of this program as a front end. Otherwise like [`Self::spawn`].
+    pub(crate) fn spawn_front_end(name: &str, config: &Path, listen: &str, log: PathBuf) -> io::Result<Self> {
+        let mut command = this_program();
+        command.args([name, "--listen", listen, "--config"]).arg(config);
+        Self::spawn_with(FRONT_END, command, log)
     }
 
     fn spawn_with(id: u16, mut command: Command, log: PathBuf) -> io::Result<Self> {
@@ -103,6 +113,18 @@ impl NodeProcess {
         }
         self.ended = self.child.try_wait().ok().flatten();
         self.ended
+    }
+
+    /// Reports if the process has just ended, and returns whether it was killed. One that ended with an
+    /// exit code would do so again, so it stays down.
+    pub(crate) fn needs_replacement(&mut self) -> bool {
+        let Some(status) = self.just_ended() else { return false };
+        let next = match status.code() {
+            Some(_) => format!("the cluster continues without it; its log ends with:\n{}", self.log_tail()),
+            None => "starting a new one".to_owned(),
+        };
+        tell(format_args!("{} (pid {}) {}; {next}", name(self.id), self.pid(), describe(status)));
+        status.code().is_none()
     }
 
     /// Sends SIGKILL, and waits until the process is gone.

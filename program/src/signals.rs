@@ -9,10 +9,12 @@ use crate::output::Failure;
 
 /// Signals that ask a process to stop. They are received from the start on, so that the process can
 /// be stopped at any time.
-pub(crate) struct StopSignals(Signals);
+#[derive(Debug)]
+pub struct StopSignals(Signals);
 
 impl StopSignals {
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    /// Begins to receive the signals.
+    pub fn listen() -> Result<Self, Failure> {
         Signals::new([SIGINT, SIGTERM, SIGHUP]).map(Self).map_err(cannot)
     }
 
@@ -20,7 +22,7 @@ impl StopSignals {
     ///
     /// SIGHUP does not: it arrives when the terminal is closed in which the process was started, and
     /// some tools send it after they have rotated log files.
-    pub(crate) fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
+    pub fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
         let forward = move || {
             for signal in self.0.forever() {
                 if signal == SIGHUP {

@@ -11,6 +11,7 @@ use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, GatewaySect
 use serde_json::json;
 
 use crate::app::AnyApp;
+use crate::front_end::LocalFrontEnd;
 use crate::local::{self, LocalCluster};
 use crate::logging;
 use crate::node::ServiceArgs;
@@ -155,7 +156,7 @@ impl From<FanOutArg> for FanOut {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start_output();
     let events = Events::listen()?;
-    let (config, ports) = match &args.config {
+    let (mut config, ports) = match &args.config {
         Some(path) => (ClusterConfig::load(path).map_err(Failure::usage)?, None),
         None => {
             let nodes = usize::from(args.nodes.unwrap_or(if args.mode == Some(ModeArg::Unreplicated) { 1 } else { 3 }));
@@ -181,6 +182,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             (config, Some(ports))
         }
     };
+    let own = if args.exec.is_none() { Some(args.service.app()?) } else { None };
+    if let Some(app) = own {
+        (app.configure)(&mut config);
+    }
+    // The gateway uses this number only for UDP.
+    let front_end_port = ports.as_ref().map_or(0, |ports| ports.gateway().port());
     for warning in config.warnings() {
         tell(format_args!("note: {warning}"));
     }
@@ -194,7 +201,14 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(leader) = cluster.wait_ready(&events)? else {
         return Ok(stop(&mut cluster, &events));
     };
-    let said = say_aside(ready_line(&cluster, leader, args)?)?;
+    let start = |kind| LocalFrontEnd::start(kind, front_end_port, &cluster.files);
+    let mut front_end = own.and_then(|app| app.front_end).map(start).transpose()?;
+    if let Some(front_end) = &mut front_end
+        && !front_end.wait_ready(&events)?
+    {
+        return Ok(stop(&mut cluster, &events));
+    }
+    let said = say_aside(ready_line(&cluster, leader, own, front_end.as_ref(), args))?;
 
     loop {
         match events.next() {
@@ -209,6 +223,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 // The nodes go on without a gateway or an aggregator.
                 if let Err(failure) = replace_roles(&mut cluster) {
                     tell(failure);
+                }
+                if let Some(front_end) = &mut front_end {
+                    front_end.replace_if_killed(&cluster.files).unwrap_or_else(tell);
                 }
                 if report_dead(&mut cluster) == 0 {
                     let failure = Failure::new("all nodes are dead");
@@ -239,10 +256,15 @@ fn say_aside(line: String) -> Result<Receiver<()>, Failure> {
 }
 
 /// The line that reports a ready cluster, and how to use it.
-fn ready_line(cluster: &LocalCluster, leader: u16, args: &Args) -> Result<String, Failure> {
+fn ready_line(
+    cluster: &LocalCluster,
+    leader: u16,
+    own: Option<&AnyApp>,
+    front_end: Option<&LocalFrontEnd>,
+    args: &Args,
+) -> String {
     let config = cluster.files.config();
     let mode = cluster.config.mode.name();
-    let own = if args.exec.is_none() { Some(args.service.app()?) } else { None };
     let service = cluster.ask(&[leader]).pop().map(|status| status.service);
     let app = own.map(|app| app.name.clone()).or(service).unwrap_or_default();
     let address = |id| {
@@ -250,7 +272,7 @@ fn ready_line(cluster: &LocalCluster, leader: u16, args: &Args) -> Result<String
     };
     if args.json {
         let node = |node: &NodeProcess| json!({ "id": node.id(), "pid": node.pid(), "requests": address(node.id()) });
-        return Ok(json!({
+        return json!({
             "ready": true,
             "mode": mode,
             "app": app,
@@ -258,9 +280,10 @@ fn ready_line(cluster: &LocalCluster, leader: u16, args: &Args) -> Result<String
             "config": config,
             "aggregator": cluster.aggregator.as_ref().map(NodeProcess::pid),
             "gateway": cluster.gateway.as_ref().map(NodeProcess::pid),
+            "front_end": front_end.map(|it| json!({ "pid": it.process.pid(), "address": it.address.to_string() })),
             "nodes": cluster.nodes.iter().map(node).collect::<Vec<_>>(),
         })
-        .to_string());
+        .to_string();
     }
     let node = |node: &NodeProcess| format!("n{} {} pid {}", node.id(), address(node.id()), node.pid());
     let mut nodes: Vec<_> = cluster.nodes.iter().map(node).collect();
@@ -275,29 +298,16 @@ fn ready_line(cluster: &LocalCluster, leader: u16, args: &Args) -> Result<String
         None => String::new(),
     };
     let try_this = own.map_or_else(|| "status".to_owned(), AnyApp::suggest);
-    Ok(format!(
-        "ready: {app} in mode {mode}, leader n{leader}; {nodes}; try `{program} {try_this}{option}`, stop with Ctrl-C",
-        program = program().name(),
-        nodes = nodes.join(", ")
-    ))
+    let try_this = front_end.map_or_else(|| format!("{} {try_this}{option}", program().name()), LocalFrontEnd::client);
+    nodes.extend(front_end.map(|it| format!("front end {} pid {}", it.address, it.process.pid())));
+    format!("ready: {app} in mode {mode}, leader n{leader}; {}; try `{try_this}`, stop with Ctrl-C", nodes.join(", "))
 }
 
-/// Restarts the aggregator or the gateway if it was killed. One that ended with an exit code would
-/// do so again, so it stays down.
+/// Restarts the aggregator or the gateway if it was killed.
 fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut killed = false;
     for role in cluster.aggregator.iter_mut().chain(&mut cluster.gateway) {
-        let Some(status) = role.just_ended() else { continue };
-        let (name, pid, how) = (processes::name(role.id()), role.pid(), processes::describe(status));
-        if status.code().is_some() {
-            tell(format_args!(
-                "{name} (pid {pid}) {how}; the cluster continues without it; its log ends with:\n{}",
-                role.log_tail()
-            ));
-            continue;
-        }
-        tell(format_args!("{name} (pid {pid}) {how}; starting a new one"));
-        killed = true;
+        killed |= role.needs_replacement();
     }
     if killed { cluster.start_roles() } else { Ok(()) }
 }

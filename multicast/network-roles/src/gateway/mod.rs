@@ -55,7 +55,7 @@ pub use config::GatewayConfig;
 pub use counters::{GatewayCounters, GatewayGauges};
 
 use directory::{Directory, Update};
-use pace::Pace;
+pub use pace::Pace;
 
 /// Limit on the refused messages whose further packets are refused too. Beyond it the oldest is
 /// forgotten, and its next packet needs admission again.

@@ -20,8 +20,9 @@ const WINDOWS: usize = 10;
 /// Minimum limit. With 0 no request would ever be answered.
 const FLOOR: usize = 16;
 
+/// Limit on the requests in flight: the measured rate of answers times a target delay.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub struct Pace {
     target: Duration,
     ceiling: usize,
     /// Start of the current window, or `None` before the first request.
@@ -37,7 +38,8 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn new(target: Duration, ceiling: usize) -> Self {
+    /// Creates a limit that starts at `ceiling` and never exceeds it.
+    pub fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
             ceiling,
@@ -51,18 +53,18 @@ impl Pace {
     }
 
     /// Returns the limit on the requests in flight.
-    pub(super) fn limit(&self) -> usize {
+    pub fn limit(&self) -> usize {
         self.limit
     }
 
     /// Records that a request arrived, and whether it was refused.
-    pub(super) fn wanted(&mut self, now: Instant, refused: bool) {
+    pub fn wanted(&mut self, now: Instant, refused: bool) {
         self.roll(now);
         self.saturated |= refused;
     }
 
     /// Records that a request was answered.
-    pub(super) fn completed(&mut self, now: Instant) {
+    pub fn completed(&mut self, now: Instant) {
         self.roll(now);
         self.completed += 1;
     }

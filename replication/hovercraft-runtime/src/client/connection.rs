@@ -4,7 +4,6 @@ use std::io;
 
 use r2p2::Address;
 
-#[cfg(feature = "tokio")]
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
@@ -130,7 +129,6 @@ impl Connection {
     }
 
     /// Returns the next message that has arrived. It is acknowledged by the next `flush` or `poll`.
-    #[cfg(feature = "tokio")]
     pub(super) fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
@@ -183,15 +181,13 @@ impl Connection {
     }
 
     /// The socket, for callers that wait for it themselves.
-    #[cfg(feature = "tokio")]
     pub(super) fn socket(&self) -> BorrowedFd<'_> {
         self.datapath.inner().descriptor(SOCKET)
     }
 
     /// Time after which a caller that waits itself must call `poll`, although nothing has arrived.
-    #[cfg(feature = "tokio")]
     pub(super) fn poll_after(&self) -> Duration {
-        self.timeout.since(self.clock.now())
+        if self.completed.is_empty() { self.timeout.since(self.clock.now()) } else { Duration::ZERO }
     }
 
     /// Receives and sends once. Returns whether more datagrams may be waiting.

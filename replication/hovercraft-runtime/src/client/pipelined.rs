@@ -131,6 +131,23 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.flush()
     }
 
+    /// Returns the next event that has arrived, without waiting. The next [`flush`](Self::flush) or
+    /// [`poll`](Self::poll) acknowledges it.
+    pub fn poll_event(&mut self) -> Option<Event<S::Event>> {
+        self.connection.poll_event().map(decode_event::<S>)
+    }
+
+    /// The socket, for a program with an event loop of its own. Call [`poll`](Self::poll) when it is
+    /// readable, and after [`poll_after`](Self::poll_after).
+    pub fn socket(&self) -> std::os::fd::BorrowedFd<'_> {
+        self.connection.socket()
+    }
+
+    /// Time after which [`poll`](Self::poll) is due although nothing has arrived.
+    pub fn poll_after(&self) -> Duration {
+        self.connection.poll_after()
+    }
+
     /// Number of operations that are accepted and not complete.
     pub fn outstanding(&self) -> usize {
         self.connection.core().outstanding()

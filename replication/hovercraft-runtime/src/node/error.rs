@@ -44,6 +44,9 @@ pub enum StartError {
         /// The reason.
         error: SenderError,
     },
+    /// The service cannot acquire its resources.
+    #[error("{0}")]
+    Service(String),
     /// The sockets cannot be configured.
     #[error(transparent)]
     Setup(SetupError),
