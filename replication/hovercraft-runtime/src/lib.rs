@@ -17,5 +17,6 @@ pub mod node;
 mod private_dir;
 pub mod roles;
 pub mod storage;
+pub mod telemetry;
 
 pub use bind::BindError;

@@ -170,7 +170,7 @@ impl<S: StateMachine> Applier<S> {
             work @ (Work::Snapshot(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs an archive: {work:?}")
             }
-            Work::Query { request, body } => Ok(self.answer_read(&request, &body, send)),
+            Work::Query { request, body, .. } => Ok(self.answer_read(&request, &body, send)),
             Work::Repeat { now, all } => Ok(self.repeat(now, all, send)),
         }
     }

@@ -66,5 +66,7 @@ pub enum Work {
         request: RequestHead,
         /// Its body.
         body: Bytes,
+        /// Time of its arrival, on the clock of this node.
+        received: Instant,
     },
 }

@@ -82,6 +82,7 @@ mod election;
 mod execution;
 mod feedback;
 mod following;
+mod histogram;
 mod inquiries;
 mod lag;
 mod leading;
@@ -139,6 +140,7 @@ use crate::storage::{StorageError, Stored};
 use crate::unordered::UnorderedSet;
 
 pub use counters::Counters;
+pub use histogram::Histogram;
 pub use membership_changes::CommandError;
 pub use old_copies::OldCopy;
 pub use output::{AdminRequest, Destination, Output, StopReason};

@@ -285,8 +285,8 @@ impl Node {
             }
             let (len, bytes) = (placed.reads.len(), placed.reads.iter().map(|read| read.body.len()).sum());
             self.reads.dispatched.push_back(Dispatched { behind, len, bytes });
-            for Read { request, body, .. } in placed.reads {
-                self.outbox.apply(Work::Query { request, body });
+            for Read { request, body, at } in placed.reads {
+                self.outbox.apply(Work::Query { request, body, received: at });
             }
         }
     }

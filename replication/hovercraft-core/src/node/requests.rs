@@ -135,7 +135,7 @@ impl Node {
                     && !head.opens_session()
                     && (self.classify)(&message.body) == Class::Read =>
             {
-                self.outbox.apply(Work::Query { request: head, body: message.body });
+                self.outbox.apply(Work::Query { request: head, body: message.body, received: now });
             }
             Mode::Raft | Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                 if via == Via::Group || !self.answer_as_follower(now, &head, &message.body) {

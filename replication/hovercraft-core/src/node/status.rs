@@ -5,6 +5,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use super::Node;
+use super::histogram::Histogram;
 use crate::config::Mode;
 use crate::consensus::Role;
 
@@ -57,6 +58,12 @@ pub struct StatusReport {
     /// The counters.
     #[prost(message, repeated, tag = "15")]
     pub counters: Vec<CounterValue>,
+    /// Distributions of durations since the node started.
+    #[prost(message, repeated, tag = "60")]
+    pub histograms: Vec<Histogram>,
+    /// Node ids of the voters in the latest committed membership. Empty for an unreplicated node.
+    #[prost(uint32, repeated, tag = "61")]
+    pub voters: Vec<u32>,
     /// The durability policy: what an acknowledged entry survives.
     #[prost(string, tag = "16")]
     pub durability: String,
@@ -216,6 +223,7 @@ impl Node {
                 })
             })
         });
+        let voters = self.committed_membership().voters().filter(|_| self.config.mode != Mode::Unreplicated);
         let node_counters = self.counters.iter().map(|(name, value)| (format!("node.{name}"), value));
         let server_counters = self.server.counters().iter().map(|(name, value)| (format!("server.{name}"), value));
         let settings = log.settings_at(self.consensus.commit());
@@ -243,6 +251,8 @@ impl Node {
             missing: self.fetcher.len() as u64,
             peers: peers.collect(),
             counters: node_counters.chain(server_counters).map(|(name, value)| CounterValue { name, value }).collect(),
+            histograms: Vec::new(),
+            voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
             durability: String::new(),
             service: String::new(),
             group: self.config.group.0,

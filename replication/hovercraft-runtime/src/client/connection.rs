@@ -17,6 +17,7 @@ use r2p2_udp::{Clock, Guarded, SocketOptions, UdpDatapath, Waker};
 
 use super::{ClientOptions, ConnectError};
 use crate::entropy;
+use crate::telemetry::ClientTracer;
 
 /// Maximum number of datagrams read from the socket before they are processed.
 const RECEIVE_BUDGET: usize = 256;
@@ -40,6 +41,7 @@ pub(super) struct Connection {
     received: ReceiveBatch,
     transmit: TransmitBatch,
     completed: Vec<Completion>,
+    tracer: Option<ClientTracer>,
 }
 
 impl Connection {
@@ -63,12 +65,17 @@ impl Connection {
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             completed: Vec::new(),
+            tracer: ClientTracer::new(options.trace_one_in, options.direct_reads),
         })
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
     pub(super) fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
-        self.core.submit(self.clock.now(), kind, body)
+        let ticket = self.core.submit(self.clock.now(), kind, body)?;
+        if let Some(tracer) = &mut self.tracer {
+            tracer.submitted(ticket, kind);
+        }
+        Ok(ticket)
     }
 
     /// Queues an admin request to the process at `node`.
@@ -218,7 +225,12 @@ impl Connection {
                 EndpointOutput::Transmit { to: Recipient::Address(address), packet } => {
                     self.transmit.push(SOCKET, address, packet);
                 }
-                EndpointOutput::Done(completion) => self.completed.push(completion),
+                EndpointOutput::Done(completion) => {
+                    if let Some(tracer) = &mut self.tracer {
+                        tracer.completed(now, self.core.core().cluster(), &completion);
+                    }
+                    self.completed.push(completion);
+                }
                 EndpointOutput::Timeout(at, _) => {
                     self.timeout = at;
                     return self.datapath.transmit(&mut self.transmit);

@@ -77,6 +77,8 @@ pub struct ClientOptions {
     /// Whether a read is first sent to a single node, which answers it without adding an entry to
     /// the log.
     pub direct_reads: bool,
+    /// The client traces one in so many operations; with 0, none. Use the value of the nodes.
+    pub trace_one_in: u64,
     /// Time after which an operation without an answer ends as [`Outcome::Unknown`].
     pub give_up: Duration,
     /// Maximum number of operations in flight. As many more wait in the client before

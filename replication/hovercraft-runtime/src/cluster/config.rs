@@ -15,7 +15,7 @@ use super::host::NodeNames;
 use super::node_entry::NodeEntry;
 use super::ports::LocalPorts;
 use super::sections::{
-    AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TelemetrySection, TimingSection,
 };
 use crate::keys::KeySource;
 use crate::private_dir::own_uid;
@@ -99,6 +99,8 @@ pub struct ClusterConfig {
     pub router: Option<RouterSection>,
     /// Timeouts and limits of clients.
     pub client: ClientSection,
+    /// Log lines and traces of single operations.
+    pub telemetry: TelemetrySection,
     /// Faults injected into every node, for tests and demonstrations.
     pub faults: FaultsSection,
     /// The nodes.
@@ -201,6 +203,7 @@ impl ClusterConfig {
             gateway: None,
             router: None,
             client: ClientSection::default(),
+            telemetry: TelemetrySection::default(),
             faults: FaultsSection::default(),
             nodes: (0..nodes).map(|index| ports.node(index)).collect(),
             names: Vec::new(),

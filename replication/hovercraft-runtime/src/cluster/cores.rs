@@ -97,6 +97,7 @@ impl ClusterConfig {
             ttl: self.ttl,
             mode: self.mode,
             direct_reads: self.client.direct_reads,
+            trace_one_in: self.telemetry.trace_one_in,
             give_up: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,
             outstanding_max: self.client.outstanding_max,

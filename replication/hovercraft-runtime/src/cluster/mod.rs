@@ -38,4 +38,6 @@ pub use host::NodeNames;
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;
-pub use sections::{AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TimingSection};
+pub use sections::{
+    AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TelemetrySection, TimingSection,
+};

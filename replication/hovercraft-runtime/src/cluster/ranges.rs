@@ -108,6 +108,8 @@ impl ClusterConfig {
             // Clients replace a session after one idle minute, so it must live longer than that.
             ("timing.session_expiry_s", timing.session_expiry_s, 120, 1 << 32),
             ("client.operation_timeout_ms", self.client.operation_timeout_ms, 1, HOUR_MS),
+            ("telemetry.slow_operation_ms", self.telemetry.slow_operation_ms, 1, HOUR_MS),
+            ("telemetry.trace_one_in", self.telemetry.trace_one_in, 0, 1 << 32),
             ("ttl", u64::from(self.ttl), 0, 255),
             ("spin_us", self.spin_us, 0, 1000 * HOUR_MS),
             // TOML has no larger integers.

@@ -299,6 +299,22 @@ impl Default for ClientSection {
     }
 }
 
+/// Reports about single operations.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct TelemetrySection {
+    /// Duration from which a node logs an operation with the time of each stage, in milliseconds.
+    pub slow_operation_ms: u64,
+    /// Nodes and clients trace one in so many operations; with 0, none.
+    pub trace_one_in: u64,
+}
+
+impl Default for TelemetrySection {
+    fn default() -> Self {
+        Self { slow_operation_ms: 100, trace_one_in: 0 }
+    }
+}
+
 /// Faults injected into every node.
 ///
 /// They apply to all datagrams that a node receives and to its answers to clients, so each datagram

@@ -56,6 +56,36 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
+    /// Space on the disk of a durable node.
+    pub(crate) struct SpaceGauges;
+
+    /// Space that is left on the file system of `data_dir`.
+    available_bytes,
+    /// Size of the file system of `data_dir`.
+    size_bytes,
+}
+
+r2p2::counters! {
+    /// Counters of a node's process.
+    pub(crate) struct ProcessCounters;
+
+    /// Processor time of all threads, in user and kernel mode.
+    cpu_us,
+}
+
+r2p2::counters! {
+    /// Current values of a node's process.
+    pub(crate) struct ProcessGauges;
+
+    /// Time of day on the node's machine, since 1970.
+    time_us,
+    /// Time since the node has started.
+    uptime_us,
+    /// Physical memory of the process.
+    resident_memory_bytes,
+}
+
+r2p2::counters! {
     /// Counters of the thread that stores snapshots.
     pub(crate) struct ArchiveCounters;
 
@@ -101,6 +131,16 @@ r2p2::counters! {
     term,
     /// 1 if the node is the leader or an unreplicated server, otherwise 0.
     is_leader,
+    /// 1 if the node knows a leader or is an unreplicated server, otherwise 0.
+    has_leader,
+    /// 1 if the node knows a leader and has executed what was committed a second ago, otherwise 0.
+    is_ready,
+    /// 1 if the node has a vote, otherwise 0.
+    is_voter,
+    /// Voters in the last committed membership.
+    voters,
+    /// Index of the entry on which the service has panicked, or 0. The node executes nothing after it.
+    halted_index,
     /// Index of the first entry in the log.
     log_first_index,
     /// Index of the last entry in the log.

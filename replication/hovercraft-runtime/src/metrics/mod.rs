@@ -2,7 +2,7 @@
 //!
 //! | path | answer |
 //! |---|---|
-//! | `/metrics` | all counters and gauges in the text format of Prometheus |
+//! | `/metrics` | all counters, gauges and histograms in the text format of Prometheus |
 //! | `/livez` | status 200 if the process responds |
 //! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
 //!
@@ -42,8 +42,8 @@ use crate::client::{self, ClientOptions};
 use crate::keys::KeyError;
 
 pub(crate) use counters::{
-    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, QueueCounters, QueueGauges, RuntimeCounters,
-    WatchCounters,
+    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, ProcessCounters, ProcessGauges, QueueCounters,
+    QueueGauges, RuntimeCounters, SpaceGauges, WatchCounters,
 };
 
 /// Time within which the process has to report its status.

@@ -20,10 +20,11 @@ use r2p2_udp::SocketCounters;
 use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
+use crate::telemetry::OperationCounters;
 
 use super::counters::{
-    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, NodeGauges, PeerGauges, QueueCounters, QueueGauges,
-    RuntimeCounters, WatchCounters,
+    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, NodeGauges, PeerGauges, ProcessCounters, ProcessGauges,
+    QueueCounters, QueueGauges, RuntimeCounters, SpaceGauges, WatchCounters,
 };
 
 /// Type of a metric.
@@ -31,6 +32,7 @@ use super::counters::{
 pub(super) enum Kind {
     Counter,
     Gauge,
+    Histogram,
 }
 
 impl Kind {
@@ -39,6 +41,7 @@ impl Kind {
         match self {
             Self::Counter => "counter",
             Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
         }
     }
 }
@@ -81,7 +84,13 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     all.add("applier", Kind::Counter, None, ApplierCounters::describe().chain(QueueCounters::describe()));
     all.add("applier", Kind::Gauge, None, QueueGauges::describe());
     all.add("disk", Kind::Counter, None, DiskCounters::describe());
-    all.add("disk", Kind::Gauge, None, DiskGauges::describe());
+    all.add("disk", Kind::Gauge, None, DiskGauges::describe().chain(SpaceGauges::describe()));
+    for (part, name, label, help) in HISTOGRAMS {
+        all.add(part, Kind::Histogram, label, [(name, help)].into_iter());
+    }
+    all.add("operation", Kind::Counter, None, OperationCounters::describe());
+    all.add("process", Kind::Counter, None, ProcessCounters::describe());
+    all.add("process", Kind::Gauge, None, ProcessGauges::describe());
     all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
     all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
@@ -101,6 +110,21 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     all.add("aggregator", Kind::Gauge, None, aggregator::Gauges::describe());
     all
 });
+
+/// Part, name, label and help text of each histogram.
+const HISTOGRAMS: [(&str, &str, Option<&str>, &str); 3] = [
+    ("operation", "duration", None, "Time from the arrival of a request to its reply, on the node that answers."),
+    (
+        "operation",
+        "stage_duration",
+        Some("stage"),
+        "Time of an operation in the stage order, commit, execute or answer.",
+    ),
+    ("disk", "sync_duration", None, "Time that the disk thread takes to write its batches and make them safe."),
+];
+
+/// End of the names of times in reports, which have only integers. Metrics have seconds instead.
+pub(super) const MICROSECONDS: &str = "_us";
 
 /// Verbs after which the rest of a counter's name is the value of the label `reason`.
 const VERBS: [&str; 5] = ["_refused_", "_dropped_", "_ignored_", "_suspected_", "_transferred_"];
@@ -122,7 +146,9 @@ impl Reference {
         for (name, documentation) in described {
             let (family, reason) = if kind == Kind::Counter { split(name) } else { (name, "") };
             let total = if kind == Kind::Counter { "_total" } else { "" };
-            let metric = format!("hovercraft_{part}_{family}{total}");
+            let unit = if kind == Kind::Histogram || family.ends_with(MICROSECONDS) { "_seconds" } else { "" };
+            let family = family.trim_end_matches(MICROSECONDS);
+            let metric = format!("hovercraft_{part}_{family}{unit}{total}");
             let new = || Metric { kind, label, reasons: BTreeMap::new() };
             let documentation = documentation.trim().replace(['`', '[', ']'], "");
             self.metrics.entry(metric.clone()).or_insert_with(new).reasons.insert(reason, documentation);
@@ -179,7 +205,7 @@ This page is generated from the source code. To update it, run
         for (name, metric) in &REFERENCE.metrics {
             let has_reasons = !metric.reasons.contains_key("");
             let labels: Vec<_> = metric.label.into_iter().chain(has_reasons.then_some("reason")).collect();
-            let unit = if name.contains("_bytes") { "bytes" } else { "1" };
+            let unit = ["bytes", "seconds"].into_iter().find(|unit| name.contains(unit)).unwrap_or("1");
             let help = metric.help().replace('|', "\\|");
             _ = writeln!(page, "| `{name}` | {} | {} | {unit} | {help} |", metric.kind.name(), labels.join(", "));
         }

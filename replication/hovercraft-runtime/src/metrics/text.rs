@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use hovercraft_core::node::StatusReport;
+use hovercraft_core::node::{Histogram, StatusReport};
 use network_roles::RoleStatus;
 
 use super::counters::{NodeGauges, PeerGauges};
-use super::reference::REFERENCE;
+use super::reference::{MICROSECONDS, REFERENCE};
 
 /// Returns the metrics of a node's report.
 pub(super) fn of_node(report: &StatusReport) -> String {
@@ -15,6 +15,11 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     let own = NodeGauges {
         term: report.term,
         is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
+        has_leader: u64::from(report.leader != 0 || report.role == "unreplicated"),
+        is_ready: report.unready().is_none().into(),
+        is_voter: report.voters.contains(&report.node).into(),
+        voters: report.voters.len() as u64,
+        halted_index: report.halted.unwrap_or(0),
         log_first_index: report.first,
         log_last_index: report.last,
         log_commit_index: report.commit,
@@ -44,6 +49,9 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     for counter in &report.counters {
         families.add(&counter.name, counter.value);
     }
+    for histogram in &report.histograms {
+        families.add_histogram(histogram);
+    }
     families.render()
 }
 
@@ -60,8 +68,8 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 struct Families {
     /// Labels of all samples.
     common: String,
-    /// Labels and values by the name of the metric.
-    samples: BTreeMap<&'static str, Vec<(String, u64)>>,
+    /// By the name of the metric: the rest of each line.
+    samples: BTreeMap<&'static str, Vec<String>>,
 }
 
 impl Families {
@@ -73,10 +81,27 @@ impl Families {
     /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
     /// version does not know are left out.
     fn add(&mut self, name: &str, value: u64) {
+        let Some((labels, samples)) = self.series(name) else { return };
+        let value = if name.ends_with(MICROSECONDS) { (value as f64 / 1e6).to_string() } else { value.to_string() };
+        samples.push(format!("{{{labels}}} {value}"));
+    }
+
+    fn add_histogram(&mut self, histogram: &Histogram) {
+        let Some((labels, samples)) = self.series(&histogram.name) else { return };
+        for (bound, count) in histogram.cumulative() {
+            samples.push(format!("_bucket{{{labels},le=\"{}\"}} {count}", bound.as_micros() as f64 / 1e6));
+        }
+        samples.push(format!("_bucket{{{labels},le=\"+Inf\"}} {}", histogram.count()));
+        samples.push(format!("_sum{{{labels}}} {}", histogram.sum_ns / 1e9));
+        samples.push(format!("_count{{{labels}}} {}", histogram.count()));
+    }
+
+    /// Returns the labels for a name in the report, and the samples of its metric.
+    fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
         let label_at = name.match_indices('.').nth(1).map(|(at, _)| at);
         let (name, label) = label_at.map_or((name, ""), |at| (&name[..at], &name[at + 1..]));
-        let Some(series) = REFERENCE.series.get(name) else { return };
-        let Some((metric, about)) = REFERENCE.metrics.get_key_value(&series.metric) else { return };
+        let series = REFERENCE.series.get(name)?;
+        let (metric, about) = REFERENCE.metrics.get_key_value(&series.metric)?;
         let mut labels = self.common.clone();
         // Writing to a string cannot fail.
         if let Some(name) = about.label {
@@ -85,7 +110,7 @@ impl Families {
         if !series.reason.is_empty() {
             _ = write!(labels, ",reason=\"{}\"", series.reason);
         }
-        self.samples.entry(metric).or_default().push((labels, value));
+        Some((labels, self.samples.entry(metric).or_default()))
     }
 
     fn render(&self) -> String {
@@ -94,8 +119,8 @@ impl Families {
             let metric = &REFERENCE.metrics[*name];
             _ = writeln!(text, "# HELP {name} {}", metric.help().replace('\\', "\\\\"));
             _ = writeln!(text, "# TYPE {name} {}", metric.kind.name());
-            for (labels, value) in samples {
-                _ = writeln!(text, "{name}{{{labels}}} {value}");
+            for sample in samples {
+                _ = writeln!(text, "{name}{sample}");
             }
         }
         text

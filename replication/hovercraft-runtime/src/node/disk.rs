@@ -17,8 +17,9 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hovercraft_core::id::NodeId;
+use hovercraft_core::node::Histogram;
 use hovercraft_core::storage::{Persist, Storage, StorageError};
-use r2p2_udp::Waker;
+use r2p2_udp::{Clock, Waker};
 
 use super::NodeError;
 use super::priority::run_soon;
@@ -51,6 +52,7 @@ struct Shared<S> {
     error: Mutex<Option<StorageError>>,
     batches: AtomicU64,
     syncs: AtomicU64,
+    sync_durations: Mutex<Histogram>,
 }
 
 impl<S: Storage + Send + 'static> Disk<S> {
@@ -63,6 +65,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
             error: Mutex::new(None),
             batches: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            sync_durations: Mutex::new(Histogram::new("disk.sync_duration")),
         });
         let thread_shared = Arc::clone(&shared);
         let write = move || {
@@ -121,6 +124,10 @@ impl<S: Storage + Send + 'static> Disk<S> {
         let is_new = safe > self.reported;
         self.reported = safe;
         Ok(is_new.then_some(safe))
+    }
+
+    pub(super) fn sync_durations(&self) -> Histogram {
+        self.shared.sync_durations.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {
@@ -269,13 +276,16 @@ fn write_all<S: Storage>(store: S, shared: &Shared<S>, waker: &Waker) -> Result<
         };
         patience = Some(REST_AFTER);
         let current = store.as_mut().expect("the disk thread has the store while batches wait");
+        let began = Clock::new();
         batches.iter().try_for_each(|batch| current.write(batch))?;
         current.sync()?;
+        let nanos = began.now().as_nanos();
         shared.syncs.fetch_add(1, Ordering::Relaxed);
         shared.batches.fetch_add(batches.len() as u64, Ordering::Relaxed);
         shared.safe.store(number, Ordering::Release);
         waker.wake();
         batches.clear();
+        shared.sync_durations.lock().unwrap_or_else(PoisonError::into_inner).record(nanos);
         if current.prepare_nonblocking()? {
             shared.queue.lend(&mut store);
         }
@@ -287,7 +297,7 @@ mod tests {
     use std::net::{Ipv4Addr, UdpSocket};
 
     use r2p2_udp::datapath::Datapath as _;
-    use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
+    use r2p2_udp::{SocketOptions, UdpDatapath};
 
     use super::*;
     use hovercraft_core::storage::Stored;

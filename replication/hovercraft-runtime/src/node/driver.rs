@@ -27,11 +27,13 @@ use super::priority::run_soon;
 use super::resolver::Resolver;
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 use super::standing::Publisher;
+use super::vitals::Vitals;
 use super::watch::Watch;
 use crate::cluster::{ClusterConfig, FanOut};
 use crate::log_output;
 use crate::metrics::{RuntimeCounters, of_part};
 use crate::storage::DiskStorage;
+use crate::telemetry::Stopwatch;
 
 /// Maximum number of datagrams read from one client socket before the other sockets have their
 /// turn. It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports
@@ -54,6 +56,7 @@ pub(super) struct Settings {
     /// Time that a stopping leader waits for another node to take over.
     resignation: Duration,
     realtime: bool,
+    trace_one_in: u64,
     fan_out: FanOut,
     /// Destinations of messages for all other members.
     peer_group: Vec<Address>,
@@ -68,6 +71,7 @@ impl Settings {
             durability: config.durability.name(),
             resignation: config.timing.timing(&config.aggregator).election_min(),
             realtime: config.realtime,
+            trace_one_in: config.telemetry.trace_one_in,
             fan_out: config.fan_out,
             peer_group: match config.fan_out {
                 FanOut::Auto => vec![config.peer_group],
@@ -99,6 +103,7 @@ pub(super) struct Helpers {
     pub(super) resolver: Option<Resolver>,
     pub(super) old_copy: Mark,
     pub(super) publisher: Publisher,
+    pub(super) vitals: Vitals,
 }
 
 /// Connects the node core with sockets, threads and the clock.
@@ -118,6 +123,8 @@ pub(super) struct Driver<E> {
     old_copy: Mark,
     /// Tells the process about the role and the progress of the node.
     publisher: Publisher,
+    vitals: Vitals,
+    stopwatch: Stopwatch,
     settings: Settings,
     stop: Arc<AtomicBool>,
     clock: Clock,
@@ -153,7 +160,7 @@ impl<E: Execution> Driver<E> {
         settings: Settings,
         stop: Arc<AtomicBool>,
     ) -> Self {
-        let Helpers { disk, archive, watch, record, resolver, old_copy, publisher } = helpers;
+        let Helpers { disk, archive, watch, record, resolver, old_copy, publisher, vitals } = helpers;
         Self {
             clock: sockets.clock(),
             watch,
@@ -166,6 +173,8 @@ impl<E: Execution> Driver<E> {
             resolver,
             old_copy,
             publisher,
+            vitals,
+            stopwatch: Stopwatch::new(settings.trace_one_in),
             settings,
             stop,
             timeout: Instant::ZERO,
@@ -231,6 +240,7 @@ impl<E: Execution> Driver<E> {
             // Requests also wait during a long operation, and if the process is stopped in this turn.
             let turn_began = now;
             let now = self.clock.now();
+            self.execution.answered(now);
             self.is_delayed |= now.since(turn_began) >= DELAY_MIN;
             self.node.handle_halted(self.execution.halted());
             self.answer_admin(now);
@@ -348,7 +358,10 @@ impl<E: Execution> Driver<E> {
                     }
                 }
                 Output::Client { to, packet } => self.answers.push(REQUESTS, to, packet),
-                Output::Apply(work) => self.execution.push(work),
+                Output::Apply(work) => {
+                    let timeline = self.stopwatch.time(now, &self.node, &work);
+                    self.execution.push((work, timeline));
+                }
                 Output::Archive(work) => self.archive.push(work),
                 Output::Admin(request) => self.handle_admin(now, request),
                 Output::Persist(batch) => {
@@ -362,6 +375,7 @@ impl<E: Execution> Driver<E> {
                 Output::Stop(reason) => return Err(reason.into()),
                 Output::Timeout(at, _) => {
                     self.timeout = at;
+                    self.stopwatch.note_log(now, self.node.consensus().log().last());
                     return self.transmit();
                 }
             }
@@ -439,7 +453,7 @@ impl<E: Execution> Driver<E> {
         }
     }
 
-    fn status(&self, now: Instant) -> StatusReport {
+    fn status(&mut self, now: Instant) -> StatusReport {
         let mut status = self.node.status(now);
         status.durability = self.settings.durability.to_owned();
         status.service.clone_from(&self.settings.service);
@@ -455,8 +469,11 @@ impl<E: Execution> Driver<E> {
         counters.extend(self.disk.iter().flat_map(Disk::counters));
         counters.extend(self.archive.counters());
         counters.extend(self.watch.counters());
+        counters.extend(self.vitals.counters(now));
         counters.extend(of_part("log", log_output::counters().iter()));
         status.counters.extend(counters.into_iter().map(|(name, value)| CounterValue { name, value }));
+        status.histograms.clone_from(&self.last_report.histograms);
+        status.histograms.extend(self.disk.iter().map(Disk::sync_durations));
         status
     }
 }

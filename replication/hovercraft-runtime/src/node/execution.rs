@@ -5,20 +5,29 @@ use std::collections::VecDeque;
 
 use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Work};
 use hovercraft_core::id::LogIndex;
+use hovercraft_core::node::Histogram;
 use hovercraft_core::service::StateMachine;
+use r2p2::Instant;
 use r2p2_udp::TransmitBatch;
 
 use super::NodeError;
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
+use crate::telemetry::{Recorder, Timeline};
+
+/// A piece of work, with its times if it is an operation that this node measures.
+pub(super) type Job = (Work, Option<Timeline>);
 
 /// Executes committed entries and other work of the node core.
 pub(super) trait Execution {
     /// Queues work. It is executed in the order in which it was queued.
-    fn push(&mut self, work: Work);
+    fn push(&mut self, job: Job);
 
     /// Executes queued work, or hands it to the apply thread. Replies that the network thread has
     /// to send are added to `answers`.
     fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError>;
+
+    /// Notes that the network thread has sent these replies.
+    fn answered(&mut self, now: Instant);
 
     /// Highest log index up to which every entry has been executed and its reply sent.
     fn applied(&self) -> LogIndex;
@@ -63,12 +72,19 @@ pub(super) struct Report {
     /// Hash of the replicated state at `applied`.
     pub(super) state_hash: Option<u64>,
     pub(super) counters: Vec<(String, u64)>,
+    pub(super) histograms: Vec<Histogram>,
 }
 
 impl Report {
-    pub(super) fn of<S: StateMachine>(applier: &Applier<S>) -> Self {
-        let counters = of_part("applier", applier.counters().iter()).collect();
-        Self { applied: applier.applied(), state_hash: applier.state_hash(), counters }
+    pub(super) fn of<S: StateMachine>(applier: &Applier<S>, recorder: &Recorder) -> Self {
+        let counters = of_part("applier", applier.counters().iter());
+        let counters = counters.chain(of_part("operation", recorder.counters.iter())).collect();
+        Self {
+            applied: applier.applied(),
+            state_hash: applier.state_hash(),
+            counters,
+            histograms: recorder.histograms(),
+        }
     }
 }
 
@@ -102,32 +118,32 @@ const QUEUE_FOR_ANSWERS_MAX: usize = 16_384;
 /// keeps them until they are applied. Work without a log entry is limited here.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    work: VecDeque<Work>,
+    work: VecDeque<Job>,
     len_max: usize,
     replies_dropped: u64,
 }
 
 impl Backlog {
-    pub(super) fn push(&mut self, work: Work) {
-        let is_optional = matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Repeat { .. });
+    pub(super) fn push(&mut self, job: Job) {
+        let is_optional = matches!(job.0, Work::Answer { .. } | Work::Query { .. } | Work::Repeat { .. });
         if is_optional && self.work.len() >= QUEUE_FOR_ANSWERS_MAX {
             self.replies_dropped += 1;
             return;
         }
-        self.work.push_back(work);
+        self.work.push_back(job);
         self.len_max = self.len_max.max(self.work.len());
     }
 
-    pub(super) fn pop(&mut self) -> Option<Work> {
+    pub(super) fn pop(&mut self) -> Option<Job> {
         self.work.pop_front()
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Work> {
-        self.work.iter()
+        self.work.iter().map(|(work, _)| work)
     }
 
     /// Returns work to the front of the queue, in its original order.
-    pub(super) fn put_back(&mut self, work: &mut Vec<Work>) {
+    pub(super) fn put_back(&mut self, work: &mut Vec<Job>) {
         for work in work.drain(..).rev() {
             self.work.push_front(work);
         }
@@ -165,7 +181,7 @@ mod tests {
         };
         let mut backlog = Backlog::default();
         for _ in 0..=QUEUE_FOR_ANSWERS_MAX {
-            backlog.push(Work::Answer { request });
+            backlog.push((Work::Answer { request }, None));
         }
         assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX, 1));
         let committed = hovercraft_core::applier::Committed {
@@ -174,7 +190,7 @@ mod tests {
             body: bytes::Bytes::new(),
             replayed: false,
         };
-        backlog.push(Work::Apply(committed));
+        backlog.push((Work::Apply(committed), None));
         assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX + 1, 1));
     }
 }

@@ -6,13 +6,15 @@ use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Agenda, Applier, Checkpoint, RestoreError, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::service::StateMachine;
+use r2p2::Instant;
 use r2p2_udp::Clock;
 use r2p2_udp::TransmitBatch;
 
 use super::NodeError;
 use super::archive::ArchiveHandle;
-use super::execution::{Backlog, Execution, OnPanic, Report};
+use super::execution::{Backlog, Execution, Job, OnPanic, Report};
 use super::sockets::REQUESTS;
+use crate::telemetry::Recorder;
 
 /// Time after which execution pauses so that the thread can serve the network. A single operation
 /// may take longer.
@@ -27,6 +29,7 @@ pub(super) struct Inline<S: StateMachine> {
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
+    recorder: Recorder,
     is_report_requested: bool,
 }
 
@@ -39,7 +42,13 @@ enum Slot<S: StateMachine> {
 }
 
 impl<S: StateMachine> Inline<S> {
-    pub(super) fn new(applier: Applier<S>, archive: ArchiveHandle, clock: Clock, on_panic: OnPanic) -> Self {
+    pub(super) fn new(
+        applier: Applier<S>,
+        archive: ArchiveHandle,
+        clock: Clock,
+        on_panic: OnPanic,
+        recorder: Recorder,
+    ) -> Self {
         Self {
             applied: applier.applied(),
             agenda: Agenda::default(),
@@ -48,6 +57,7 @@ impl<S: StateMachine> Inline<S> {
             clock,
             on_panic,
             backlog: Backlog::default(),
+            recorder,
             is_report_requested: false,
         }
     }
@@ -72,8 +82,8 @@ impl<S: StateMachine> Inline<S> {
 }
 
 impl<S: StateMachine> Execution for Inline<S> {
-    fn push(&mut self, work: Work) {
-        self.backlog.push(work);
+    fn push(&mut self, job: Job) {
+        self.backlog.push(job);
     }
 
     fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError> {
@@ -83,8 +93,9 @@ impl<S: StateMachine> Execution for Inline<S> {
         }
         let end = self.clock.now() + TURN_MAX;
         while let Slot::Ready(applier) = &mut self.applier
-            && let Some(work) = self.backlog.pop()
+            && let Some((work, timeline)) = self.backlog.pop()
         {
+            let timeline = timeline.filter(|_| applier.halted().is_none());
             match work {
                 Work::Snapshot(_) if applier.halted().is_some() => {}
                 Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
@@ -102,7 +113,9 @@ impl<S: StateMachine> Execution for Inline<S> {
                     self.applied = applier.applied();
                 }
             }
-            if self.clock.now() >= end {
+            let now = self.clock.now();
+            self.recorder.executed(now, timeline);
+            if now >= end {
                 break;
             }
         }
@@ -111,6 +124,10 @@ impl<S: StateMachine> Execution for Inline<S> {
             self.agenda = applier.agenda();
         }
         Ok(())
+    }
+
+    fn answered(&mut self, now: Instant) {
+        self.recorder.answered(now);
     }
 
     fn applied(&self) -> LogIndex {
@@ -149,7 +166,9 @@ impl<S: StateMachine> Execution for Inline<S> {
 
     fn take_report(&mut self) -> Option<Report> {
         match &self.applier {
-            Slot::Ready(applier) => std::mem::take(&mut self.is_report_requested).then(|| Report::of(applier)),
+            Slot::Ready(applier) => {
+                std::mem::take(&mut self.is_report_requested).then(|| Report::of(applier, &self.recorder))
+            }
             Slot::Restoring(_) => None,
         }
     }

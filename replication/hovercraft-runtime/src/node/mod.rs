@@ -61,6 +61,7 @@ mod sockets;
 mod standing;
 mod survey;
 mod threaded;
+mod vitals;
 mod watch;
 
 use std::sync::Arc;
@@ -80,9 +81,11 @@ pub use boot_marker::BootMarkerError;
 pub use hovercraft_core::consensus::Role;
 
 pub use error::{JoinGroupError, NodeError, StartError};
+pub use priority::may_be_realtime;
 pub use restore::{RestoreNodeError, restore};
-pub use running::{RunningNode, Stopper};
+pub use running::{Pulse, RunningNode, Stopper};
 pub use standing::RoleChanges;
+pub use vitals::disk_space;
 
 use archive::ArchiveThread;
 use disk::Disk;
@@ -95,6 +98,7 @@ use old_copy::Mark;
 use resolver::Resolver;
 use restore::SNAPSHOTS;
 use threaded::Threaded;
+use vitals::Vitals;
 use watch::Watch;
 
 use crate::archive::FileArchive;
@@ -102,6 +106,7 @@ use crate::cluster::{ClusterConfig, Durability, Threads};
 use crate::entropy;
 use crate::keys::Keys;
 use crate::metrics::{MetricsListener, Subject};
+use crate::telemetry::Recorder;
 
 /// Starts node `node` of the group that `config` describes, on threads of this process.
 ///
@@ -164,7 +169,7 @@ fn start_machine<S: StateMachine>(
             (stored, Box::new(archive))
         }
     };
-    if config.realtime && !priority::may_be_realtime() {
+    if config.realtime && !may_be_realtime() {
         tracing::warn!(
             %node,
             "realtime = true has no effect, because the system does not permit real-time priority; run the node as \
@@ -213,9 +218,11 @@ fn start_machine<S: StateMachine>(
     let record =
         markers.map(|markers| MembershipRecord::spawn(markers, node)).transpose().map_err(StartError::Thread)?;
     let data = config.durability != Durability::Memory;
-    let old_copy = Mark::new(data.then(|| config.node_dir(node)).transpose()?, old_copy);
+    let directory = data.then(|| config.node_dir(node)).transpose()?;
+    let vitals = Vitals::spawn(directory.clone()).map_err(StartError::Thread)?;
+    let old_copy = Mark::new(directory, old_copy);
     let (publisher, standing) = standing::standing(clock);
-    let helpers = Helpers { disk, archive, watch, record, resolver, old_copy, publisher };
+    let helpers = Helpers { disk, archive, watch, record, resolver, old_copy, publisher, vitals };
     let has_apply_thread = match config.threads {
         Threads::Auto => thread::available_parallelism().is_ok_and(|cores| cores.get() >= 4),
         Threads::One => false,
@@ -228,14 +235,16 @@ fn start_machine<S: StateMachine>(
     let network = thread::Builder::new().name(format!("{node}-network"));
     // Without a group, nobody can decide to skip an entry.
     let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
+    let recorder = Recorder::new(node, clock, config.telemetry.slow_operation_ms);
     let thread = if has_apply_thread {
         let answers = sockets.answers(config, &entry, answers_guard);
-        let execution = Threaded::spawn(applier, archive_handle, answers, clock, sockets.waker(), (node, on_panic))
-            .map_err(StartError::Thread)?;
+        let execution =
+            Threaded::spawn(applier, archive_handle, answers, clock, sockets.waker(), (node, on_panic), recorder)
+                .map_err(StartError::Thread)?;
         let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
         network.spawn(move || driver.run())
     } else {
-        let execution = Inline::new(applier, archive_handle, clock, on_panic);
+        let execution = Inline::new(applier, archive_handle, clock, on_panic, recorder);
         let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
         network.spawn(move || driver.run())
     };

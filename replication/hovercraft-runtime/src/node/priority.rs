@@ -43,6 +43,6 @@ fn become_realtime() -> bool {
 }
 
 /// Returns whether the system permits real-time priority for threads of this process.
-pub(super) fn may_be_realtime() -> bool {
+pub fn may_be_realtime() -> bool {
     thread::spawn(become_realtime).join().unwrap_or(false)
 }

@@ -56,6 +56,11 @@ impl RunningNode {
         self.standing.caught_up()
     }
 
+    /// Returns a handle that tells a watchdog whether the node hangs.
+    pub fn pulse(&self) -> Pulse {
+        Pulse { standing: self.standing.clone(), stopper: self.stopper(), turns: 0 }
+    }
+
     /// Asks the node to stop, and returns at once.
     pub fn stop(&self) {
         self.stopper.stop();
@@ -94,6 +99,24 @@ impl Drop for RunningNode {
                 tracing::warn!(node = %self.node, %error, "the node had already stopped with an error");
             }
         }
+    }
+}
+
+/// Handle that tells whether the network thread of a node still runs.
+#[derive(Debug)]
+pub struct Pulse {
+    standing: Standing,
+    stopper: Stopper,
+    turns: u64,
+}
+
+impl Pulse {
+    /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node does so
+    /// before the next call.
+    pub fn has_beaten(&mut self) -> bool {
+        let before = std::mem::replace(&mut self.turns, self.standing.turns());
+        self.stopper.waker.wake();
+        self.turns != before
     }
 }
 

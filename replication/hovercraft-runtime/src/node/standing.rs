@@ -20,6 +20,8 @@ use r2p2_udp::Clock;
 struct Shared {
     clock: Clock,
     leads: AtomicBool,
+    /// Number of turns of the network thread.
+    turns: AtomicU64,
     /// Last time for which the node had executed everything, in nanoseconds; 0 if there is none.
     up_to_date_at: AtomicU64,
     state: Mutex<State>,
@@ -69,6 +71,7 @@ pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
     let shared = Arc::new(Shared {
         clock,
         leads: AtomicBool::new(false),
+        turns: AtomicU64::new(0),
         up_to_date_at: AtomicU64::new(0),
         state: Mutex::new(state),
         changed: Condvar::new(),
@@ -79,6 +82,8 @@ pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
 impl Publisher {
     /// Publishes the role, and the last time for which the node had executed everything.
     pub(super) fn publish(&mut self, role: Role, up_to_date_at: Option<Instant>) {
+        // Only this thread writes the number, so it needs no atomic addition.
+        self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         let nanos = up_to_date_at.map_or(0, |at| at.as_nanos().max(1));
         self.shared.up_to_date_at.store(nanos, Ordering::Relaxed);
         if role == self.published {
@@ -110,6 +115,10 @@ impl Drop for Publisher {
 impl Standing {
     pub(super) fn is_leader(&self) -> bool {
         self.0.leads.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn turns(&self) -> u64 {
+        self.0.turns.load(Ordering::Relaxed)
     }
 
     pub(super) fn caught_up(&self) -> bool {

@@ -14,15 +14,16 @@ use r2p2_udp::{Clock, TransmitBatch, Waker};
 use crate::handoff::{AppliedIndex, Returner, WakeFlag};
 use crate::node::archive::ArchiveHandle;
 use crate::node::error::NodeError;
-use crate::node::execution::{OnPanic, Report};
+use crate::node::execution::{Job, OnPanic, Report};
 use crate::node::sockets::{Answers, REQUESTS};
+use crate::telemetry::Recorder;
 
 /// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
 const FLUSH_AFTER: Duration = Duration::from_micros(50);
 
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
-    Work(Vec<Work>),
+    Work(Vec<Job>),
     /// Request for a report.
     Report,
 }
@@ -114,6 +115,7 @@ pub(super) struct ApplyThread<S: StateMachine> {
     waker: Waker,
     shared: Arc<Shared>,
     on_panic: OnPanic,
+    recorder: Recorder,
     batch: TransmitBatch,
     last_flush: Instant,
     /// Whether work was executed since the last flush.
@@ -128,9 +130,22 @@ impl<S: StateMachine> ApplyThread<S> {
         clock: Clock,
         waker: Waker,
         (shared, on_panic): (Arc<Shared>, OnPanic),
+        recorder: Recorder,
     ) -> Self {
         let (batch, last_flush) = (TransmitBatch::new(), clock.now());
-        Self { applier, archive, answers, clock, waker, shared, on_panic, batch, last_flush, is_unflushed: false }
+        Self {
+            applier,
+            archive,
+            answers,
+            clock,
+            waker,
+            shared,
+            on_panic,
+            recorder,
+            batch,
+            last_flush,
+            is_unflushed: false,
+        }
     }
 
     /// Executes work until it is told to stop.
@@ -138,7 +153,7 @@ impl<S: StateMachine> ApplyThread<S> {
         mut self,
         items: &Receiver<Item>,
         reports: &Sender<Report>,
-        mut returner: Returner<Vec<Work>>,
+        mut returner: Returner<Vec<Job>>,
     ) -> Result<(), NodeError> {
         let _guard = EndGuard { shared: Arc::clone(&self.shared), waker: self.waker.clone() };
         loop {
@@ -157,7 +172,7 @@ impl<S: StateMachine> ApplyThread<S> {
                 Item::Work(mut batch) => {
                     let mut upcoming = batch.drain(..);
                     loop {
-                        self.applier.look_ahead(upcoming.as_slice());
+                        self.applier.look_ahead(upcoming.as_slice().iter().map(|(work, _)| work));
                         let Some(work) = upcoming.next() else { break };
                         if self.shared.stop.load(Ordering::Relaxed) || !self.execute(work)? {
                             return Ok(());
@@ -169,7 +184,7 @@ impl<S: StateMachine> ApplyThread<S> {
                 }
                 Item::Report => {
                     self.flush()?;
-                    let mut report = Report::of(&self.applier);
+                    let mut report = Report::of(&self.applier, &self.recorder);
                     report.counters.extend(self.answers.counters());
                     // The channel has room, because the network thread requests the next report
                     // only after it has taken the last one.
@@ -181,7 +196,8 @@ impl<S: StateMachine> ApplyThread<S> {
     }
 
     /// Executes one piece of work. Returns false if the thread must end because the node stops.
-    fn execute(&mut self, work: Work) -> Result<bool, NodeError> {
+    fn execute(&mut self, (work, timeline): Job) -> Result<bool, NodeError> {
+        let timeline = timeline.filter(|_| self.applier.halted().is_none());
         self.is_unflushed = true;
         match work {
             Work::Snapshot(_) if self.applier.halted().is_some() => {}
@@ -201,7 +217,9 @@ impl<S: StateMachine> ApplyThread<S> {
                 }
             }
         }
-        if self.clock.now() >= self.last_flush + FLUSH_AFTER {
+        let now = self.clock.now();
+        self.recorder.executed(now, timeline);
+        if now >= self.last_flush + FLUSH_AFTER {
             self.flush()?;
         }
         Ok(true)
@@ -219,6 +237,7 @@ impl<S: StateMachine> ApplyThread<S> {
         if !self.batch.is_empty() {
             self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
         }
+        self.recorder.answered(self.clock.now());
         self.shared.agenda.publish(self.applier.agenda());
         if let Some(checkpoint) = self.applier.take_checkpoint()
             && let Ok(mut newest) = self.shared.checkpoint.lock()

@@ -10,17 +10,19 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Work};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::StateMachine;
+use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use self::apply::{ApplyThread, Item, Shared};
 use super::archive::ArchiveHandle;
 use super::error::NodeError;
-use super::execution::{Backlog, Execution, OnPanic, Report};
+use super::execution::{Backlog, Execution, Job, OnPanic, Report};
 use super::sockets::Answers;
 use crate::handoff::{Returns, return_ring};
+use crate::telemetry::Recorder;
 
 /// Maximum number of work items in one batch.
 const BATCH_MAX: usize = 64;
@@ -37,7 +39,7 @@ pub(super) struct Threaded {
     report: ReportRequest,
     to_apply: Option<Sender<Item>>,
     reports: Receiver<Report>,
-    returns: Returns<Vec<Work>>,
+    returns: Returns<Vec<Job>>,
     shared: Arc<Shared>,
     node: NodeId,
     /// The thread, until it has been joined.
@@ -61,6 +63,7 @@ impl Threaded {
         clock: Clock,
         waker: Waker,
         (node, on_panic): (NodeId, OnPanic),
+        recorder: Recorder,
     ) -> io::Result<Self> {
         let (to_apply, work) = bounded(BATCHES_MAX);
         // The network thread requests a report only after it has taken the last one.
@@ -68,7 +71,8 @@ impl Threaded {
         // A full channel, one batch that is being filled and one that is being executed.
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new(applier.applied()));
-        let apply = ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), on_panic));
+        let apply =
+            ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), on_panic), recorder);
         let thread = thread::Builder::new()
             .name(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
@@ -108,8 +112,8 @@ impl Threaded {
 }
 
 impl Execution for Threaded {
-    fn push(&mut self, work: Work) {
-        self.backlog.push(work);
+    fn push(&mut self, job: Job) {
+        self.backlog.push(job);
     }
 
     fn advance(&mut self, _: &mut TransmitBatch) -> Result<(), NodeError> {
@@ -133,6 +137,8 @@ impl Execution for Threaded {
         }
         Ok(())
     }
+
+    fn answered(&mut self, _: Instant) {}
 
     fn applied(&self) -> LogIndex {
         self.shared.applied.read()

@@ -11,7 +11,7 @@ use super::*;
 use crate::cluster::{ClusterConfig, LocalPorts};
 use crate::node::archive::ArchiveThread;
 use crate::node::sockets::Sockets;
-use hovercraft_core::applier::{ApplierConfig, Committed};
+use hovercraft_core::applier::{ApplierConfig, Committed, Work};
 use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemoryArchive;
@@ -27,7 +27,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     // Each call sends one batch. Together they exceed the capacity of the channel.
     let total = 3 * BATCHES_MAX as u64;
     for index in 1..=total {
-        execution.push(Work::Apply(committed(index)));
+        execution.push((Work::Apply(committed(index)), None));
         execution.advance(&mut none).unwrap();
     }
     assert!(execution.is_full && !execution.backlog.is_empty());
@@ -58,7 +58,7 @@ fn a_report_follows_the_work_queued_before_it() {
     let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
     let mut none = TransmitBatch::new();
     for index in 1..=10 {
-        execution.push(Work::Apply(committed(index)));
+        execution.push((Work::Apply(committed(index)), None));
     }
     execution.advance(&mut none).unwrap();
     execution.request_report();
@@ -88,7 +88,7 @@ fn a_panic_outside_the_service_stops_the_node() {
     let (mut sockets, mut execution) = spawn(gate);
     let mut none = TransmitBatch::new();
     // The applier panics because the first entry is missing.
-    execution.push(Work::Apply(committed(2)));
+    execution.push((Work::Apply(committed(2)), None));
     let end = sockets.clock().now() + GUARD;
     let error = loop {
         if let Err(error) = execution.advance(&mut none) {
@@ -112,9 +112,16 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let answers = sockets.answers(&config, &config.nodes[0], None);
     let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
     let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), sockets.waker(), NodeId(1)).unwrap();
-    let execution =
-        Threaded::spawn(applier, archive.handle(), answers, clock, sockets.waker(), (NodeId(1), OnPanic::Stop))
-            .unwrap();
+    let execution = Threaded::spawn(
+        applier,
+        archive.handle(),
+        answers,
+        clock,
+        sockets.waker(),
+        (NodeId(1), OnPanic::Stop),
+        Recorder::new(NodeId(1), clock, 100),
+    )
+    .unwrap();
     (sockets, execution)
 }
 

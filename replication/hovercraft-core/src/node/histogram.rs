@@ -1,0 +1,124 @@
+//! Distributions of durations in status reports.
+
+use std::time::Duration;
+
+/// Number of buckets per power of two. A quantile is thus wrong by at most a quarter.
+const STEPS: usize = 4;
+/// Index of the last bucket. It has all durations above 2^24 µs, which is 16.8 s.
+const LAST: usize = 23 * STEPS;
+
+/// A distribution of durations.
+///
+/// All nodes and versions use the same buckets, so histograms can be added and subtracted. Those from
+/// the network may contain any numbers.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Histogram {
+    /// The part of the system, a dot, and what is measured.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Number of durations in each bucket, without empty buckets at the end.
+    #[prost(uint64, repeated, tag = "2")]
+    counts: Vec<u64>,
+    /// Sum of all durations in nanoseconds. An integer would overflow within a year.
+    #[prost(double, tag = "3")]
+    pub sum_ns: f64,
+}
+
+impl Histogram {
+    /// Creates an empty histogram.
+    pub fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Adds a duration in nanoseconds.
+    #[inline]
+    pub fn record(&mut self, nanos: u64) {
+        let micros = nanos.saturating_sub(1) / 1000;
+        let shift = (micros | STEPS as u64).ilog2() - STEPS.ilog2();
+        let bucket = (shift as usize * STEPS + (micros >> shift) as usize).min(LAST);
+        if bucket >= self.counts.len() {
+            self.counts.resize(bucket + 1, 0);
+        }
+        self.counts[bucket] += 1;
+        self.sum_ns += nanos as f64;
+    }
+
+    /// Number of durations.
+    pub fn count(&self) -> u64 {
+        self.count_in(LAST + 1)
+    }
+
+    /// Adds the durations of another histogram.
+    pub fn add(&mut self, other: &Self) {
+        self.counts.resize(self.counts.len().max(other.counts.len()), 0);
+        self.counts.iter_mut().zip(&other.counts).for_each(|(own, other)| *own = own.saturating_add(*other));
+        self.sum_ns += other.sum_ns;
+    }
+
+    /// Removes the durations that an earlier copy of this histogram had.
+    pub fn subtract(&mut self, earlier: &Self) {
+        self.counts.iter_mut().zip(&earlier.counts).for_each(|(own, other)| *own = own.saturating_sub(*other));
+        self.sum_ns -= earlier.sum_ns;
+    }
+
+    /// Upper bound of the bucket that contains a quantile from 0 to 1. `None` without durations.
+    pub fn quantile(&self, quantile: f64) -> Option<Duration> {
+        let rank = ((self.count() as f64 * quantile).ceil() as u64).max(1);
+        (0..=LAST).find(|bucket| self.count_in(bucket + 1) >= rank).map(bound)
+    }
+
+    /// Number of durations up to each power of two from 4 µs to 16.8 s.
+    pub fn cumulative(&self) -> impl Iterator<Item = (Duration, u64)> {
+        (STEPS..=LAST).step_by(STEPS).map(|buckets| (bound(buckets - 1), self.count_in(buckets)))
+    }
+
+    fn count_in(&self, buckets: usize) -> u64 {
+        self.counts.iter().take(buckets).fold(0, |sum, count| sum.saturating_add(*count))
+    }
+}
+
+/// Longest duration in a bucket.
+fn bound(bucket: usize) -> Duration {
+    let shift = (bucket / STEPS).saturating_sub(1);
+    Duration::from_micros(((bucket - shift * STEPS + 1) as u64) << shift)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(nanos: impl IntoIterator<Item = u64>) -> Histogram {
+        let mut histogram = Histogram::default();
+        nanos.into_iter().for_each(|nanos| histogram.record(nanos));
+        histogram
+    }
+
+    #[test]
+    fn a_bucket_ends_with_its_bound() {
+        for bucket in 0..LAST {
+            let nanos = bound(bucket).as_nanos() as u64;
+            assert_eq!(of([nanos]).quantile(1.0), Some(bound(bucket)));
+            assert_eq!(of([nanos + 1]).quantile(1.0), Some(bound(bucket + 1)));
+        }
+        let extremes = of([0, u64::MAX]);
+        assert_eq!((extremes.cumulative().last(), extremes.count()), (Some((Duration::from_micros(1 << 24), 1)), 2));
+    }
+
+    #[test]
+    fn quantiles_follow_sums_and_differences() {
+        let (mut all, fast) = (of([1_000_000; 2]), of([10_000; 98]));
+        all.add(&fast);
+        let micros = |histogram: &Histogram| [0.98, 0.99].map(|at| histogram.quantile(at).unwrap().as_micros());
+        assert_eq!(micros(&all), [10, 1024]);
+        all.subtract(&fast);
+        assert_eq!((micros(&all), all.sum_ns), ([1024, 1024], 2e6));
+        assert_eq!(of([]).quantile(0.5), None);
+    }
+
+    #[test]
+    fn any_numbers_are_safe() {
+        let mut wild = Histogram { counts: vec![u64::MAX; 1000], ..Histogram::default() };
+        wild.add(&wild.clone());
+        assert_eq!(wild.quantile(1.0), Some(bound(0)));
+    }
+}

@@ -1,0 +1,133 @@
+//! Histograms, log lines and spans of finished operations.
+
+use std::time::Duration;
+
+use hovercraft_core::id::NodeId;
+use hovercraft_core::node::Histogram;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use super::stopwatch::Timeline;
+use super::trace::Trace;
+
+/// The stages of an operation, in their order.
+pub const STAGES: [&str; 4] = ["order", "commit", "execute", "answer"];
+/// Name of the histogram of all stages together, in status reports.
+pub const TOTAL: &str = "operation.duration";
+
+/// Name of the histogram of a stage, in status reports.
+pub fn stage_name(stage: &str) -> String {
+    format!("operation.stage_duration.{stage}")
+}
+
+/// Minimum time between two log lines about slow operations. Under overload all of them are slow.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+r2p2::counters! {
+    /// Counters of the operations that a node has answered.
+    pub(crate) struct OperationCounters;
+
+    /// Operations that took at least `telemetry.slow_operation_ms`.
+    slow,
+}
+
+/// Records operations on the thread that executes them.
+#[derive(Debug)]
+pub(crate) struct Recorder {
+    node: NodeId,
+    clock: Clock,
+    slow_ns: u64,
+    /// Executed operations whose replies are in the batch that the thread sends next.
+    unanswered: Vec<(Timeline, Instant)>,
+    stages: [Histogram; 4],
+    total: Histogram,
+    next_line: Instant,
+    pub(crate) counters: OperationCounters,
+}
+
+impl Recorder {
+    pub(crate) fn new(node: NodeId, clock: Clock, slow_ms: u64) -> Self {
+        Self {
+            node,
+            clock,
+            slow_ns: slow_ms * 1_000_000,
+            unanswered: Vec::new(),
+            stages: STAGES.map(|stage| Histogram::new(&stage_name(stage))),
+            total: Histogram::new(TOTAL),
+            next_line: Instant::ZERO,
+            counters: OperationCounters::default(),
+        }
+    }
+
+    /// Notes that the applier has executed a piece of work.
+    #[inline]
+    pub(crate) fn executed(&mut self, now: Instant, timeline: Option<Timeline>) {
+        if let Some(timeline) = timeline {
+            self.unanswered.push((timeline, now));
+        }
+    }
+
+    /// Notes that the replies of all executed work have left.
+    pub(crate) fn answered(&mut self, now: Instant) {
+        for (timeline, executed) in &self.unanswered {
+            let times = [timeline.received, timeline.ordered, timeline.committed, *executed, now];
+            if timeline.is_traced {
+                let times = if timeline.is_replier { &times[..] } else { &times[..4] };
+                let trace = Trace::new(timeline.cluster, timeline.index, self.clock.now());
+                trace.node(self.node, (timeline.is_leader, timeline.is_replier), &STAGES, times);
+            }
+            if !timeline.is_replier {
+                continue;
+            }
+            let nanos = |from: usize, to: usize| times[to].as_nanos().saturating_sub(times[from].as_nanos());
+            for (stage, histogram) in self.stages.iter_mut().enumerate() {
+                histogram.record(nanos(stage, stage + 1));
+            }
+            self.total.record(nanos(0, 4));
+            if nanos(0, 4) < self.slow_ns {
+                continue;
+            }
+            self.counters.slow += 1;
+            if now >= self.next_line {
+                self.next_line = now + LOG_INTERVAL;
+                tracing::warn!(
+                    node = %self.node,
+                    index = timeline.index,
+                    total_us = nanos(0, 4) / 1000,
+                    order_us = nanos(0, 1) / 1000,
+                    commit_us = nanos(1, 2) / 1000,
+                    execute_us = nanos(2, 3) / 1000,
+                    answer_us = nanos(3, 4) / 1000,
+                    slow_so_far = self.counters.slow,
+                    "slow operation; `hovercraft doctor` looks for the cause"
+                );
+            }
+        }
+        self.unanswered.clear();
+    }
+
+    pub(crate) fn histograms(&self) -> Vec<Histogram> {
+        self.stages.iter().chain([&self.total]).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_replier_records_the_stages() {
+        let [received, ordered, committed, executed, answered] =
+            [1, 2, 4, 8, 16].map(|ms| Instant::ZERO + Duration::from_millis(ms));
+        for (slow_ms, slow) in [(15, 1), (16, 0)] {
+            let mut recorder = Recorder::new(NodeId(1), Clock::new(), slow_ms);
+            for is_replier in [true, false] {
+                let timeline = Timeline { received, ordered, committed, is_replier, ..Timeline::default() };
+                recorder.executed(executed, Some(timeline));
+                recorder.answered(answered);
+            }
+            let sums: Vec<f64> = recorder.histograms().iter().map(|histogram| histogram.sum_ns / 1e6).collect();
+            assert_eq!((sums, recorder.counters.slow), (vec![1.0, 2.0, 4.0, 8.0, 15.0], slow));
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The times of an operation before its execution.
+
+use std::collections::VecDeque;
+
+use hovercraft_core::applier::{Committed, Work};
+use hovercraft_core::consensus::Role;
+use hovercraft_core::entry::EntryKind;
+use hovercraft_core::id::LogIndex;
+use hovercraft_core::node::Node;
+use r2p2::Instant;
+
+use super::trace::is_sampled;
+
+/// Maximum number of remembered ends of the log. Further entries get the time of the last one.
+const ENDS_MAX: usize = 4096;
+
+/// The times of an operation that is ready to be executed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timeline {
+    pub(super) received: Instant,
+    pub(super) ordered: Instant,
+    pub(super) committed: Instant,
+    pub(super) cluster: u64,
+    /// Index of its entry; 0 for a direct read.
+    pub(super) index: LogIndex,
+    pub(super) is_replier: bool,
+    pub(super) is_traced: bool,
+    /// Whether this node is the leader. Only set if the operation is traced.
+    pub(super) is_leader: bool,
+}
+
+/// Notes times on the network thread.
+#[derive(Debug)]
+pub(crate) struct Stopwatch {
+    /// Last index of the log after each growth, and its time, for entries that wait for their execution.
+    ends: VecDeque<(LogIndex, Instant)>,
+    trace_one_in: u64,
+}
+
+impl Stopwatch {
+    pub(crate) fn new(trace_one_in: u64) -> Self {
+        Self { ends: VecDeque::new(), trace_one_in }
+    }
+
+    /// Notes the last index of the log. Call it after each turn of the node core.
+    pub(crate) fn note_log(&mut self, now: Instant, last: LogIndex) {
+        // Another leader may have replaced entries.
+        let mut cut = None;
+        while self.ends.back().is_some_and(|(end, _)| *end > last) || self.ends.len() >= ENDS_MAX {
+            cut = self.ends.pop_back();
+        }
+        if self.ends.back().is_none_or(|(end, _)| *end < last) {
+            self.ends.push_back((last, cut.map_or(now, |(_, at)| at)));
+        }
+    }
+
+    /// Returns the times of work that the node core hands out, if this node answers or traces it.
+    #[inline]
+    pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<Timeline> {
+        let base = Timeline { committed: now, is_replier: true, ..Timeline::default() };
+        match *work {
+            Work::Query { received, .. } => Some(Timeline { received, ordered: received, ..base }),
+            Work::Apply(Committed { index, ref entry, replayed, .. }) => {
+                let ordered = self.ordered(index).unwrap_or(now);
+                let is_replier = entry.replier == node.me().node();
+                let is_traced = is_sampled(index, self.trace_one_in);
+                if !(is_replier || is_traced) || replayed || entry.kind != EntryKind::Request {
+                    return None;
+                }
+                // An unreplicated node has no log.
+                let received = node.consensus().log().get(index).map_or(now, |record| record.at);
+                let ordered = ordered.max(received);
+                let (cluster, is_leader) =
+                    if is_traced { (node.cluster().0, node.role() == Role::Leader) } else { (0, false) };
+                Some(Timeline { received, ordered, cluster, index, is_replier, is_traced, is_leader, ..base })
+            }
+            _ => None,
+        }
+    }
+
+    /// Time at which an entry came into the log, unless that was in this turn. Forgets earlier entries.
+    #[inline]
+    fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
+        while self.ends.front()?.0 < index {
+            self.ends.pop_front();
+        }
+        self.ends.front().map(|(_, at)| *at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_has_the_time_at_which_the_log_reached_it() {
+        let mut stopwatch = Stopwatch::new(0);
+        for (now, last) in [(10, 2), (15, 2), (20, 5), (30, 3), (40, 4)] {
+            stopwatch.note_log(Instant::from_nanos(now), last);
+        }
+        let times = [1, 2, 3, 4, 5].map(|index| stopwatch.ordered(index).map(Instant::as_nanos));
+        assert_eq!(times, [Some(10), Some(10), Some(20), Some(40), None]);
+    }
+
+    #[test]
+    fn memory_is_bounded_while_nothing_is_executed() {
+        let (mut stopwatch, limit) = (Stopwatch::new(0), ENDS_MAX as u64);
+        (1..=limit + 1).for_each(|last| stopwatch.note_log(Instant::from_nanos(last), last));
+        assert_eq!(stopwatch.ends.len(), ENDS_MAX);
+        assert_eq!(stopwatch.ordered(limit + 1), Some(Instant::from_nanos(limit)));
+    }
+}
