@@ -71,6 +71,9 @@ impl ClientArgs {
     pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
         let mut options = self.options()?;
         change(&mut options);
+        if options.trace_one_in != 0 {
+            crate::logging::subscribe(tracing::Level::WARN.into());
+        }
         let client =
             Client::connect(&options).map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
         Ok(Connection { client, timeout: self.timeout })

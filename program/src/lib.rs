@@ -17,12 +17,16 @@ mod call;
 mod cluster;
 pub mod command;
 pub mod demo;
+mod doctor;
 mod front_end;
+mod health;
 mod http;
 mod key;
 mod local;
 mod logging;
 mod node;
+#[cfg(feature = "opentelemetry")]
+mod otlp;
 mod output;
 mod place;
 mod processes;
@@ -33,7 +37,9 @@ mod schema;
 mod signals;
 mod sim;
 mod status;
+mod top;
 mod up;
+mod watchdog;
 mod words;
 pub mod workload;
 
@@ -81,6 +87,8 @@ enum Command {
     Call(call::Args),
     Http(http::Args),
     Status(status::Args),
+    Top(top::Args),
+    Doctor(doctor::Args),
     Cluster(cluster::Args),
     Key(key::Args),
     Sim(sim::Args),
@@ -104,6 +112,8 @@ fn run() -> ExitCode {
         Ok((Some(cli), None)) => cli.command.run(),
         Ok((None, None)) => unreachable!("the arguments name a command"),
     };
+    #[cfg(feature = "opentelemetry")]
+    otlp::flush();
     output::finish(result.unwrap_or_else(|failure: Failure| failure.report()))
 }
 
@@ -119,6 +129,8 @@ impl Command {
             Self::Call(args) => call::run(args),
             Self::Http(args) => http::run(&args),
             Self::Status(args) => status::run(&args),
+            Self::Top(args) => top::run(&args),
+            Self::Doctor(args) => doctor::run(&args),
             Self::Cluster(args) => cluster::run(&args),
             Self::Key(args) => key::run(&args),
             Self::Sim(args) => sim::run(&args),

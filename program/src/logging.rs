@@ -1,6 +1,7 @@
 //! Log lines of nodes and network roles, on standard error.
 
 use std::io::{self, Write};
+use std::sync::Once;
 
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -8,6 +9,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use hovercraft_runtime::log_output;
+use hovercraft_runtime::telemetry::TRACE_TARGET;
 
 use crate::words::own;
 
@@ -15,16 +17,37 @@ use crate::words::own;
 /// `info,hovercraft_core=trace`. A value that cannot be used never keeps a process from starting.
 pub fn start() {
     start_output();
+    subscribe(LevelFilter::INFO);
+}
+
+/// Starts to pass on log lines and spans. `level` applies without `RUST_LOG`. Later calls do nothing.
+pub(super) fn subscribe(level: LevelFilter) {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| install(level));
+}
+
+fn install(level: LevelFilter) {
+    log_output::start();
     let wanted = std::env::var("RUST_LOG").unwrap_or_default();
     let parsed = wanted.parse::<Targets>();
-    let default = || Targets::new().with_default(LevelFilter::INFO);
+    let default = || Targets::new().with_default(level);
     let filter = match &parsed {
         Ok(levels) if !wanted.is_empty() => levels.clone(),
         _ => default(),
     };
+    // The configuration decides whether there are spans, whatever the level of the log.
+    let has_spans = filter.would_enable(TRACE_TARGET, &tracing::Level::INFO);
+    let filter = if has_spans { filter } else { filter.with_target(TRACE_TARGET, LevelFilter::INFO) };
     // The layer would report its own errors with `eprintln!`, which panics if standard error fails.
     let lines = tracing_subscriber::fmt::layer().with_writer(Line::default).with_ansi(false).log_internal_errors(false);
-    tracing_subscriber::registry().with(filter).with(lines).init();
+    let subscriber = tracing_subscriber::registry().with(filter).with(lines);
+    #[cfg(feature = "opentelemetry")]
+    let subscriber = subscriber.with(crate::otlp::Exporter::start().unwrap_or_else(|error| {
+        crate::output::tell(format_args!("warning: traces are not exported: {error}"));
+        None
+    }));
+    // The program may have installed a subscriber of its own.
+    _ = subscriber.try_init();
     if let Err(error) = parsed {
         tracing::warn!(RUST_LOG = wanted, %error, "using the level `info`; set RUST_LOG to a level such as `debug`");
     }

@@ -14,6 +14,7 @@ use crate::logging;
 use crate::output::Failure;
 use crate::program::{Program, program};
 use crate::signals::StopSignals;
+use crate::watchdog::Watchdog;
 
 /// Time to wait until the host names in the configuration can be looked up.
 const NAMES_PATIENCE: Duration = Duration::from_secs(30);
@@ -98,6 +99,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         })?;
         let stopper = node.stopper();
         signals.forward(move || stopper.stop())?;
+        let _watchdog = Watchdog::start(node.pulse())?;
         match node.wait() {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.

@@ -267,6 +267,24 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
     Ok(nibbles.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
+/// A duration with two or three digits: 96 µs, 1.3 ms, 12 s.
+pub(crate) fn short_time(time: Duration) -> String {
+    scaled(time.as_micros() as f64, 1000.0, &["µs", "ms", "s"])
+}
+
+/// A size with two to four digits: 1.5 GiB, 120 MiB.
+pub(crate) fn short_bytes(bytes: u64) -> String {
+    scaled(bytes as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB"])
+}
+
+fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
+    let mut unit = 0;
+    while number >= step && unit + 1 < units.len() {
+        (number, unit) = (number / step, unit + 1);
+    }
+    format!("{number:.*} {}", usize::from(unit > 0 && number < 10.0), units[unit])
+}
+
 /// A number with its noun: 1 thread, 2 threads.
 pub(crate) fn counted(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft_core::node::{PeerStatus, StatusReport};
+use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
 use hovercraft_runtime::client::{self, ClientOptions};
 use hovercraft_runtime::cluster::ClusterConfig;
 use network_roles::RoleStatus;
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Names and addresses of the aggregator, the gateway and the router, if the configuration has
 /// them.
-fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
+pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
     let aggregator = config.aggregator().map(|address| ("aggregator", address));
     let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
     let router = config.router.as_ref().map(|router| ("router", router.address));
@@ -219,7 +219,7 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
 }
 
 /// Name of the counter of sent replies.
-const REPLIES: &str = "applier.replies_sent";
+pub(crate) const REPLIES: &str = "applier.replies_sent";
 
 pub(crate) fn counter(report: &StatusReport, name: &str) -> u64 {
     report.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
@@ -247,7 +247,7 @@ const DROPS: [&str; 11] = [
 ];
 
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams.
-fn counts_drops(name: &str) -> bool {
+pub(crate) fn counts_drops(name: &str) -> bool {
     DROPS.iter().any(|word| name.contains(word))
 }
 
@@ -291,7 +291,22 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "state_hash": report.state_hash.map(|hash| format!("{hash:016x}")),
         "peers": report.peers.iter().map(peer).collect::<Vec<_>>(),
         "counters": counters,
+        "latency": report.histograms.iter().map(histogram_to_json).collect::<serde_json::Map<_, _>>(),
     })
+}
+
+fn histogram_to_json(histogram: &Histogram) -> (String, Value) {
+    let [p50, p99, p999] = [0.5, 0.99, 0.999].map(|at| histogram.quantile(at).map(|time| time.as_micros() as u64));
+    let buckets = histogram.cumulative().map(|(bound, count)| [bound.as_micros() as u64, count]);
+    let value = json!({
+        "count": histogram.count(),
+        "sum_us": histogram.sum_ns / 1000.0,
+        "p50_us": p50,
+        "p99_us": p99,
+        "p999_us": p999,
+        "up_to_us": buckets.collect::<Vec<_>>(),
+    });
+    (histogram.name.clone(), value)
 }
 
 #[cfg(test)]

@@ -9,14 +9,16 @@ use std::borrow::Cow;
 use crate::program::program;
 
 /// The commands of every program, and those that only `hovercraft` has.
-const COMMANDS: [&str; 14] = [
+const COMMANDS: [&str; 17] = [
     "aggregator",
     "bench",
     "call",
     "cluster",
     "demo",
+    "doctor",
     "gateway",
     "http",
+    "key",
     "kv",
     "lock",
     "new",
@@ -24,6 +26,7 @@ const COMMANDS: [&str; 14] = [
     "router",
     "sim",
     "status",
+    "top",
 ];
 
 /// Returns a text with the name of this program in the commands that it quotes.

@@ -1,0 +1,68 @@
+//! Checks of the disk that has `data_dir`.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::time::Duration;
+
+use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::node::disk_space;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use crate::health::Severity::{self, Advice, Critical, Warning};
+use crate::health::{Finding, SYNC_MAX, is_nearly_full};
+use crate::output::{short_bytes, short_time};
+
+/// Limits of the measurement, because a running node shares the disk.
+const SYNCS_MAX: usize = 15;
+const TIME_MAX: Duration = Duration::from_secs(1);
+
+pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
+    let Some(data) = config.data_dir.as_ref().filter(|_| config.durability != Durability::Memory) else {
+        return Vec::new();
+    };
+    // A node creates missing directories.
+    let directory = data.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let failed = |error| {
+        Critical
+            .of("disk", format!("cannot write to {}: {error}", directory.display()))
+            .todo(format!("Give the user of the nodes the directory {}, with free space.", data.display()))
+    };
+    [space(config, directory), speed(config, directory)].map(|found| found.unwrap_or_else(failed)).into()
+}
+
+fn space(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
+    let (available, size) = disk_space(directory)?;
+    let what = format!("{} has {} of {} left", directory.display(), short_bytes(available), short_bytes(size));
+    let log = 2 * config.limits.snapshot_bytes as u64;
+    Ok(if is_nearly_full(available, size) {
+        Warning.of("disk", what).todo("Make room: a full disk stops the node.")
+    } else if available < log {
+        let todo = format!("The log grows to {}. Make room, or lower `limits.snapshot_bytes`.", short_bytes(log));
+        Advice.of("disk", what).todo(todo)
+    } else {
+        Severity::Ok.of("disk", what)
+    })
+}
+
+fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
+    let path = directory.join(format!(".doctor-{}", std::process::id()));
+    let mut file = File::create_new(&path)?;
+    fs::remove_file(&path)?;
+    let (clock, mut times) = (Clock::new(), Vec::new());
+    while times.is_empty() || times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX {
+        let began = clock.now();
+        file.write_all(&[0xa5; 4096])?;
+        file.sync_data()?;
+        times.push(clock.now().since(began));
+    }
+    times.sort();
+    let (median, max) = (times[times.len() / 2], times[times.len() - 1]);
+    let what = format!("a write with fdatasync takes {}, at most {}", short_time(median), short_time(max));
+    Ok(if median > SYNC_MAX && config.durability == Durability::Sync {
+        Warning.of("disk", what).todo("Every operation waits that long. Move `data_dir` to a faster disk.")
+    } else {
+        Severity::Ok.of("disk", what)
+    })
+}

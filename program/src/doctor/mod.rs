@@ -1,0 +1,147 @@
+//! `hovercraft doctor`: checks this machine and the running cluster, and says what to change.
+
+mod disk;
+mod machine;
+mod network;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::keys::KeySource;
+use serde_json::json;
+
+use crate::health::Severity::{self, Advice, Critical, Warning};
+use crate::health::{Finding, Interval, Observer, diagnose};
+use crate::output::{Failure, counted, say, terminal_width, wrapped};
+use crate::place::find_config;
+
+/// Check this machine and the running cluster, and say what to change.
+///
+/// On this machine it checks configuration, keys, multicast, MTU, socket buffers, clock, disk and
+/// limits. Then it watches the cluster for a moment. A problem there has the name of its alert and
+/// of its entry in docs/runbook.md. Run it as the user of the nodes.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if a finding is CRITICAL or a WARNING.\n\n\
+    Examples:\n  \
+        hovercraft doctor\n  \
+        hovercraft doctor --config cluster.toml --before-start    on each new machine\n  \
+        hovercraft doctor --watch 60                              for rare problems")]
+pub(crate) struct Args {
+    /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Check only this machine, and that the ports of its nodes are free.
+    #[arg(long)]
+    before_start: bool,
+    /// Time for which the cluster is watched, in seconds.
+    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = crate::command::parse_timeout)]
+    watch: Duration,
+    /// Print the findings as one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let config = ClusterConfig::load(&find_config(args.config.as_deref())?).map_err(Failure::usage)?;
+    let own = network::own_nodes(&config);
+    let mut local = configuration(&config);
+    local.extend(keys(&config));
+    local.extend(network::check(&config));
+    local.push(machine::clock());
+    if !own.is_empty() || args.before_start {
+        local.extend(machine::limits(&config));
+        local.extend(disk::check(&config));
+    }
+    let mut cluster = Vec::new();
+    if args.before_start {
+        local.extend(network::ports(&own));
+    } else {
+        cluster = watch(&config, args.watch).unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
+    }
+    let problems = local.iter().chain(&cluster).filter(|finding| finding.severity <= Warning).count();
+    if args.json {
+        say(json!({ "healthy": problems == 0, "machine": local, "cluster": cluster }));
+    } else {
+        print("This machine", &local);
+        print("The cluster", &cluster);
+        say(format_args!("Found {}.", counted(problems as u64, "problem")));
+    }
+    Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn configuration(config: &ClusterConfig) -> Vec<Finding> {
+    const CHECK: &str = "configuration";
+    let (nodes, mode) = (counted(config.nodes.len() as u64, "node"), config.mode.name());
+    let mut findings =
+        vec![Severity::Ok.of(CHECK, format!("{nodes}, mode {mode}, durability {}", config.durability.name()))];
+    findings.extend(config.warnings().iter().map(|warning| Advice.of(CHECK, warning)));
+    if config.durability == Durability::Memory {
+        let finding = Advice.of(CHECK, "the data is lost if a majority of the nodes stops");
+        findings.push(finding.todo("Set durability = \"sync\" and `data_dir` to keep it."));
+    }
+    findings
+}
+
+fn keys(config: &ClusterConfig) -> Option<Finding> {
+    let source = config.key_source();
+    Some(match &source {
+        // The configuration warns about it.
+        KeySource::Insecure => return None,
+        // Loading would create the file, perhaps for the wrong user.
+        KeySource::Own { path, .. } if !path.exists() => {
+            Severity::Ok.of("keys", format!("the first process creates {}", path.display()))
+        }
+        KeySource::Own { path, .. } | KeySource::File(path) => match source.load() {
+            Ok(_) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
+            Err(error) => Critical.of("keys", error),
+        },
+    })
+}
+
+#[expect(clippy::disallowed_methods, reason = "rates need two reports with time between them")]
+fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure> {
+    let mut observer = Observer::new(config)?;
+    if observer.observe()?.nodes.is_empty() {
+        let todo = "Start the nodes, or check addresses, firewall and key file. For a new cluster, use --before-start.";
+        return Ok(vec![Critical.of("MajorityLost", "no node answers").todo(todo)]);
+    }
+    std::thread::sleep(time);
+    let interval = observer.observe()?;
+    let mut findings = diagnose(&interval);
+    findings.extend(differences(config, &interval));
+    if let Some(leader) = interval.leader().filter(|_| findings.is_empty()) {
+        let replies = interval.increase(crate::status::REPLIES);
+        let what = format!("n{} leads, and all nodes keep up; {replies} replies in {time:?}", leader.node);
+        findings.push(Severity::Ok.of("cluster", what));
+    }
+    Ok(findings)
+}
+
+/// Nodes that run with another configuration than this one.
+fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
+    interval.nodes.iter().filter_map(|node| {
+        let (id, mode, durability) = (node.now.node, &node.now.mode, &node.now.durability);
+        let what = format!("n{id} runs with mode {mode} and durability {durability}, unlike this file");
+        let differs = mode != config.mode.name() || durability != config.durability.name();
+        differs
+            .then(|| Warning.of("configuration", what).todo("Give all machines the same file, and restart the node."))
+    })
+}
+
+fn print(heading: &str, findings: &[Finding]) {
+    if findings.is_empty() {
+        return;
+    }
+    say(heading);
+    for finding in findings {
+        let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
+        let width = terminal_width().saturating_sub(margin.len()).max(30);
+        for line in wrapped(&format!("{}\n{}", finding.what, finding.todo), width).trim_end().lines() {
+            say(format_args!("{margin}{line}"));
+            margin = " ".repeat(margin.len());
+        }
+    }
+    say("");
+}

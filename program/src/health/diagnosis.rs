@@ -1,0 +1,218 @@
+//! The rules that name causes. Their thresholds are those of the alerts.
+
+use std::time::Duration;
+
+use hovercraft_runtime::telemetry::{STAGES, TOTAL, stage_name};
+
+use super::finding::Finding;
+use super::finding::Severity::{Critical, Warning};
+use super::interval::{Activity, Interval};
+use crate::output::{counted, short_bytes, short_time};
+
+/// Longest median time of a sync on a healthy disk.
+pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
+/// Longest median wait for a log entry without overload.
+const ORDER_MAX: Duration = Duration::from_millis(50);
+/// Fewest missed requests from which their share says anything.
+const FETCHED_MIN: u64 = 3;
+/// Largest harmless difference between two clocks, in seconds.
+const SKEW_MAX: f64 = 2.0;
+
+/// Whether less than a tenth of a disk is available.
+pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
+    available < size / 10
+}
+
+/// Returns what is wrong, the most urgent first. Empty for a healthy cluster.
+pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(without_leader(interval));
+    for node in &interval.nodes {
+        let rules = [diverged, halted, slow_disk, full_disk, clock, wrong_key, missed_requests];
+        findings.extend(rules.iter().filter_map(|rule| rule(node)));
+        findings.extend(interval.leader().and_then(|_| behind(node)));
+    }
+    let roles = interval.roles.iter().filter(|(_, answer)| answer.is_none()).map(|(name, _)| format!("the {name}"));
+    findings.extend(interval.silent.iter().map(|id| format!("n{id}")).chain(roles).map(|name| {
+        Warning
+            .of("NodeDown", format!("{name} does not answer"))
+            .todo("Read its log, and start it. If it runs, check its address, its key file and the firewall.")
+    }));
+    findings.extend([elections, overload, slow_operations].iter().filter_map(|rule| rule(interval)));
+    findings.sort_by_key(|finding| finding.severity);
+    findings
+}
+
+fn without_leader(interval: &Interval) -> Option<Finding> {
+    // The leader may be out of reach only from this machine.
+    if interval.leader().is_some() || interval.nodes.iter().any(|node| node.now.unready().is_none()) {
+        return None;
+    }
+    let newest = interval.nodes.iter().max_by_key(|node| node.now.epoch);
+    let voters = newest.map_or(&interval.silent, |node| &node.now.voters);
+    let (alive, all) = (voters.iter().filter(|id| interval.node(**id).is_some()).count(), voters.len());
+    Some(if alive <= all / 2 {
+        let what = format!("{alive} of {all} voters can be reached, and a majority is {}", all / 2 + 1);
+        Critical
+            .of("MajorityLost", what)
+            .todo("Start the missing nodes. If they are lost for good, read `hovercraft cluster recover --help`.")
+    } else {
+        Critical
+            .of("NoLeader", format!("{alive} of {all} voters run, but they have no leader"))
+            .todo("Check that the nodes reach each other by UDP at their peer addresses, and read their logs.")
+    })
+}
+
+fn diverged(node: &Activity) -> Option<Finding> {
+    let id = node.now.node;
+    let (severity, what) = match (node.now.diverged_at, node.now.disputed_at, node.value("node.states_diverged")) {
+        (Some(index), ..) => {
+            (Critical, format!("the state of n{id} differs from that of the majority at entry {index}"))
+        }
+        (_, Some(index), _) => (Critical, format!("n{id} finds no majority for any state at entry {index}")),
+        (.., 0) => return None,
+        (.., times) => (Warning, format!("the state of n{id} has diverged {} since its start", counted(times, "time"))),
+    };
+    let todo = "Compare the programs on the nodes, and find what is not deterministic with `hovercraft sim`.";
+    Some(severity.of("ReplicaDiverged", what).todo(todo))
+}
+
+fn halted(node: &Activity) -> Option<Finding> {
+    let index = node.now.halted?;
+    let what = format!("the service on n{} has panicked on entry {index}, and executes nothing", node.now.node);
+    let todo = format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.");
+    Some(Critical.of("ServiceHalted", what).todo(todo))
+}
+
+fn behind(node: &Activity) -> Option<Finding> {
+    let has_other_cause = node.now.halted.or(node.now.diverged_at).is_some();
+    let reason = node.before.unready().and(node.now.unready()).filter(|_| !has_other_cause)?;
+    let todo = match node.now.leader {
+        0 => "Check the network between this node and the leader.",
+        _ => "Wait if it has just started. Otherwise check its processors, its disk and its link.",
+    };
+    Some(Warning.of("NodeBehind", format!("n{} is not ready: {reason}", node.now.node)).todo(todo))
+}
+
+fn slow_disk(node: &Activity) -> Option<Finding> {
+    let id = node.now.node;
+    let has_waited = crate::status::counter(&node.before, "disk.batches_waiting") > 0;
+    let hangs = has_waited && node.increase("process.uptime_us") > 0 && node.increase("disk.batches_written") == 0;
+    let what = match node.histogram("disk.sync_duration").quantile(0.5) {
+        Some(median) if median > SYNC_MAX => format!("a sync takes {} on the disk of n{id}", short_time(median)),
+        None if hangs && node.value("disk.batches_waiting") > 0 => format!("the disk of n{id} has finished no write"),
+        _ => return None,
+    };
+    Some(
+        Warning
+            .of("DiskSlow", what)
+            .todo("Stop other programs that use this disk, or move `data_dir` to a faster one."),
+    )
+}
+
+fn full_disk(node: &Activity) -> Option<Finding> {
+    let (available, size) = (node.value("disk.available_bytes"), node.value("disk.size_bytes"));
+    let what = format!("the disk of n{} has {} of {} left", node.now.node, short_bytes(available), short_bytes(size));
+    let todo = "Make room before the node stops. Delete nothing in its data directory.";
+    is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
+}
+
+fn clock(node: &Activity) -> Option<Finding> {
+    let (seconds, side) = (node.clock_ahead.abs(), if node.clock_ahead > 0.0 { "ahead of" } else { "behind" });
+    let what = format!("the clock of n{} is {seconds:.1} s {side} that of this machine", node.now.node);
+    (seconds > SKEW_MAX).then(|| Warning.of("ClockSkew", what).todo("Run `timedatectl set-ntp true` on both machines."))
+}
+
+fn wrong_key(node: &Activity) -> Option<Finding> {
+    let reasons = ["forged", "unknown_key", "expired"];
+    let refused = reasons.iter().map(|reason| node.increase(&format!("guard.packets_refused_{reason}"))).sum();
+    let what = format!("n{} has refused {} with a wrong or expired key", node.now.node, counted(refused, "packet"));
+    let todo = "Compare the key files of all nodes and clients. Give each cluster multicast addresses of its own.";
+    (refused > 0).then(|| Warning.of("WrongKey", what).todo(todo))
+}
+
+fn missed_requests(node: &Activity) -> Option<Finding> {
+    let (id, fetched) = (node.now.node, node.increase("node.bodies_fetched"));
+    // A node that catches up fetches requests without any fault of the network.
+    if fetched < FETCHED_MIN || node.before.unready().or(node.now.unready()).is_some() {
+        return None;
+    }
+    let share = fetched as f64 / node.now.last.saturating_sub(node.before.last).max(fetched).max(1) as f64;
+    if share > 0.9 {
+        let what = format!("requests of clients do not reach n{id}, which has fetched {fetched} from other nodes");
+        let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set fan_out = \"unicast\".";
+        return Some(Warning.of("NodeDeaf", what).todo(todo));
+    }
+    let todo = match node.increase_of_all(&["socket.datagrams_dropped_kernel"]) {
+        0 => "Check its link and the MTU of the path (`ip -s link`).",
+        _ => "Its receive buffer overflows. Raise net.core.rmem_max and `limits.receive_buffer`.",
+    };
+    let what = format!("n{id} has missed {:.0} % of the requests", share * 100.0);
+    (share > 0.02).then(|| Warning.of("PacketLoss", what).todo(todo))
+}
+
+fn elections(interval: &Interval) -> Option<Finding> {
+    let won = interval.increase("node.elections_won");
+    let todo = "Look for pauses: CPU limits, swapping, a bad link. Set realtime = true, or raise `timing.tick_ms`.";
+    (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
+}
+
+fn overload(interval: &Interval) -> Option<Finding> {
+    interval.leader()?;
+    let by_roles: u64 = interval.roles.iter().filter_map(|(_, refused)| *refused).sum();
+    let by_nodes = ["full", "waited_too_long"].map(|why| interval.increase(&format!("node.requests_refused_{why}")));
+    let refused = by_roles + by_nodes.iter().sum::<u64>();
+    let wait = interval.histogram(&stage_name("order")).quantile(0.5).unwrap_or_default();
+    let what = format!("requests wait {} for their log entry, and {refused} were refused", short_time(wait));
+    let todo = "Reduce the load, or make the service faster. `hovercraft gateway` keeps the latency low meanwhile.";
+    (refused > 0 || wait > ORDER_MAX).then(|| Warning.of("Overloaded", what).todo(todo))
+}
+
+fn slow_operations(interval: &Interval) -> Option<Finding> {
+    let (slow, all) = (interval.increase("operation.slow"), interval.histogram(TOTAL).count());
+    let remedies = [
+        "Check the load on the leader.",
+        "Check the disks, and the network between the nodes.",
+        "Profile the service.",
+        "Check the size of replies, and the links to the clients.",
+    ];
+    let time = |stage: &str| interval.histogram(&stage_name(stage)).sum_ns as u64;
+    let (stage, todo) = STAGES.into_iter().zip(remedies).max_by_key(|(stage, _)| time(stage))?;
+    let what = format!("{slow} of {all} operations were slow, mostly in the stage `{stage}`");
+    (slow > all / 100).then(|| Warning.of("OperationsSlow", what).todo(todo))
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::node::{CounterValue, StatusReport};
+
+    use super::*;
+
+    /// The causes after a change of a healthy cluster, which n1 leads.
+    fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {
+        let healthy = StatusReport { leader: 1, behind_us: Some(0), voters: vec![1, 2, 3], ..StatusReport::default() };
+        let nodes = [(1, "leader"), (2, "follower"), (3, "follower")]
+            .map(|(node, role)| Activity::new(None, StatusReport { node, role: role.into(), ..healthy.clone() }, 0.0));
+        let mut interval = Interval { nodes: nodes.into(), ..Interval::default() };
+        change(&mut interval);
+        diagnose(&interval).iter().map(|finding| finding.check).collect()
+    }
+
+    fn cut_off(node: &mut Activity) {
+        (node.before.leader, node.now.leader, node.now.role) = (0, 0, "follower".into());
+    }
+
+    #[test]
+    fn partitions_are_told_apart() {
+        assert_eq!(causes(|_| {}), [""; 0]);
+        assert_eq!(causes(|all| cut_off(&mut all.nodes[2])), ["NodeBehind"]);
+        assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), ["NoLeader"]);
+        assert_eq!(causes(|all| all.silent.push(all.nodes.remove(0).now.node)), ["NodeDown"]);
+    }
+
+    #[test]
+    fn one_election_is_normal() {
+        let won = |value| vec![CounterValue { name: "node.elections_won".into(), value }];
+        assert_eq!(causes(|all| all.nodes[0].now.counters = won(1)), [""; 0]);
+        assert_eq!(causes(|all| all.nodes[0].now.counters = won(2)), ["LeaderFlapping"]);
+    }
+}

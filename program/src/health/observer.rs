@@ -1,0 +1,112 @@
+//! Asks all processes of a cluster for their reports.
+
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::Duration;
+
+use hovercraft_runtime::client::{self, ClientOptions, Operator};
+use hovercraft_runtime::cluster::ClusterConfig;
+use r2p2::Address;
+use r2p2_udp::wall_time;
+
+use super::interval::{Activity, Interval};
+use crate::output::Failure;
+use crate::status::{counter, roles};
+
+/// Time limit for a report.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Asks all processes of a cluster for their reports. It follows changes of the members.
+#[derive(Debug)]
+pub(crate) struct Observer {
+    options: ClientOptions,
+    /// A connection for each node, so that a silent one delays no other.
+    nodes: BTreeMap<u32, (Address, Operator)>,
+    /// Name, address and refused requests so far.
+    roles: Vec<(&'static str, Address, Option<u64>)>,
+    /// Epoch of the membership in `nodes`; 0 for that of the configuration.
+    epoch: u64,
+    last: Interval,
+}
+
+impl Observer {
+    pub(crate) fn new(config: &ClusterConfig) -> Result<Self, Failure> {
+        let options = ClientOptions { give_up: PATIENCE, ..config.client_options() };
+        let roles = roles(config).map(|(name, address)| (name, address, None)).collect();
+        let mut observer = Self { options, nodes: BTreeMap::new(), roles, epoch: 0, last: Interval::default() };
+        observer.connect()?;
+        Ok(observer)
+    }
+
+    /// Returns the activity since the last call.
+    pub(crate) fn observe(&mut self) -> Result<Interval, Failure> {
+        let mut interval = self.ask();
+        if self.learn_members(&interval) {
+            self.connect()?;
+            interval = self.ask();
+        }
+        self.last = interval.clone();
+        Ok(interval)
+    }
+
+    fn connect(&mut self) -> Result<(), Failure> {
+        self.nodes.clear();
+        for (node, address) in &self.options.nodes {
+            self.nodes.insert(node.0.into(), (*address, Operator::connect(&self.options).map_err(Failure::new)?));
+        }
+        Ok(())
+    }
+
+    /// Asks for the members if they may have changed or moved. Returns whether they have.
+    fn learn_members(&mut self, interval: &Interval) -> bool {
+        let Some(leader) = interval.leader().filter(|leader| !leader.voters.is_empty()) else { return false };
+        let is_reached_by_leader = |id: &u32| leader.peers.iter().any(|peer| peer.node == *id && peer.in_step);
+        if leader.epoch == self.epoch && !interval.silent.iter().any(is_reached_by_leader) {
+            return false;
+        }
+        let asked = self.nodes.get_mut(&leader.node).map(|(_, operator)| operator.members(PATIENCE));
+        let Some(Ok(report)) = asked else { return false };
+        self.epoch = report.membership.epoch;
+        // An address that works is kept: behind NAT, the one in the membership may not.
+        let works = |id: u32| self.nodes.get(&id).filter(|_| !interval.silent.contains(&id)).map(|(at, _)| *at);
+        let members = report.membership.members.iter().map(|(id, member)| (id.node(), member.addresses.requests));
+        let members = members.map(|(node, address)| (node, works(node.0.into()).unwrap_or(address))).collect();
+        std::mem::replace(&mut self.options.nodes, members) != self.options.nodes
+    }
+
+    fn ask(&mut self) -> Interval {
+        let (mut interval, last) = (Interval::default(), &self.last);
+        thread::scope(|scope| {
+            let asked = self.nodes.iter_mut().map(|(id, (address, operator))| {
+                (*id, scope.spawn(move || ask_node(operator, *address, last.node(*id))))
+            });
+            let asked: Vec<_> = asked.collect();
+            for (name, address, before) in &mut self.roles {
+                let now = client::role_status(&self.options, *address).ok().map(|status| {
+                    let refusals = status.counters.iter().filter(|found| found.name.contains(".requests_refused"));
+                    refusals.map(|found| found.value).sum::<u64>()
+                });
+                interval.roles.push((*name, now.map(|now| now.saturating_sub(before.unwrap_or(now)))));
+                *before = now;
+            }
+            for (id, thread) in asked {
+                match thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+                    Some(activity) if activity.now.node == id => interval.nodes.push(activity),
+                    _ => interval.silent.push(id),
+                }
+            }
+        });
+        interval
+    }
+}
+
+fn ask_node(operator: &mut Operator, address: Address, last: Option<&Activity>) -> Option<Activity> {
+    let asked = wall_time();
+    let report = operator.status(address, PATIENCE).ok()?;
+    // An equal clock shows a time between question and answer.
+    let ahead = match counter(&report, "process.time_us") {
+        0 => 0.0,
+        time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,
+    };
+    Some(Activity::new(last.map(|last| &last.now), report, ahead))
+}

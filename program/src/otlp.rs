@@ -1,0 +1,187 @@
+//! Sends the spans of sampled operations to an OpenTelemetry collector, as JSON over HTTP (OTLP).
+//!
+//! The spans bring their own ids and times, and are sampled already. That leaves little to do for the
+//! OpenTelemetry SDK, which would bring a second HTTP client and a protobuf stack.
+
+use std::error::Error;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::time::Duration;
+use std::{env, fmt};
+
+use hovercraft_runtime::telemetry::TRACE_TARGET;
+use hyper::{Request, Uri};
+use hyper_util::rt::TokioIo;
+use serde_json::{Map, Value, json};
+use tokio::runtime::Runtime;
+use tracing::Subscriber;
+use tracing::field::{Field, Visit};
+use tracing::span::{Attributes, Id, Record};
+use tracing_subscriber::layer::{Context, Layer};
+use tracing_subscriber::registry::LookupSpan;
+
+use crate::program::program;
+
+/// Maximum number of spans that wait for the collector. Further ones are dropped and counted.
+const QUEUE_MAX: usize = 4096;
+/// Maximum number of spans in a request.
+const BATCH_MAX: usize = 512;
+/// Time limit for a request, and for the last spans of a process that ends.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+static QUEUE: OnceLock<SyncSender<Item>> = OnceLock::new();
+static DROPPED: AtomicU64 = AtomicU64::new(0);
+
+enum Item {
+    Span(Fields),
+    /// The exporting thread drops the sender when it has sent all earlier spans.
+    Flush {
+        _done: SyncSender<()>,
+    },
+}
+
+/// The layer that collects the spans.
+pub(crate) struct Exporter(&'static SyncSender<Item>);
+
+impl Exporter {
+    /// Starts the export if `OTEL_EXPORTER_OTLP_ENDPOINT` is set.
+    pub(crate) fn start() -> Result<Option<Self>, Box<dyn Error>> {
+        let endpoint = env::var("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or_default();
+        if endpoint.is_empty() {
+            return Ok(None);
+        }
+        let uri = format!("{}/v1/traces", endpoint.trim_end_matches('/')).parse::<Uri>().ok();
+        let uri = uri.filter(|uri| uri.scheme_str() == Some("http")).ok_or_else(|| {
+            format!("OTEL_EXPORTER_OTLP_ENDPOINT is {endpoint}; set it to an address such as http://localhost:4318")
+        })?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (queue, items) = mpsc::sync_channel(QUEUE_MAX);
+        std::thread::Builder::new().name("traces".to_owned()).spawn(move || export(&runtime, &uri, &items))?;
+        Ok(Some(Self(QUEUE.get_or_init(|| queue))))
+    }
+}
+
+/// Waits until the collector has the spans so far, for at most [`PATIENCE`].
+pub(crate) fn flush() {
+    let (done, is_done) = mpsc::sync_channel(0);
+    if QUEUE.get().is_some_and(|queue| queue.try_send(Item::Flush { _done: done }).is_ok()) {
+        _ = is_done.recv_timeout(PATIENCE);
+    }
+}
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        if let Some(span) = context.span(id).filter(|span| span.metadata().target() == TRACE_TARGET) {
+            let mut fields = Fields::default();
+            attributes.record(&mut fields);
+            span.extensions_mut().insert(fields);
+        }
+    }
+
+    fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
+        if let Some(span) = context.span(id)
+            && let Some(fields) = span.extensions_mut().get_mut::<Fields>()
+        {
+            values.record(fields);
+        }
+    }
+
+    fn on_close(&self, id: Id, context: Context<'_, S>) {
+        let fields = context.span(&id).and_then(|span| span.extensions_mut().remove::<Fields>());
+        if fields.is_some_and(|fields| self.0.try_send(Item::Span(fields)).is_err()) {
+            DROPPED.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
+    let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| program().name().to_owned());
+    let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
+    let mut reported = 0;
+    while let Ok(first) = items.recv() {
+        let mut batch: Vec<Item> = [first].into_iter().chain(items.try_iter()).take(BATCH_MAX).collect();
+        let span = |item: &mut Item| if let Item::Span(fields) = item { Some(fields.take_span()) } else { None };
+        let spans: Vec<Value> = batch.iter_mut().filter_map(span).collect();
+        if spans.is_empty() {
+            continue;
+        }
+        let scope = json!({ "scope": { "name": "hovercraft" }, "spans": spans });
+        let body = json!({ "resourceSpans": [{ "resource": resource, "scopeSpans": [scope] }] });
+        let sent = runtime.block_on(async { tokio::time::timeout(PATIENCE, post(uri, body.to_string())).await? });
+        let lost = if sent.is_err() { spans.len() as u64 } else { 0 };
+        let dropped = DROPPED.fetch_add(lost, Ordering::Relaxed) + lost;
+        // A collector that stays away must not fill the log.
+        if dropped > 2 * reported {
+            reported = dropped;
+            let error = sent.err().unwrap_or_else(|| "too many spans".into());
+            tracing::warn!(dropped, %uri, %error, "spans are lost; check the collector, or raise `telemetry.trace_one_in`");
+        }
+    }
+}
+
+async fn post(uri: &Uri, body: String) -> Result<(), Box<dyn Error>> {
+    let host = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+    let stream = TokioIo::new(tokio::net::TcpStream::connect(&host).await?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await?;
+    tokio::spawn(connection);
+    let request = Request::post(uri.path()).header("host", host).header("content-type", "application/json");
+    match sender.send_request(request.body(body)?).await?.status() {
+        status if status.is_success() => Ok(()),
+        status => Err(format!("the collector answers with {status}").into()),
+    }
+}
+
+/// The fields of a span; see [`TRACE_TARGET`].
+#[derive(Default)]
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn take_span(&mut self) -> Value {
+        const INTERNAL: u8 = 1;
+        const SERVER: u8 = 2;
+        const CLIENT: u8 = 3;
+        let [name, trace] = ["name", "trace_id"].map(|name| self.0.remove(name));
+        let [id, parent, start, duration] = ["span_id", "parent_id", "start_unix_ns", "duration_ns"]
+            .map(|name| self.0.remove(name).and_then(|value| value.as_u64()).unwrap_or(0));
+        let attributes: Vec<_> =
+            self.0.iter().map(|(key, value)| attribute(&format!("hovercraft.{key}"), value)).collect();
+        json!({
+            "name": name,
+            "kind": if parent == 0 { CLIENT } else if self.0.contains_key("replier") { SERVER } else { INTERNAL },
+            "traceId": trace,
+            "spanId": format!("{id:016x}"),
+            "parentSpanId": if parent == 0 { String::new() } else { format!("{parent:016x}") },
+            "startTimeUnixNano": start.to_string(),
+            "endTimeUnixNano": (start + duration).to_string(),
+            "attributes": attributes,
+        })
+    }
+}
+
+fn attribute(key: &str, value: &Value) -> Value {
+    let value = match value {
+        Value::Bool(value) => json!({ "boolValue": value }),
+        Value::Number(value) => json!({ "intValue": value.to_string() }),
+        value => json!({ "stringValue": value }),
+    };
+    json!({ "key": key, "value": value })
+}
+
+impl Visit for Fields {
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.0.insert(field.name().to_owned(), value.into());
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.0.insert(field.name().to_owned(), value.into());
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.0.insert(field.name().to_owned(), value.into());
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
