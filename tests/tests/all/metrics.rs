@@ -1,6 +1,6 @@
 //! Metrics of real processes: complete, and accepted by `promtool`.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
@@ -13,7 +13,9 @@ use system_tests::nodes::Nodes;
 use system_tests::{HANG, until};
 
 /// Number of gauges of a node that are not in the list of counters of its report.
-const NODE_GAUGES: usize = 10;
+const NODE_GAUGES: usize = 17;
+/// Number of samples of a histogram: its buckets, sum and count.
+const HISTOGRAM_SAMPLES: usize = 26;
 
 #[test]
 fn metrics_are_complete_and_pass_promtool() {
@@ -34,14 +36,15 @@ fn metrics_are_complete_and_pass_promtool() {
 
     let status = cluster.status();
     let len = |value: &Value| value.as_object().map_or(0, serde_json::Map::len);
-    let mut expected = vec![("node", node, len(&status["nodes"][0]["counters"]) + NODE_GAUGES)];
+    let histograms = len(&status["nodes"][0]["latency"]) * HISTOGRAM_SAMPLES;
+    let mut expected = vec![("node", node, len(&status["nodes"][0]["counters"]) + NODE_GAUGES + histograms)];
     for role in status["roles"].as_array().expect("`roles` is a list") {
         let (name, at) = if role["role"] == "gateway" { ("gateway", gateway) } else { ("aggregator", aggregator) };
         expected.push((name, at, len(&role["counters"]) + len(&role["gauges"])));
     }
     assert_eq!(expected.len(), 3, "{status}");
     for (name, at, values) in expected {
-        let text = metrics(at);
+        let text = try_metrics(at).expect("the process serves its metrics");
         let samples = text.lines().filter(|line| !line.starts_with('#')).count();
         assert_eq!(samples, values, "the {name} reports values that metrics/reference.rs does not know:\n{text}");
         check(name, &text);
@@ -49,7 +52,7 @@ fn metrics_are_complete_and_pass_promtool() {
 }
 
 /// Addresses of ports that were free a moment ago.
-fn free_tcp_ports() -> [Address; 3] {
+pub(crate) fn free_tcp_ports() -> [Address; 3] {
     let listeners = [(); 3].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port is free"));
     listeners.map(|listener| {
         let port = listener.local_addr().expect("the socket has an address").port();
@@ -57,15 +60,16 @@ fn free_tcp_ports() -> [Address; 3] {
     })
 }
 
-fn metrics(at: Address) -> String {
-    let mut stream = TcpStream::connect(at).expect("the process serves its metrics");
-    stream.set_read_timeout(Some(HANG)).expect("the timeout is valid");
-    stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").expect("the request can be sent");
+pub(crate) fn try_metrics(at: Address) -> io::Result<String> {
+    let mut stream = TcpStream::connect(at)?;
+    stream.set_read_timeout(Some(HANG))?;
+    stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n")?;
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the answer is text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("the answer has a head");
-    assert!(head.starts_with("HTTP/1.1 200 "), "{answer}");
-    body.to_owned()
+    stream.read_to_string(&mut answer)?;
+    match answer.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.1 200 ") => Ok(body.to_owned()),
+        _ => Err(io::Error::other(answer)),
+    }
 }
 
 /// Checks metrics with `promtool`, if it is installed.

@@ -1,0 +1,18 @@
+# In the root of the repository: docker build -f deploy/container/Dockerfile -t hovercraft:0.1.0 .
+FROM rust:1-bookworm AS build
+# The name of your own program, if you have copied `deploy` into its project.
+ARG PROGRAM=hovercraft
+ARG CARGO_OPTIONS="--profile fastest --features opentelemetry"
+WORKDIR /source
+COPY . .
+RUN cargo build --locked --bin "$PROGRAM" $CARGO_OPTIONS \
+    && deploy/container/make-root target/*/"$PROGRAM" /image
+
+FROM scratch
+COPY --from=build /image /
+USER 65532:65532
+# Nodes in memory mode note there that they have run.
+ENV TMPDIR=/var/lib/hovercraft
+VOLUME /var/lib/hovercraft
+EXPOSE 7400/udp 7401/udp 7401/tcp 7409/tcp
+ENTRYPOINT ["/usr/bin/hovercraft"]

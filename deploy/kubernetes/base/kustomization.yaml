@@ -1,0 +1,12 @@
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [service.yaml, statefulset.yaml, disruption-budget.yaml]
+images:
+  # Add `newName` with the name of the image in your registry.
+  - {name: hovercraft, newTag: 0.1.0}
+# A change of either file restarts the nodes one by one.
+configMapGenerator:
+  - {name: hovercraft, files: [cluster.toml]}
+secretGenerator:
+  # Create the file with `hovercraft key new cluster.key`.
+  - {name: hovercraft-key, files: [cluster.key]}

@@ -1,0 +1,222 @@
+# For `promtool test rules`. Each case stays just short of its alert for 20 minutes, and then causes it.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: MajorityLost
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_voter{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_is_voter{job="hovercraft", node="2"}'
+        values: 1x19 stale
+      - series: 'hovercraft_node_voters{job="hovercraft", node="1"}'
+        values: 2x40
+      - series: 'hovercraft_node_is_ready{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+    promql_expr_test:
+      - &quiet {expr: 'count_over_time(ALERTS{alertstate="firing"}[19m])', eval_time: 19m}
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftMajorityLost"}', value: 1}
+          - {labels: '{alertname="HovercraftNodeDown"}', value: 1}
+
+  - name: NoLeader
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_voter{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_voters{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_has_leader{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNoLeader"}', value: 1}
+
+  - name: ReplicaDiverged
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_diverged{job="hovercraft", node="1"}'
+        values: 0x40
+      - series: 'hovercraft_node_states_diverged_total{job="hovercraft", node="1"}'
+        values: 0x19 1x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftReplicaDiverged"}', value: 1}
+
+  - name: ServiceHalted
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_halted_index{job="hovercraft", node="1"}'
+        values: 0x19 4711x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftServiceHalted"}', value: 1}
+
+  - name: NodeDown
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'up{job="hovercraft", node="2"}'
+        values: 1x14 0 1x3 0x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNodeDown"}', value: 1}
+
+  - name: NodeBehind
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_leader{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_is_ready{job="hovercraft", node="2"}'
+        values: 1x12 0x3 1x2 0x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNodeBehind"}', value: 1}
+
+  - name: NodeDeaf
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_ready{job="hovercraft", node="1"}'
+        values: 0x19 1x20
+      - series: 'hovercraft_node_bodies_fetched_total{job="hovercraft", node="1"}'
+        values: 0+100x40
+      - series: 'hovercraft_node_log_last_index{job="hovercraft", node="1"}'
+        values: 0+100x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNodeDeaf"}', value: 1}
+
+  - name: PacketLoss
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_ready{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_bodies_fetched_total{job="hovercraft", node="1"}'
+        values: 0+1x19 22+3x20
+      - series: 'hovercraft_node_log_last_index{job="hovercraft", node="1"}'
+        values: 0+100x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftPacketLoss"}', value: 1}
+
+  - name: DiskSlow
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_disk_sync_duration_seconds_bucket{job="hovercraft", node="1", le="0.016384"}'
+        values: 0+9x19 171+0x20
+      - series: 'hovercraft_disk_sync_duration_seconds_bucket{job="hovercraft", node="1", le="0.065536"}'
+        values: 0+10x40
+      - series: 'hovercraft_disk_sync_duration_seconds_bucket{job="hovercraft", node="1", le="+Inf"}'
+        values: 0+10x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftDiskSlow"}', value: 1}
+
+  - name: DiskNearlyFull
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_disk_available_bytes{job="hovercraft", node="1"}'
+        values: 10x19 9x20
+      - series: 'hovercraft_disk_size_bytes{job="hovercraft", node="1"}'
+        values: 100x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftDiskNearlyFull"}', value: 1}
+
+  - name: Overloaded
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_is_leader{job="hovercraft", node="1"}'
+        values: 1x40
+      - series: 'hovercraft_node_requests_refused_total{job="hovercraft", node="1", reason="too_long"}'
+        values: 0+5x40
+      - series: 'hovercraft_node_requests_refused_total{job="hovercraft", node="1", reason="full"}'
+        values: 0+0x19 5+5x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftOverloaded"}', value: 1}
+
+  - name: OperationsSlow
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_operation_slow_total{job="hovercraft", node="1"}'
+        values: 0+9x19 182+11x20
+      - series: 'hovercraft_operation_duration_seconds_count{job="hovercraft", node="1"}'
+        values: 0+1000x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftOperationsSlow"}', value: 1}
+
+  - name: LeaderFlapping
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_elections_won_total{job="hovercraft", node="1"}'
+        values: 0x9 1+1x8 9 11+2x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftLeaderFlapping"}', value: 1}
+
+  - name: ClockSkew
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_process_time_seconds{job="hovercraft", node="1"}'
+        values: 1+60x19 1197+60x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftClockSkew"}', value: 1}
+
+  - name: WrongKey
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_guard_packets_refused_total{job="hovercraft", node="1", reason="copies"}'
+        values: 0+5x40
+      - series: 'hovercraft_guard_packets_refused_total{job="hovercraft", node="1", reason="forged"}'
+        values: 0+0x19 5+5x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftWrongKey"}', value: 1}

@@ -1,0 +1,155 @@
+# Alerts for HovercRaft. Each cluster is one job, whose name begins with "hovercraft".
+# Links lead to the runbook of the Debian package, or below the external label `hovercraft_docs`.
+groups:
+  - name: hovercraft
+    rules:
+      # A node that catches up fetches requests without any fault of the network.
+      - record: hovercraft:requests_missed:ratio
+        expr: |
+          rate(hovercraft_node_bodies_fetched_total[3m]) / (deriv(hovercraft_node_log_last_index[3m]) > 0)
+          and min_over_time(hovercraft_node_is_ready[3m]) == 1
+
+      - alert: HovercraftMajorityLost
+        expr: |
+          (
+            sum by (job) (hovercraft_node_is_voter) <= max by (job) (hovercraft_node_voters) / 2
+            unless max by (job) (hovercraft_node_is_ready) == 1
+          )
+          or max by (job) (up{job=~"hovercraft.*"}) == 0
+          or (max by (job) (max_over_time(hovercraft_node_voters[1h])) unless on (job) hovercraft_node_voters)
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: 'At most half of the voters answer. The cluster does not serve.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#majoritylost'
+
+      - alert: HovercraftNoLeader
+        expr: |
+          max by (job) (hovercraft_node_has_leader) == 0
+          and sum by (job) (hovercraft_node_is_voter) > max by (job) (hovercraft_node_voters) / 2
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: 'A majority runs, but has no leader. The cluster does not serve.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#noleader'
+
+      - alert: HovercraftReplicaDiverged
+        expr: hovercraft_node_diverged == 1 or increase(hovercraft_node_states_diverged_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The state of n{{ $labels.node }} has differed from that of other replicas.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#replicadiverged'
+
+      - alert: HovercraftServiceHalted
+        expr: hovercraft_node_halted_index > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'The service on n{{ $labels.node }} has panicked on entry {{ printf "%.0f" $value }}.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#servicehalted'
+
+      - alert: HovercraftNodeDown
+        expr: |
+          up{job=~"hovercraft.*"} == 0
+          or on (job) sum by (job) (hovercraft_node_is_voter) < max by (job) (hovercraft_node_voters)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.instance "A voter" }} does not answer.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodedown'
+
+      - alert: HovercraftNodeBehind
+        expr: |
+          hovercraft_node_is_ready == 0 and on (job) hovercraft_node_is_leader == 1
+          unless hovercraft_node_halted_index > 0 unless hovercraft_node_diverged == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'n{{ $labels.node }} does not keep up with the leader.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodebehind'
+
+      - alert: HovercraftNodeDeaf
+        expr: hovercraft:requests_missed:ratio > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Requests of clients do not reach n{{ $labels.node }}.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodedeaf'
+
+      - alert: HovercraftPacketLoss
+        expr: hovercraft:requests_missed:ratio > 0.02 <= 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'n{{ $labels.node }} misses {{ humanizePercentage $value }} of the requests.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#packetloss'
+
+      - alert: HovercraftDiskSlow
+        expr: |
+          histogram_quantile(0.5, rate(hovercraft_disk_sync_duration_seconds_bucket[3m])) > 0.025
+          or (hovercraft_disk_batches_waiting > 0 and rate(hovercraft_disk_batches_written_total[3m]) == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A sync takes more than 25 ms on the disk of n{{ $labels.node }}.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#diskslow'
+
+      - alert: HovercraftDiskNearlyFull
+        expr: hovercraft_disk_available_bytes / hovercraft_disk_size_bytes < 0.1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disknearlyfull'
+
+      - alert: HovercraftOverloaded
+        expr: |
+          (
+            histogram_quantile(0.5, sum by (job, le) (
+              rate(hovercraft_operation_stage_duration_seconds_bucket{stage="order"}[3m])
+            )) > 0.05
+            or sum by (job) (rate(hovercraft_node_requests_refused_total{reason=~"full|waited_too_long"}[3m])) > 0
+            or sum by (job) (rate(hovercraft_gateway_requests_refused_total[3m])) > 0
+            or sum by (job) (rate(hovercraft_router_requests_refused_total[3m])) > 0
+          )
+          and on (job) hovercraft_node_is_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Requests queue up or are refused.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#overloaded'
+
+      - alert: HovercraftOperationsSlow
+        expr: |
+          sum by (job) (rate(hovercraft_operation_slow_total[3m]))
+          / sum by (job) (rate(hovercraft_operation_duration_seconds_count[3m])) > 0.01
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ humanizePercentage $value }} of the operations are slow.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#operationsslow'
+
+      - alert: HovercraftLeaderFlapping
+        expr: sum by (job) (increase(hovercraft_node_elections_won_total[10m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader has changed more than 10 times in 10 minutes.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#leaderflapping'
+
+      - alert: HovercraftClockSkew
+        expr: abs(hovercraft_process_time_seconds - timestamp(hovercraft_process_time_seconds)) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The clock of n{{ $labels.node }} differs from that of Prometheus by {{ humanizeDuration $value }}.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockskew'
+
+      - alert: HovercraftWrongKey
+        expr: |
+          sum without (reason) (
+            rate(hovercraft_guard_packets_refused_total{reason=~"forged|unknown_key|expired"}[3m])
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} receives packets with a wrong or expired key.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#wrongkey'

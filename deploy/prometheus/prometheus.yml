@@ -1,0 +1,14 @@
+# Scrapes one cluster. Merge it into the configuration of your Prometheus.
+rule_files: [alerts.yml]
+
+scrape_configs:
+  - job_name: hovercraft
+    scrape_interval: 15s
+    authorization:
+      # The output of `hovercraft key metrics --cluster cluster.key`.
+      credentials_file: hovercraft.token
+    static_configs:
+      - targets: ["node-1:7409", "node-2:7409", "node-3:7409"]
+    # In Kubernetes, use this in place of `static_configs`:
+    # dns_sd_configs:
+    #   - names: [_metrics._tcp.hovercraft.default.svc.cluster.local]

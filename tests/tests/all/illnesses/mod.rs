@@ -1,0 +1,142 @@
+//! A cluster falls ill in eleven ways. Each time the right alert fires, and `doctor` names the cause.
+//!
+//! Every test first sees the cluster without any alert or finding. The illness must then cause its own
+//! alert, and no others except its known consequences.
+
+mod patient;
+mod prometheus;
+
+use std::ffi::OsString;
+use std::fs;
+use std::process::Command;
+
+use hovercraft_runtime::keys::create_cluster;
+use hovercraft_runtime::node::disk_space;
+use system_tests::disks::Disks;
+use system_tests::multicast_works;
+
+use self::patient::{Flaw, Patient};
+
+/// Returns a command prefix, if it works on this machine.
+fn wrapper(test: &str, command: &str) -> Option<Vec<OsString>> {
+    let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
+    let trial = Command::new(&words[0]).args(&words[1..]).arg("true").output();
+    let works = trial.is_ok_and(|output| output.status.success() && output.stderr.is_empty());
+    if !works {
+        eprintln!("{test} skipped: `{command}` does not work here");
+    }
+    works.then_some(words)
+}
+
+#[test]
+fn a_dead_node_and_then_a_lost_majority() {
+    let patient = Patient::of_processes();
+    patient.nodes.signal(3, libc::SIGKILL);
+    patient.suffers_from("NodeDown", "n3", &[]);
+    patient.nodes.signal(2, libc::SIGKILL);
+    patient.suffers_from("MajorityLost", "1 of 3", &["NodeDown"]);
+}
+
+#[test]
+fn a_slow_disk() {
+    let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=70000";
+    let Some(strace) = wrapper("a_slow_disk", strace) else { return };
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&strace, |_| {});
+    patient.suffers_from("DiskSlow", "n3", &["OperationsSlow"]);
+}
+
+#[test]
+fn a_nearly_full_disk() {
+    let Some(disks) = Disks::new("a_nearly_full_disk") else { return };
+    let mut patient = Patient::of_processes();
+    let small = patient.nodes.directory().join("small");
+    disks.mount(&small, 256 << 20);
+    patient.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));
+    patient.is_healthy();
+    let (available, _) = disk_space(&disks.inside(&small)).unwrap();
+    fs::write(disks.inside(&small).join("ballast"), vec![0; available as usize - (20 << 20)]).unwrap();
+    patient.suffers_from("DiskNearlyFull", "n3", &[]);
+}
+
+#[test]
+fn a_deaf_node() {
+    if !multicast_works("a_deaf_node") {
+        return;
+    }
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&[], |config| {
+        config.request_group = format!("239.192.255.253:{}", config.request_group.port()).parse().unwrap();
+    });
+    patient.suffers_from("NodeDeaf", "n3", &[]);
+}
+
+#[test]
+fn a_lossy_link() {
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&[], |config| config.faults.loss = 0.2);
+    patient.suffers_from("PacketLoss", "n3", &["OperationsSlow"]);
+}
+
+#[test]
+fn a_wrong_clock() {
+    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
+    let Some(faketime) = wrapper("a_wrong_clock", faketime) else { return };
+    let mut patient = Patient::of_processes();
+    patient.restart_n3(&faketime, |_| {});
+    patient.suffers_from("ClockSkew", "n3 is 20.0 s ahead", &[]);
+}
+
+#[test]
+fn a_wrong_key() {
+    let mut patient = Patient::of_processes();
+    let key = patient.nodes.directory().join("other-key");
+    create_cluster(&key).unwrap();
+    patient.restart_n3(&[], |config| config.key_file = Some(key));
+    patient.suffers_from("WrongKey", "wrong or expired key", &["NodeDown", "NodeBehind"]);
+}
+
+#[test]
+fn overload() {
+    let patient = Patient::of_threads();
+    patient.infect(&[1, 2, 3], Flaw::Slow);
+    patient.keep_in_flight(500);
+    patient.suffers_from("Overloaded", "requests wait", &["OperationsSlow"]);
+}
+
+#[test]
+fn a_diverged_replica() {
+    let patient = Patient::of_threads();
+    patient.infect(&[3], Flaw::Miscounts);
+    patient.suffers_from("ReplicaDiverged", "n3", &[]);
+}
+
+#[test]
+fn a_service_that_panics() {
+    let patient = Patient::of_threads();
+    patient.infect(&[3], Flaw::Panics);
+    patient.suffers_from("ServiceHalted", "n3", &[]);
+}
+
+#[test]
+fn alerts_dashboard_doctor_and_runbook_agree() {
+    let read = |path: &str| fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let (alerts, dashboard) = (read("deploy/prometheus/alerts.yml"), read("deploy/grafana/hovercraft.json"));
+    let runbook = read("docs/runbook.md");
+    let rules: Vec<&str> = alerts.split("- alert: Hovercraft").skip(1).collect();
+    assert_eq!(rules.len(), runbook.matches("\n## ").count());
+    for rule in rules {
+        let name = rule.lines().next().unwrap();
+        assert!(rule.contains(&format!("/runbook.md#{}'", name.to_lowercase())), "{name} has no link");
+        assert!(runbook.contains(&format!("\n## {name}\n")), "{name} is not in the runbook");
+        assert!(read("deploy/prometheus/alerts.test.yml").contains(&format!("name: {name}\n")), "{name} has no test");
+        assert!(read("program/src/health/diagnosis.rs").contains(&format!("\"{name}\"")), "`doctor` lacks {name}");
+    }
+    serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
+    let (metrics, both) = (read("docs/metrics.md"), alerts + &dashboard);
+    let words = both.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    for name in words.filter(|word| word.starts_with("hovercraft_") && *word != "hovercraft_docs") {
+        let name = name.trim_end_matches("_bucket").trim_end_matches("_count");
+        assert!(metrics.contains(&format!("`{name}`")), "there is no metric {name}");
+    }
+}

@@ -1,0 +1,176 @@
+//! A cluster of three nodes under light load, and its examination.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{fs, thread};
+
+use hovercraft::service::{Bytes, Reply, StateMachine};
+use hovercraft::{Class, Context, QueryContext};
+use hovercraft_apps::kv::Request;
+use hovercraft_runtime::client::{Kind, PipelinedClient};
+use hovercraft_runtime::cluster::{ClusterConfig, Durability, LocalPorts, Threads};
+use hovercraft_runtime::node::{self, RunningNode};
+use serde_json::Value;
+use system_tests::nodes::Nodes;
+use system_tests::{fresh_directory, run, until};
+
+use super::prometheus::{firing, scrape};
+use crate::metrics::free_tcp_ports;
+
+pub(super) struct Patient {
+    /// Sets the number of operations in flight. Dropping it ends the load.
+    load: Sender<usize>,
+    /// The nodes that run in this process.
+    threads: Vec<(RunningNode, Arc<Mutex<Option<Flaw>>>)>,
+    pub(super) nodes: Nodes,
+}
+
+impl Patient {
+    /// A healthy cluster of durable processes.
+    pub(super) fn of_processes() -> Self {
+        let mut patient = Self::new(Durability::Sync);
+        (1..=3).for_each(|id| patient.nodes.start(id));
+        patient.is_healthy();
+        patient
+    }
+
+    /// A healthy cluster whose service can get flaws.
+    pub(super) fn of_threads() -> Self {
+        let mut patient = Self::new(Durability::Memory);
+        for entry in &patient.nodes.config.nodes {
+            let flaw = Arc::default();
+            let service = Flawed { count: 0, flaw: Arc::clone(&flaw) };
+            patient.threads.push((node::start(&patient.nodes.config, entry.node(), "flawed", service).unwrap(), flaw));
+        }
+        patient.is_healthy();
+        patient
+    }
+
+    fn new(durability: Durability) -> Self {
+        let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+        (config.durability, config.threads, config.spin_us) = (durability, Threads::Two, 0);
+        // The real disk may be slow or full, and the machine busy.
+        config.data_dir = Some(PathBuf::from("/dev/shm").join(fresh_directory().file_name().unwrap()));
+        (config.timing.tick_ms, config.telemetry.slow_operation_ms) = (20, 500);
+        config.nodes.iter_mut().zip(free_tcp_ports()).for_each(|(entry, address)| entry.metrics = Some(address));
+        let nodes = Nodes::new(config);
+        let mut client: PipelinedClient = PipelinedClient::connect(&nodes.config.client_options()).unwrap();
+        let ((load, changes), mut in_flight) = (mpsc::channel(), 2);
+        let request = Request::Incr { key: "pulse".into(), delta: 1 }.encode();
+        thread::spawn(move || {
+            loop {
+                match changes.recv_timeout(Duration::from_millis(10)) {
+                    Err(RecvTimeoutError::Disconnected) => return,
+                    changed => in_flight = changed.unwrap_or(in_flight),
+                }
+                while client.outstanding() < in_flight && client.submit(Kind::Write, &request).is_ok() {}
+                client.poll().expect("the socket works");
+            }
+        });
+        Self { load, threads: Vec::new(), nodes }
+    }
+
+    pub(super) fn keep_in_flight(&self, operations: usize) {
+        self.load.send(operations).expect("the load runs");
+    }
+
+    pub(super) fn infect(&self, ids: &[usize], flaw: Flaw) {
+        ids.iter().for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(flaw));
+    }
+
+    /// Starts n3 again, with a command prefix and a configuration of its own.
+    pub(super) fn restart_n3(&mut self, wrapper: &[OsString], change: impl FnOnce(&mut ClusterConfig)) {
+        let (mut config, path) = (self.nodes.config.clone(), self.nodes.directory().join("n3.toml"));
+        change(&mut config);
+        fs::write(&path, config.to_toml()).unwrap();
+        self.nodes.stop(3);
+        self.nodes.start_by(3, wrapper, &path);
+    }
+
+    pub(super) fn is_healthy(&self) {
+        self.nodes.cluster(&["wait", "--timeout", "60"]).good();
+        self.examine_until("the cluster is healthy", "all nodes keep up", BTreeSet::is_empty);
+    }
+
+    /// `detail` is part of what `doctor` says.
+    pub(super) fn suffers_from(&self, cause: &str, detail: &str, consequences: &[&str]) {
+        self.examine_until(cause, detail, |found| {
+            found.contains(cause) && found.iter().all(|name| name == cause || consequences.contains(&name.as_str()))
+        });
+    }
+
+    /// Repeats the examination until the findings of `doctor` and the alerts are both right.
+    fn examine_until(&self, what: &str, detail: &str, are_right: impl Fn(&BTreeSet<String>) -> bool) {
+        let path = self.nodes.path();
+        until(what, || {
+            let before = scrape(&self.nodes.config);
+            let doctor = run(["doctor", "--json", "--watch", "0.5", "--config", path.to_str().unwrap()]);
+            let after = scrape(&self.nodes.config);
+            let report = &serde_json::from_str::<Value>(&doctor.stdout).expect("`doctor` prints JSON")["cluster"];
+            eprintln!("doctor: {report}");
+            let problems = report.as_array().unwrap().iter().filter(|finding| finding["severity"] != "ok");
+            let causes: BTreeSet<_> = problems.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect();
+            assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
+            are_right(&causes)
+                && report.to_string().contains(detail)
+                && firing(&before, &after, self.nodes.directory()).as_ref().is_none_or(&are_right)
+        });
+    }
+}
+
+impl Drop for Patient {
+    fn drop(&mut self) {
+        self.nodes.kill_all();
+        self.nodes.config.data_dir.iter().for_each(|directory| _ = fs::remove_dir_all(directory));
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Flaw {
+    Slow,
+    Miscounts,
+    Panics,
+}
+
+/// Counts requests.
+struct Flawed {
+    count: u64,
+    flaw: Arc<Mutex<Option<Flaw>>>,
+}
+
+impl StateMachine for Flawed {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "a slow service that leaves the processors to other tests")]
+    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+        self.count += 1;
+        let flaw = *self.flaw.lock().unwrap();
+        match flaw {
+            None => {}
+            Some(Flaw::Slow) => thread::sleep(Duration::from_millis(1)),
+            Some(Flaw::Miscounts) => self.count += 1,
+            Some(Flaw::Panics) => panic!("this panic is part of the test"),
+        }
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.count)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.count.to_be_bytes().into()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.count = u64::from_be_bytes(snapshot.try_into().map_err(|_| "not a count")?);
+        Ok(())
+    }
+}
