@@ -136,8 +136,9 @@ fn a_router_spreads_requests_over_changing_workers() {
         assert_eq!(sum, count);
     };
     answered(&mut client, 300);
-    let shares: Vec<u64> =
-        cluster.config.nodes.iter().map(|node| client::status(&options, NodeId(node.id)).unwrap().applied).collect();
+    let counters =
+        cluster.config.nodes.iter().flat_map(|node| client::status(&options, NodeId(node.id)).unwrap().counters);
+    let shares: Vec<u64> = counters.filter(|of| of.name == "applier.writes_applied").map(|of| of.value).collect();
     assert!(shares.iter().all(|share| *share > 0) && shares.iter().sum::<u64>() == 300, "{shares:?}");
     let stopped = cluster.nodes.pop().unwrap();
     stopped.stop();

@@ -7,7 +7,7 @@
 //! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2 is
 //!    [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the unacknowledged
 //!    messages. Kind 4 has the hash of all replies to writes u64, and the service version of the
-//!    program u32. Kind 0 ends the sections, without a length.
+//!    program u32 with its complement. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a
@@ -75,7 +75,8 @@ impl SnapshotView for Frozen {
         write_section(
             to,
             SECTION_HASHES,
-            &[&self.replies_hash.to_be_bytes()[..], &self.program.to_be_bytes()].concat(),
+            &[&self.replies_hash.to_be_bytes()[..], &self.program.to_be_bytes(), &(!self.program).to_be_bytes()]
+                .concat(),
         )?;
         to.write_all(&SECTION_END.to_be_bytes())?;
         let mut blocks = BlockWriter { to, block: Vec::with_capacity(BLOCK_MAX) };
@@ -163,7 +164,12 @@ impl<S: StateMachine> Applier<S> {
         let upkeep = parse_upkeep(&read_section(from, SECTION_UPKEEP)?)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);
         let replies_hash = u64::from_be_bytes(array(&mut hashes)?);
-        let is_comparable = u32::from_be_bytes(array(&mut hashes)?) == S::VERSION && has_hash == 1;
+        let [program, complement] = [array(&mut hashes)?, array(&mut hashes)?].map(u32::from_be_bytes);
+        // Damage here must not turn the check of the state hash off.
+        if program != !complement {
+            return Err(Bad::Damaged("the version of the program cannot be read").into());
+        }
+        let is_comparable = program == S::VERSION && has_hash == 1;
         if u16::from_be_bytes(array(from)?) != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }

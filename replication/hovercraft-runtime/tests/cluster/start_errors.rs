@@ -53,7 +53,7 @@ fn the_data_of_another_group_is_refused() {
 fn an_unknown_multicast_interface_is_reported() {
     let directory = TempDir::new();
     let runtime_dir = Some(directory.0.clone());
-    let config = ClusterConfig { interface: "nosuch0".to_owned(), runtime_dir, ..config(3) };
+    let config = ClusterConfig { interface: "nosuch0".to_owned(), runtime_dir, insecure: true, ..config(3) };
     let error = node::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err().to_string();
     assert!(
         error.contains("`request_group`") && error.contains("nosuch0") && error.contains("its interfaces"),

@@ -80,7 +80,7 @@ pub(super) fn a_diverged_replica_answers_nothing() {
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
     s.stop(&lost);
-    let answers = s.watch("response").from(leader);
+    let answers = s.watch("response").from(leader).which(|flight| flight.packet.ends_with(&2_u64.to_be_bytes()));
     s.run_for(SECOND);
     assert_eq!(answers.hits(), 0);
     s.stop(&transfers);

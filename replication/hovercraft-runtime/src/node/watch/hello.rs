@@ -113,6 +113,9 @@ mod tests {
         Address::v4([127, 0, 0, 1].into(), port)
     }
 
+    /// The accepting side finds the proof invalid, so the other side waits in vain for an answer.
+    const REFUSED: [Step; 2] = [Step::Send(Vec::new()), Step::Invalid];
+
     /// Runs both sides of a connection, with its address as each side knows it.
     fn meet(secrets: [&[Secret]; 2], seen: [Address; 2]) -> [Step; 2] {
         let mut sides = [Exchange::default(), Exchange::default()];
@@ -142,7 +145,7 @@ mod tests {
         let (one, other) = (std::slice::from_ref(&old), [new.clone(), old.clone()]);
         assert_eq!(meet([one, one], [at(9); 2]), met);
         assert_eq!(meet([&other, &[old.clone(), new.clone()]], [at(9); 2]), met, "while keys are replaced");
-        assert_eq!(meet([one, std::slice::from_ref(&new)], [at(9); 2]), [Step::Invalid, Step::Invalid]);
+        assert_eq!(meet([one, std::slice::from_ref(&new)], [at(9); 2]), REFUSED);
     }
 
     /// A process without the key accepts a connection of a member, and passes everything on to another
@@ -151,7 +154,7 @@ mod tests {
     #[test]
     fn nobody_can_stand_between_two_members() {
         let secret = [Secret::new([1; 32])];
-        assert_eq!(meet([&secret, &secret], [at(9), at(10)]), [Step::Invalid, Step::Invalid]);
+        assert_eq!(meet([&secret, &secret], [at(9), at(10)]), REFUSED);
     }
 
     #[test]

@@ -255,9 +255,7 @@ fn model(batches: &[Persist]) -> (Vec<Stored>, Vec<usize>) {
     let (mut states, mut after) = (vec![Stored::default()], vec![0]);
     let mut stored = Stored::default();
     for batch in batches {
-        stored.number = stored.number.max(batch.number);
         stored.hard_state = batch.hard_state.unwrap_or(stored.hard_state);
-        PeerStorage::update(&mut stored.peers, &batch.peers);
         stored.boot_ids.extend(
             batch.boot_ids.iter().filter(|boot_id| !stored.boot_ids.contains(boot_id)).copied().collect::<Vec<_>>(),
         );
@@ -270,6 +268,9 @@ fn model(batches: &[Persist]) -> (Vec<Stored>, Vec<usize>) {
             stored.put_record(index, record.clone());
             states.push(stored.clone());
         }
+        stored.number = stored.number.max(batch.number);
+        PeerStorage::update(&mut stored.peers, &batch.peers);
+        states.push(stored.clone());
         after.push(states.len() - 1);
     }
     (states, after)
