@@ -116,7 +116,9 @@ fn clients_continue_while_the_gateway_restarts() {
 fn a_router_spreads_requests_over_changing_workers() {
     let mut cluster = Cluster::start(3, |config, spare| {
         config.mode = Mode::Unreplicated;
-        config.router = Some(RouterSection { address: spare, bound: 1, ..RouterSection::default() });
+        let waiting_age_max_ms = GUARD.as_millis() as u64;
+        config.router =
+            Some(RouterSection { address: spare, bound: 1, waiting_age_max_ms, ..RouterSection::default() });
     });
     let router = roles::router(&cluster.config).unwrap();
     cluster.until(|| client::role_status(&cluster.options(), router.address()).unwrap().value("router.workers") == 3);

@@ -116,6 +116,8 @@ pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
 pub(crate) fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
     for seed in 1..=5 {
         let mut s = Scenario::cluster(3).seed(seed).registers();
+        // Hashes introduce followers to each other too, but only after they have executed entries.
+        s.lose("state_hash");
         let [leader, forgets, other] = s.cast();
         s.run_for(Duration::from_millis(100));
         s.isolate(other, &[]);
