@@ -31,7 +31,7 @@ enum Command {
     /// Create the key file of a new cluster.
     New {
         /// The new file.
-        #[arg(value_name = "FILE")]
+        #[arg(value_name = "FILE", default_value = CLUSTER)]
         file: PathBuf,
     },
     /// Create the key file of a client. A new key of the same name continues its sessions.
@@ -40,7 +40,7 @@ enum Command {
         #[arg(value_name = "NAME")]
         name: String,
         /// The key file of the cluster.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
         /// Permit only requests that change nothing.
         #[arg(long, conflicts_with = "operate")]
@@ -56,34 +56,42 @@ enum Command {
         out: Option<PathBuf>,
     },
     /// Create the key file of a gateway or router. It opens no requests and no answers.
-    Gateway {
-        /// The key file of the cluster.
-        #[arg(long, value_name = "FILE")]
-        cluster: PathBuf,
-        /// The new file.
-        #[arg(long, value_name = "FILE", default_value = "gateway.key")]
-        out: PathBuf,
-    },
-    /// Print the bearer token with which Prometheus reads metrics from other machines.
+    Gateway(RoleArgs),
+    /// Create the key file of an aggregator. It opens no requests, and commits nothing.
+    Aggregator(RoleArgs),
+    /// Print the bearer token with which Prometheus reads metrics.
     Metrics {
         /// The key file of the cluster.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
     },
     /// Replace the keys of a running cluster, in three steps.
     ///
     /// Take the steps `add`, `use` and `drop` in this order. After each step, copy the file to all
-    /// machines and restart the nodes one by one. Before `drop`, give new files to all clients and
-    /// gateways: the old ones are worthless after it.
+    /// machines and restart the nodes one by one. Gateways and aggregators need new files after each
+    /// step too. Before `drop`, give new files to all clients: the old ones are worthless after it.
     Replace {
         /// The step.
         #[arg(value_enum, value_name = "STEP")]
         step: Step,
         /// The key file of the cluster.
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", default_value = CLUSTER)]
         cluster: PathBuf,
     },
 }
+
+#[derive(clap::Args, Debug)]
+struct RoleArgs {
+    /// The key file of the cluster.
+    #[arg(long, value_name = "FILE", default_value = CLUSTER)]
+    cluster: PathBuf,
+    /// The new file [default: gateway.key or aggregator.key].
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
+}
+
+/// Name of the cluster's key file, unless the command line has another.
+const CLUSTER: &str = "cluster.key";
 
 /// A step of the replacement of keys.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,12 +118,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 _ => ClientKey::WRITE,
             };
             let lifetime = expires.map(|days| Duration::from_secs(u64::from(days) * 86_400));
-            keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
-            created(&out, "this client alone");
+            let number = keys::create_client(cluster, &out, name, rights, lifetime).map_err(Failure::new)?;
+            created(&out, &format!("this client alone (key number {number})"));
         }
-        Command::Gateway { cluster, out } => {
+        Command::Gateway(RoleArgs { cluster, out }) => {
+            let out = out.as_deref().unwrap_or(Path::new("gateway.key"));
             keys::create_gateway(cluster, out).map_err(Failure::new)?;
             created(out, "gateways and routers");
+        }
+        Command::Aggregator(RoleArgs { cluster, out }) => {
+            let out = out.as_deref().unwrap_or(Path::new("aggregator.key"));
+            keys::create_aggregator(cluster, out).map_err(Failure::new)?;
+            created(out, "aggregators");
         }
         Command::Metrics { cluster } => {
             let keys = KeySource::File(cluster.clone()).load().map_err(Failure::new)?;
@@ -125,14 +139,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Replace { step, cluster } => {
             let (rotation, next) = match step {
                 Step::Add => (Rotation::Add, "`hovercraft key replace use`"),
-                Step::Use => {
-                    (Rotation::Use, "give new files to clients and gateways, and run `hovercraft key replace drop`")
-                }
+                Step::Use => (Rotation::Use, "give new files to clients, and run `hovercraft key replace drop`"),
                 Step::Drop => (Rotation::Drop, "nothing is left to do: the old keys open nothing any more"),
             };
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(
-                "{} is changed; copy it to all machines and restart the nodes one by one, then {next}",
+                "{} is changed; copy it to all machines and restart nodes and network roles one by one, then {next}",
                 cluster.display()
             ));
         }

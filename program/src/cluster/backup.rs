@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
+use hovercraft_core::snapshot::Archive as _;
 use hovercraft_runtime::archive::FileArchive;
+use hovercraft_runtime::keys::check_backup_path;
 use hovercraft_runtime::storage::Safety;
 use serde_json::json;
 
@@ -41,7 +43,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Failure::new("there is no such node in this cluster").todo("`hovercraft cluster members` lists the nodes.")
     })?;
     let (id, address) = (source.0.node(), source.1.addresses.requests);
+    check_backup_path(&args.directory).map_err(Failure::new)?;
     let mut archive = FileArchive::open(&args.directory, Safety::Synced).map_err(Failure::new)?;
+    let earlier = archive.list();
     let shows = std::io::stderr().is_terminal();
     let mut shown = 0;
     let progress = |there: u64, all: u64| {
@@ -57,7 +61,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let info = made.map_err(Failure::new)?;
     if let Some(keys) = contact.config.key_source().load().map_err(Failure::new)? {
-        keys.sign_backup(&args.directory).map_err(Failure::new)?;
+        if !keys.can_sign_backups() {
+            tell("warning: only the key file of the cluster can sign a backup, so `cluster restore` will need --trust");
+        } else if earlier.iter().any(|other| other.id == info.id) {
+            // The archive has kept the file that was there, and anyone may have written that.
+            keys.verify_backup(&args.directory)
+                .map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
+        } else {
+            keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;
+        }
     }
     if args.options.json {
         say(json!({

@@ -8,6 +8,7 @@ mod members;
 mod recover;
 mod remove;
 mod restore;
+mod revoke;
 mod set;
 mod skip;
 mod snapshot;
@@ -49,6 +50,7 @@ enum Command {
     Add(add::Args),
     Remove(remove::Args),
     Set(set::Args),
+    Revoke(revoke::Args),
     Skip(skip::Args),
     Snapshot(snapshot::Args),
     Backup(backup::Args),
@@ -65,6 +67,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Add(args) => add::run(args),
         Command::Remove(args) => remove::run(args),
         Command::Set(args) => set::run(args),
+        Command::Revoke(args) => revoke::run(args),
         Command::Skip(args) => skip::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Backup(args) => backup::run(args),

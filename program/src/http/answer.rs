@@ -117,6 +117,11 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
+    pub(super) fn other_user() -> Self {
+        let detail = "this server acts with the key of its user; to serve others too, start it with --any-user";
+        Self::new(StatusCode::FORBIDDEN, "not the user of this server", detail)
+    }
+
     pub(super) fn no_such_path() -> Self {
         let detail = "the paths are POST /call, GET /events and GET /openapi.json, which describes them";
         Self::new(StatusCode::NOT_FOUND, "no such path", detail)

@@ -36,8 +36,8 @@ use self::server::Server;
 /// executed once, however often and at whichever server it is repeated. GET /events streams the messages
 /// of the service. GET /openapi.json describes requests and replies.
 ///
-/// The server has no encryption and no authentication: listen on a trusted network, or behind a proxy
-/// that adds both.
+/// The server has no encryption, and authenticates only users of this machine. Otherwise listen on a
+/// trusted network, or behind a proxy that adds both.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft http --listen 127.0.0.1:8080\n  \
@@ -48,6 +48,9 @@ pub(crate) struct Args {
     /// output names it.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
     listen: SocketAddr,
+    /// On a loopback address, serve all users of this machine, and not only this one and root.
+    #[arg(long)]
+    any_user: bool,
     #[command(flatten)]
     client: ClientArgs,
     #[command(flatten)]
@@ -74,7 +77,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let stop = Arc::clone(&stop);
             move || stop.notify_one()
         })?;
-        Server::new(app, client, options).run(listener, stop.notified()).await;
+        let is_private = args.listen.ip().is_loopback() && !args.any_user;
+        Server::new(app, client, options).run(listener, is_private, stop.notified()).await;
         Ok(ExitCode::SUCCESS)
     })
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{AsyncClient, ClientOptions};
+use hovercraft_runtime::local_user::is_own_connection;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -46,8 +47,9 @@ impl Server {
         Self { app, client, options, stopping: watch::Sender::new(false) }
     }
 
-    /// Serves connections until `stop`, and then completes the requests in flight.
-    pub(super) async fn run(self, listener: TcpListener, stop: impl Future<Output = ()>) {
+    /// Serves connections until `stop`, and then completes the requests in flight. With `is_private`, it
+    /// serves only this user and root.
+    pub(super) async fn run(self, listener: TcpListener, is_private: bool, stop: impl Future<Output = ()>) {
         let (server, open) = (Arc::new(self), GracefulShutdown::new());
         let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let mut http = http1::Builder::new();
@@ -62,10 +64,12 @@ impl Server {
                 accepted = accepted => accepted,
                 () = &mut stop => break,
             };
+            let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
+            let is_welcome = !is_private || ends.is_some_and(|(local, peer)| is_own_connection(local, peer));
             let server = Arc::clone(&server);
             let answer = service_fn(move |request| {
                 let server = Arc::clone(&server);
-                async move { Ok::<_, Infallible>(server.answer(request).await) }
+                async move { Ok::<_, Infallible>(server.answer(request, is_welcome).await) }
             });
             let connection = open.watch(http.serve_connection(TokioIo::new(stream), answer));
             tokio::spawn(async move {
@@ -82,8 +86,9 @@ impl Server {
         }
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn answer(&self, request: Request<Incoming>, is_welcome: bool) -> Response<Body> {
         let answered = match (request.method(), request.uri().path()) {
+            _ if !is_welcome => Err(Problem::other_user()),
             (&Method::POST, "/call") => call(self, request).await,
             (&Method::GET, "/events") => events::stream(self, request.uri().query().unwrap_or_default()).await,
             (&Method::GET, "/openapi.json") => Ok(openapi::answer(self.app)),

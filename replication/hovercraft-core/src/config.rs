@@ -305,6 +305,11 @@ impl Default for Limits {
 }
 
 impl NodeConfig {
+    /// Whether the nodes share a secret. Only then do they distrust clients and the aggregator.
+    pub fn has_keys(&self) -> bool {
+        self.digest_key != DigestKey::default()
+    }
+
     /// Random number that all messages of this process carry. The boot id of a durable node stays the
     /// same when it restarts, this number does not.
     pub fn process(&self) -> u32 {

@@ -33,6 +33,7 @@ mod config_history;
 pub mod consensus;
 mod digest_map;
 pub mod entry;
+mod fair_queue;
 pub mod fetcher;
 pub mod id;
 pub mod log;

@@ -40,6 +40,10 @@ macro_rules! mutations {
                         | Self::SessionsOfOthersUsed
                         | Self::PlainHintIgnored
                         | Self::ReadersWrite
+                        | Self::RevocationIgnored
+                        | Self::FirstComeFirstServed
+                        | Self::OneClientBelieved
+                        | Self::AggregatorTrusted
                         | Self::AnyClientOperates
                         | Self::FollowersUnheard
                         | Self::OldCopyAccepted
@@ -278,9 +282,9 @@ mutations! {
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
     MessagesNotRepeated "messages-not-repeated" "§5.10"
         "The leader does not repeat unacknowledged messages to clients";
-    TimeOfLeader "time-of-leader" "§3.5"
+    TimeOfLeader "time-of-leader" "§3.6"
         "The leader sets its own time of day, not the median of the members' clocks";
-    TimeOfDayGoesBack "time-of-day-goes-back" "§3.5"
+    TimeOfDayGoesBack "time-of-day-goes-back" "§3.6"
         "The agreed time of day goes back when it is corrected";
     // Internal messages that must be refused.
     AnyGroupAccepted "any-group-accepted" "§4" "A node accepts messages of other groups";
@@ -374,6 +378,10 @@ mutations! {
     // Keys of clients.
     SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
     ReadersWrite "readers-write" "§3.5" "A client whose key permits only reads can write";
+    RevocationIgnored "revocation-ignored" "§3.5" "Nodes serve a client whose key is revoked";
+    FirstComeFirstServed "first-come-first-served" "§3.5" "All clients wait behind the requests of a greedy one";
+    OneClientBelieved "one-client-believed" "§3.5" "A client that sends only to followers changes the leader";
+    AggregatorTrusted "aggregator-trusted" "§8" "Nodes count acknowledgements that the aggregator has invented";
     AnyClientOperates "any-client-operates" "§3.5" "Every client can send commands of an operator";
     // Replicas that check each other.
     HashesIgnored "hashes-ignored" "§7.13"

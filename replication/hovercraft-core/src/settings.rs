@@ -5,12 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use r2p2::wire::ClientKey;
 
 use crate::id::{ClusterId, LogIndex};
 use crate::session::{REPLY_COST, SessionLimits};
 
 /// Maximum number of skipped entries.
 pub const SKIPPED_MAX: usize = 1024;
+
+/// Maximum number of revoked client keys. With the skipped entries they fit a message between nodes.
+pub const REVOKED_MAX: usize = 512;
 
 /// Upper bound on the lengths of requests and replies, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;
@@ -36,6 +40,8 @@ pub struct Settings {
     pub seed: u64,
     /// Indices of entries that no node executes, in ascending order (protocol.md §7.9).
     pub skipped: Vec<LogIndex>,
+    /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
+    pub revoked: Vec<u32>,
 }
 
 impl Default for Settings {
@@ -48,6 +54,7 @@ impl Default for Settings {
             request_max: 64 << 10,
             seed: 0,
             skipped: Vec::new(),
+            revoked: Vec::new(),
         }
     }
 }
@@ -72,6 +79,7 @@ impl Settings {
             request_max: self.request_max as u64,
             seed: self.seed,
             skipped: self.skipped.clone(),
+            revoked: self.revoked.clone(),
         };
         message.encode_to_vec().into()
     }
@@ -93,10 +101,13 @@ impl Settings {
             request_max: len(message.request_max)?,
             seed: message.seed,
             skipped: message.skipped,
+            revoked: message.revoked,
         };
         let SessionLimits { sessions_max, seq_window, .. } = settings.sessions;
         let is_valid = sessions_max > 0
             && (1..=SEQ_WINDOW_MAX).contains(&seq_window)
+            && settings.revoked.len() <= REVOKED_MAX
+            && settings.revoked.is_sorted_by(|a, b| a < b)
             && settings.skipped.len() <= SKIPPED_MAX
             && settings.skipped.is_sorted_by(|a, b| a < b);
         is_valid.then_some(settings)
@@ -138,6 +149,21 @@ impl Settings {
         (next.skipped.len() <= SKIPPED_MAX).then_some(next)
     }
 
+    /// These settings, with which the client key with this number is revoked, or with `undo` valid again.
+    ///
+    /// # Errors
+    /// See [`SettingError`].
+    pub fn revoking(&self, key: u32, undo: bool) -> Result<Self, SettingError> {
+        let mut next = self.clone();
+        match self.revoked.binary_search(&key) {
+            _ if key == 0 || ClientKey::is_of_owner(key) => return Err(SettingError::Irrevocable { key }),
+            Ok(at) if undo => _ = next.revoked.remove(at),
+            Err(at) if !undo => next.revoked.insert(at, key),
+            Ok(_) | Err(_) => {}
+        }
+        if next.revoked.len() > REVOKED_MAX { Err(SettingError::TooManyRevoked) } else { Ok(next) }
+    }
+
     /// Whether no node executes the entry at `index`.
     pub fn skips(&self, index: LogIndex) -> bool {
         self.skipped.binary_search(&index).is_ok()
@@ -163,6 +189,15 @@ pub enum SettingError {
         /// The largest value.
         max: u64,
     },
+    /// The key is not that of one client.
+    #[error("key {key} does not belong to a single client; to end its access, use `hovercraft key replace`")]
+    Irrevocable {
+        /// Number of the key.
+        key: u32,
+    },
+    /// The list of revoked keys is full.
+    #[error("{REVOKED_MAX} keys are revoked already; take expired or replaced ones off the list with --undo")]
+    TooManyRevoked,
     /// The value is the same for the whole life of a cluster.
     #[error("`{name}` is fixed when the cluster starts; only a new cluster can have another value")]
     Fixed {
@@ -255,6 +290,8 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
+    #[prost(fixed32, repeated, tag = "15")]
+    revoked: Vec<u32>,
 }
 
 #[cfg(test)]
@@ -323,6 +360,15 @@ mod tests {
         assert_eq!(sample().skipping(5), Some(sample()));
         let full = Settings { skipped: (1..=SKIPPED_MAX as u64).collect(), ..sample() };
         assert!(full.skipping(1).is_some() && full.skipping(0).is_none());
+    }
+
+    #[test]
+    fn revoked_keys_at_the_limit_and_one_past_it() {
+        let full = (2..REVOKED_MAX as u32 + 2).try_fold(sample(), |all, key| all.revoking(key, false)).unwrap();
+        assert_eq!((Settings::parse(&full.emit()), full.revoking(2, false)), (Some(full.clone()), Ok(full.clone())));
+        assert_eq!(full.revoking(9999, false), Err(SettingError::TooManyRevoked));
+        assert!(full.revoking(2, true).unwrap().revoking(9999, false).is_ok());
+        assert!(sample().revoking(ClientKey::number(3, ClientKey::OWNER), false).is_err());
     }
 
     proptest! {

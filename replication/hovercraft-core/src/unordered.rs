@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Digest, Instant};
+use r2p2::{Digest, Instant, Shares};
 
 use crate::digest_map::{DigestMap, digest_map};
 use crate::entry::RequestHead;
@@ -51,7 +51,8 @@ pub struct UnorderedSet {
     /// Stay and identity of each request, oldest first. It may contain stays that have ended. They
     /// are skipped, and removed when they are the majority.
     arrivals: VecDeque<(u64, Digest)>,
-    bytes: usize,
+    counts: Shares,
+    bytes: Shares,
     stays: u64,
 }
 
@@ -62,19 +63,29 @@ pub struct Full;
 impl UnorderedSet {
     /// Creates an empty set.
     pub fn new(limits: UnorderedLimits) -> Self {
-        Self { limits, waiting: digest_map(), arrivals: VecDeque::new(), bytes: 0, stays: 0 }
+        Self {
+            limits,
+            waiting: digest_map(),
+            arrivals: VecDeque::new(),
+            counts: Shares::default(),
+            bytes: Shares::default(),
+            stays: 0,
+        }
     }
 
     /// Adds a request that is not in the set yet, and returns the number of its stay.
     ///
     /// # Errors
-    /// [`Full`] if a limit would be exceeded. The set is then unchanged.
+    /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then unchanged.
     pub fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Result<u64, Full> {
-        if self.waiting.len() >= self.limits.count_max || self.bytes + body.len() > self.limits.bytes_max {
+        if !self.counts.admits(head.key, 1, self.limits.count_max)
+            || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)
+        {
             return Err(Full);
         }
         self.stays += 1;
-        self.bytes += body.len();
+        self.counts.add(head.key, 1);
+        self.bytes.add(head.key, body.len());
         self.arrivals.push_back((self.stays, head.identity));
         let waiting = Waiting { head, body, at: now, stay: self.stays, is_ordered: false };
         let replaced = self.waiting.insert(head.identity, waiting);
@@ -106,7 +117,8 @@ impl UnorderedSet {
             return None;
         }
         self.stays += 1;
-        self.bytes += body.len();
+        self.counts.add(head.key, 1);
+        self.bytes.add(head.key, body.len());
         self.waiting.insert(head.identity, Waiting { head, body, at, stay: self.stays, is_ordered });
         Some(self.stays)
     }
@@ -133,7 +145,8 @@ impl UnorderedSet {
     /// Removes and returns the request, because it has a log entry now.
     pub fn take(&mut self, identity: &Digest) -> Option<Waiting> {
         let waiting = self.waiting.remove(identity)?;
-        self.bytes -= waiting.body.len();
+        self.counts.remove(waiting.head.key, 1);
+        self.bytes.remove(waiting.head.key, waiting.body.len());
         // Requests leave roughly in the order of their arrival, so the first stay is usually the
         // one that ended.
         if self.arrivals.front().is_some_and(|(stay, _)| *stay == waiting.stay) {
@@ -201,7 +214,7 @@ impl UnorderedSet {
 
     /// Size of the bodies in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes.total()
     }
 
     fn sweep(&mut self) {

@@ -11,15 +11,7 @@ pub(crate) fn draw() -> u64 {
 
 /// Returns 32 unpredictable random bytes.
 pub(crate) fn secret() -> [u8; 32] {
-    let (mut bytes, mut filled) = ([0_u8; 32], 0);
-    while filled < bytes.len() {
-        let rest = &mut bytes[filled..];
-        // SAFETY: the pointer and the length describe `rest`, which the call may overwrite.
-        let written = unsafe { libc::getrandom(rest.as_mut_ptr().cast(), rest.len(), 0) };
-        // It fails only when a signal interrupts it before it has any random bytes.
-        filled += usize::try_from(written).unwrap_or(0);
-    }
-    bytes
+    r2p2_udp::random_bytes()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ pub mod cluster;
 mod entropy;
 pub mod handoff;
 pub mod keys;
+pub mod local_user;
 pub mod log_output;
 pub mod metrics;
 pub mod node;

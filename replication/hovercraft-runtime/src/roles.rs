@@ -67,6 +67,15 @@ pub enum RoleStartError {
         /// Aggregator address of the first group.
         first: Address,
     },
+    /// The groups have different keys.
+    #[error(
+        "group {group} has another key than the first group; set the same `key_file` for all groups, or start a \
+         separate aggregator for each"
+    )]
+    DifferentKeys {
+        /// Number of the group.
+        group: u32,
+    },
     /// Two groups have the same number.
     #[error(
         "two configurations have group = {group}, and messages of the two groups could not be told apart; give each \
@@ -151,6 +160,11 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         }
         if groups.iter().any(|other| other.group == group.group) {
             return Err(RoleStartError::SameGroup { group: config.group });
+        }
+        // The token stands for the secret of the network roles.
+        let secret = |config: &ClusterConfig| config.key_source().load().map(|keys| keys?.metrics_token());
+        if secret(config)? != secret(first)? {
+            return Err(RoleStartError::DifferentKeys { group: config.group });
         }
         // One socket sends to all groups.
         let sends = |config: &ClusterConfig| (config.interface.clone(), config.ttl);

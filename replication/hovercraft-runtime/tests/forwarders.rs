@@ -157,7 +157,10 @@ fn one_aggregator_serves_several_groups() {
         (config.mode, config.group, config.aggregator.address) = (Mode::HovercraftPlusPlus, group, address);
     };
     let one = Cluster::start(3, |config, spare| plus_plus(config, 1, spare));
-    let two = Cluster::start(3, |config, _| plus_plus(config, 2, one.config.aggregator.address));
+    let two = Cluster::start(3, |config, _| {
+        plus_plus(config, 2, one.config.aggregator.address);
+        config.key_file = Some(one.directory.join("key"));
+    });
     let configs = [one.config.clone(), two.config.clone()];
     let aggregator = roles::aggregator(&configs).unwrap();
     let status = || client::role_status(&one.options(), aggregator.address()).unwrap();
@@ -187,6 +190,8 @@ fn one_aggregator_serves_several_groups() {
     let mut same = configs.clone();
     same[1].group = 1;
     assert!(matches!(roles::aggregator(&same), Err(RoleStartError::SameGroup { group: 1 })));
+    let foreign = [one.config.clone(), ClusterConfig { key_file: None, ..two.config.clone() }];
+    assert!(matches!(roles::aggregator(&foreign), Err(RoleStartError::DifferentKeys { group: 2 })));
     let mut elsewhere = configs;
     elsewhere[1].aggregator.address.set_port(1);
     assert!(matches!(roles::aggregator(&elsewhere), Err(RoleStartError::DifferentAddresses { group: 2, .. })));

@@ -173,7 +173,7 @@ mod tests {
     }
 
     fn announces(checker: &mut Aggregated, commit: LogIndex, of: &[(MemberId, LogIndex)]) -> Result {
-        let figures = |&(id, matched): &(MemberId, LogIndex)| Figures { id, matched, applied: 0 };
+        let figures = |&(id, matched): &(MemberId, LogIndex)| Figures { id, matched, applied: 0, tag: 0 };
         let members = of.iter().map(figures).collect();
         checker.sends(0, &aggregator(&Message::AggCommit(AggCommit { arm: ARM, epoch: 1, commit, members })))
     }

@@ -104,6 +104,11 @@ impl SessionModel {
                 }
                 return Ok(());
             }
+            (EntryKind::Settings, _) => {
+                let revoked = hovercraft_core::Settings::parse(body).unwrap_or_default().revoked;
+                self.sessions.retain(|_, session| !revoked.contains(&session.owner));
+                return Ok(());
+            }
             _ => return Ok(()),
         };
         let found = if effect == Effect::Queried { Effect::ReadElsewhere } else { effect };

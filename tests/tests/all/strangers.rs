@@ -1,8 +1,8 @@
 //! Attacks on a running cluster. The attackers are processes without its key, on the same machine, and
 //! clients with a key of their own. `docs/security.md` lists all attackers and their tests.
 
-use std::io::ErrorKind;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::{ErrorKind, Write};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
+use hovercraft_runtime::metrics::{MetricsServer, Subject};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
@@ -228,7 +229,51 @@ fn a_key_gives_only_its_rights() {
     assert!(refused.bad(1).contains("no right to operate"), "{refused:?}");
     let refused = run(["node", "--id", "1", "--config", &writer]);
     assert!(refused.code != Some(0) && refused.stderr.contains("use the key file of the cluster"), "{refused:?}");
+    up.cluster(&["revoke", "writer"]).good();
+    run(["kv", "--config", &writer, "set", "a", "4", "--timeout", "1"]).bad(1);
+    assert_eq!(run(["kv", "--config", &reader, "get", "a"]).good(), "3");
+    up.cluster(&["revoke", "writer", "--undo"]).good();
+    run(["kv", "--config", &writer, "set", "a", "5"]).good();
     until("all nodes are members", || {
         up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len) == Some(3)
     });
+}
+
+/// Every user of a machine can connect to a loopback address.
+#[test]
+fn another_user_needs_the_token_for_metrics() {
+    let up = Up::start(&["--nodes", "1", "--fan-out", "unicast"]);
+    let (options, any) = (up.config().client_options(), "127.0.0.1:0".parse().unwrap());
+    let token = options.keys.load().unwrap().and_then(|keys| keys.metrics_token()).unwrap();
+    let server = MetricsServer::start(any, Subject::Node(NodeId(1)), options).expect("the server can be started");
+    // A socket belongs to the file system user of the thread that creates it. Only root can change that.
+    // SAFETY: the call has no preconditions, and concerns only this thread.
+    let set_user = |user| unsafe { libc::setfsuid(user) } as u32;
+    for (path, token, is_refused) in [("metrics", "wrong", true), ("metrics", &token, false), ("livez", "", false)] {
+        let own = set_user(65_534);
+        let stream = TcpStream::connect(server.address());
+        if set_user(own) == own {
+            return eprintln!("another_user_needs_the_token_for_metrics is skipped, because it needs root");
+        }
+        let mut stream = stream.unwrap();
+        write!(stream, "GET /{path} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n").unwrap();
+        let answer = std::io::read_to_string(stream).unwrap();
+        assert_eq!(answer.starts_with("HTTP/1.1 401 "), is_refused, "{path}: {answer}");
+    }
+}
+
+/// A forged snapshot that lies in the directory must not get the signature of the next backup.
+#[test]
+fn a_backup_signs_only_what_it_has_written() {
+    let [foreign, own] = [(); 2].map(|()| Up::start(&["--fan-out", "unicast"]));
+    let scratch = Scratch::new();
+    let backup = scratch.path("backup");
+    for up in [&foreign, &own] {
+        up.kv(&["set", "a", "1"]).good();
+        up.cluster(&["backup", &backup]).good();
+    }
+    let keys = own.config().key_source().load().unwrap().unwrap();
+    assert!(keys.verify_backup(backup.as_ref()).is_err());
+    std::fs::set_permissions(&backup, std::fs::Permissions::from_mode(0o777)).unwrap();
+    assert!(own.cluster(&["backup", &backup]).bad(1).contains("can write to it"));
 }

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use divan::{Bencher, black_box};
 use r2p2::Address;
 use r2p2::wire::ClientKey;
-use r2p2_seal::{Accepted, Guard, GuardConfig, KeyName, Purpose, Secret, SocketRole, Source};
+use r2p2_seal::{Accepted, Batch, Guard, GuardConfig, KeyName, Purpose, Secret, SocketRole, Source};
 
 const NOW: u64 = 1_800_000_000_000_000;
+const BATCH: Batch = Batch { now: NOW, random: 0 };
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 const NODE: Address = Address::v4(Ipv4Addr::LOCALHOST, 2);
 
@@ -39,7 +40,7 @@ fn packet(len: usize) -> Bytes {
 #[divan::bench(args = [64, 1390])]
 fn seal(bencher: Bencher<'_, '_>, len: usize) {
     let ((mut sender, _), packet) = (guards(), packet(len));
-    bencher.bench_local(|| sender.seal(NOW, 0, NODE, black_box(&packet), true));
+    bencher.bench_local(|| sender.seal(BATCH, 0, NODE, black_box(&packet), true));
 }
 
 #[divan::bench(args = [64, 1390])]
@@ -47,7 +48,7 @@ fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
     let ((mut sender, mut receiver), packet) = (guards(), packet(len));
     let mut arrived = Vec::new();
     bencher.bench_local(|| {
-        let sealed = sender.seal(NOW, 0, NODE, black_box(&packet), true).expect("the sender has a key");
+        let sealed = sender.seal(BATCH, 0, NODE, black_box(&packet), true).expect("the sender has a key");
         arrived.clear();
         arrived.extend_from_slice(&sealed);
         receiver.open(NOW, 0, CLIENT, &mut arrived).expect("the packet is genuine")
@@ -58,7 +59,7 @@ fn seal_and_open(bencher: Bencher<'_, '_>, len: usize) {
 #[divan::bench(args = [64, 1390])]
 fn refuse_forged(bencher: Bencher<'_, '_>, len: usize) {
     let ((mut sender, mut receiver), packet) = (guards(), packet(len));
-    let mut sealed = sender.seal(NOW, 0, NODE, &packet, true).expect("the sender has a key").to_vec();
+    let mut sealed = sender.seal(BATCH, 0, NODE, &packet, true).expect("the sender has a key").to_vec();
     let mut salt = 0_u32;
     bencher.bench_local(|| {
         salt += 1;

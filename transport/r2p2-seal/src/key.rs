@@ -3,10 +3,8 @@
 use std::fmt;
 use std::hash::Hasher as _;
 
-use hkdf::Hkdf;
-use hmac::{Hmac, Mac as _};
-use r2p2::wire::ClientKey;
-use sha2::Sha256;
+use r2p2::wire::{ClientKey, MessageType};
+use ring::{hkdf, hmac};
 use siphasher::sip::SipHasher24;
 use siphasher::sip128::{Hasher128 as _, SipHasher24 as SipHasher24Wide};
 
@@ -44,16 +42,17 @@ impl Secret {
     /// Returns a tagger for data that is too long to be in memory at once.
     pub fn tagger(&self) -> Tagger {
         let key: [u8; Self::LEN] = self.expand(&[b"tagger"]);
-        Tagger(Hmac::new_from_slice(&key).expect("HMAC accepts keys of any length"))
+        Tagger(hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, &key)))
     }
 
     /// HKDF-Expand with SHA-256 over the concatenated parts. `N` is at most 32.
     pub(crate) fn expand<const N: usize>(&self, info: &[&[u8]]) -> [u8; N] {
         const { assert!(N <= Self::LEN) };
-        let mut output = [0; N];
-        let hkdf = Hkdf::<Sha256>::from_prk(&self.0).expect("a secret has the length of a SHA-256 hash");
-        hkdf.expand_multi_info(info, &mut output).expect("HKDF-SHA256 can return up to 8160 bytes");
-        output
+        let mut output = [0; Self::LEN];
+        let key = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &self.0);
+        let filled = key.expand(info, hkdf::HKDF_SHA256).and_then(|expanded| expanded.fill(&mut output));
+        filled.expect("a secret has the length of a SHA-256 hash");
+        std::array::from_fn(|i| output[i])
     }
 }
 
@@ -66,7 +65,7 @@ impl fmt::Debug for Secret {
 
 /// Computes an authentication tag over a sequence of pieces (HMAC-SHA256).
 #[derive(Clone)]
-pub struct Tagger(Hmac<Sha256>);
+pub struct Tagger(hmac::Context);
 
 impl Tagger {
     /// Adds a piece.
@@ -77,7 +76,7 @@ impl Tagger {
     /// Returns the tag.
     #[must_use]
     pub fn finish(self) -> [u8; Secret::LEN] {
-        self.0.finalize().into_bytes().into()
+        self.0.sign().as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
     }
 }
 
@@ -90,14 +89,16 @@ impl fmt::Debug for Tagger {
 /// Compares two tags in a time that does not depend on their bytes.
 #[must_use]
 pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
-    one.len() == other.len() && one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
+    // This is the comparison in constant time that ring offers. The key does not matter.
+    let key = hmac::Key::new(hmac::HMAC_SHA256, &[]);
+    hmac::verify(&key, one, hmac::sign(&key, other).as_ref()).is_ok()
 }
 
 /// Kind of packets that a key protects.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Purpose {
-    /// Messages between nodes, and between nodes and the aggregator.
+    /// Messages between nodes.
     Members = 1,
     /// FEEDBACK of nodes to gateways and routers, and status requests to network roles.
     Roles = 2,
@@ -107,6 +108,8 @@ pub enum Purpose {
     Answer = 4,
     /// Refusals of gateways and routers to one client.
     Refusal = 5,
+    /// Messages that the aggregator reads or writes.
+    Aggregation = 6,
 }
 
 impl Purpose {
@@ -117,14 +120,33 @@ impl Purpose {
             3 => Self::Request,
             4 => Self::Answer,
             5 => Self::Refusal,
+            6 => Self::Aggregation,
             _ => return None,
         })
     }
 
-    /// Whether an old packet could do harm to a receiver that has restarted. Clients recognise old
-    /// answers by themselves, and gateways old FEEDBACK.
-    pub(crate) const fn demands_proof(self) -> bool {
-        matches!(self, Self::Members | Self::Request)
+    /// Whether a packet of this type can be under a key of this purpose.
+    pub(crate) fn covers(self, kind: u8) -> bool {
+        use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
+        let kinds: &[MessageType] = match self {
+            Self::Members | Self::Aggregation => &[RaftMessage],
+            Self::Roles => &[Feedback, Request, Response],
+            Self::Request => &[Request],
+            Self::Answer => &[Response, Event, Ack, Drop],
+            Self::Refusal => &[Drop],
+        };
+        kinds.iter().any(|covered| *covered as u8 == kind)
+    }
+
+    /// Whether the sender of a packet of this type has to prove that the packet is not a recorded one.
+    /// The thread that sends answers and FEEDBACK receives nothing, so it could not. Their receivers
+    /// recognise old ones by their numbers.
+    pub(crate) const fn demands_proof(self, kind: u8) -> bool {
+        match self {
+            Self::Members | Self::Aggregation | Self::Request => true,
+            Self::Roles => kind == MessageType::Request as u8,
+            Self::Answer | Self::Refusal => false,
+        }
     }
 }
 
@@ -167,8 +189,13 @@ impl KeyName {
         let [a, b, c, d, rights, purpose, epoch, _, e, f, g, h] = *bytes;
         let number = u32::from_be_bytes([a, b, c, d]);
         let client = (number != 0).then_some(ClientKey { number, rights });
-        let purpose = Purpose::from_wire(purpose)?;
+        let purpose = Purpose::from_wire(purpose).filter(|_| number != 0 || rights == 0)?;
         Some(Self { client, purpose, epoch, expiry: u32::from_be_bytes([e, f, g, h]) })
+    }
+
+    /// Number of the client's key; 0 for keys of nodes and network roles.
+    pub fn number(&self) -> u32 {
+        self.client.map_or(0, |client| client.number)
     }
 }
 

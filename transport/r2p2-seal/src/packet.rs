@@ -2,14 +2,13 @@
 
 use std::ops::Range;
 
-use aes_gcm_siv::aead::AeadInPlace as _;
-use aes_gcm_siv::{Aes128GcmSiv, KeyInit as _, Nonce, Tag};
 use bytes::BytesMut;
 use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, HEADER_LEN_MAX, KEY, KEY_LEN, SEAL_TAG_LEN, SEALED_KEY_LEN};
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
-use crate::WallTime;
 use crate::key::{GateKey, KeyName, NAME_LEN, Secret};
+use crate::salt::Salt;
 
 /// Length of the type and length bytes of an extension.
 const PREFIX_LEN: usize = 2;
@@ -17,106 +16,134 @@ const PREFIX_LEN: usize = 2;
 const FORWARDED: u8 = 6;
 /// Length of the extension *forwarded*.
 const FORWARDED_LEN: usize = r2p2::FORWARDED_LEN;
-/// Part of the seal that the gate tag covers.
-const GATED_LEN: usize = SEALED_KEY_LEN - 8;
 
-/// The packet is for the receiver with the address that the tag covers, and for no other.
-pub(crate) const ADDRESSED: u8 = 0x01;
-/// The packet is from one guard for another.
-pub(crate) const CONTROL: u8 = 0x02;
+// Offsets in the value of the extension *key*.
+const FLAGS: usize = 7;
+const SALT: usize = NAME_LEN;
+const NUMBER: usize = SALT + Salt::LEN;
+const RANDOM: usize = NUMBER + 4;
+const TOKEN: usize = RANDOM + 8;
+const RECEIVER: usize = TOKEN + 8;
+const GATE: usize = RECEIVER + 4;
+const _: () = assert!(GATE + 4 == SEALED_KEY_LEN);
 
-/// Salt of one sending thread.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) struct Salt {
-    /// Time of its creation, by the clock of the sender.
-    pub(crate) time: WallTime,
-    pub(crate) random: u64,
-}
+/// The client has sent the packet to a gateway or router.
+pub(crate) const FORWARDABLE: u8 = 0x01;
+/// A guard demands a proof from another.
+pub(crate) const CHALLENGE: u8 = 0x02;
+/// A guard returns a challenge, in place of the token.
+pub(crate) const PROOF: u8 = 0x04;
 
-impl Salt {
-    pub(crate) const LEN: usize = 16;
+/// Names a salt together with its key. The salt alone is visible on the network, so another client
+/// could use it first.
+pub(crate) type SaltId = (u128, u64);
 
-    pub(crate) fn emit(self) -> [u8; Self::LEN] {
-        (u128::from(self.time) << 64 | u128::from(self.random)).to_be_bytes()
-    }
-
-    pub(crate) fn parse(bytes: [u8; Self::LEN]) -> Self {
-        let both = u128::from_be_bytes(bytes);
-        Self { time: (both >> 64) as u64, random: both as u64 }
-    }
-}
-
-/// The value of the extension *key* in a sealed packet, without the gate tag.
+/// The value of the extension *key* in a sealed packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Seal {
-    pub(crate) name: KeyName,
+pub(crate) struct Seal([u8; SEALED_KEY_LEN]);
+
+/// The fields of a seal that a guard chooses for each packet.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Options {
     pub(crate) flags: u8,
-    pub(crate) salt: Salt,
-    pub(crate) number: u64,
-    /// Proves that a client receives packets at its address. 0 from all other senders.
+    /// A client's address token, the [`fingerprint`] of a node's source address, or a proof.
     pub(crate) token: u64,
+    /// The [`receiver`] for which the packet is, or 0 for all.
+    pub(crate) receiver: u32,
+    /// Gives the header the greatest length, so that an answer of three times the length of the packet
+    /// has room for the members of a group.
+    pub(crate) pad: bool,
 }
 
 impl Seal {
-    fn emit(&self, gate: GateKey) -> [u8; SEALED_KEY_LEN] {
+    /// A seal without its gate tag.
+    pub(crate) fn new(name: KeyName, salt: Salt, (number, random): (u32, u64), options: Options) -> Self {
         let mut value = [0; SEALED_KEY_LEN];
-        value[..NAME_LEN].copy_from_slice(&self.name.emit());
-        value[7] = self.flags;
-        value[12..28].copy_from_slice(&self.salt.emit());
-        value[28..36].copy_from_slice(&self.number.to_be_bytes());
-        value[36..GATED_LEN].copy_from_slice(&self.token.to_be_bytes());
-        let tag = gate.tag(&value[..GATED_LEN]);
-        value[GATED_LEN..].copy_from_slice(&tag.to_be_bytes());
-        value
+        value[..SALT].copy_from_slice(&name.emit());
+        value[FLAGS] = options.flags;
+        value[SALT..NUMBER].copy_from_slice(&salt.0);
+        value[NUMBER..RANDOM].copy_from_slice(&number.to_be_bytes());
+        value[RANDOM..TOKEN].copy_from_slice(&random.to_be_bytes());
+        value[TOKEN..RECEIVER].copy_from_slice(&options.token.to_be_bytes());
+        value[RECEIVER..GATE].copy_from_slice(&options.receiver.to_be_bytes());
+        Self(value)
     }
+
+    #[inline]
+    fn field<const N: usize>(&self, at: usize) -> [u8; N] {
+        *self.0[at..].first_chunk().expect("the fields lie within the seal")
+    }
+
+    #[inline]
+    pub(crate) fn salt_id(&self) -> SaltId {
+        (u128::from_le_bytes(self.field(0)) & !(0xff << (8 * FLAGS)), u64::from_le_bytes(self.field(16)))
+    }
+
+    pub(crate) const fn has(&self, flag: u8) -> bool {
+        self.0[FLAGS] & flag != 0
+    }
+
+    pub(crate) fn salt(&self) -> Salt {
+        Salt(self.field(SALT))
+    }
+
+    pub(crate) fn number(&self) -> u32 {
+        u32::from_be_bytes(self.field(NUMBER))
+    }
+
+    pub(crate) fn token(&self) -> u64 {
+        u64::from_be_bytes(self.field(TOKEN))
+    }
+
+    pub(crate) fn receiver(&self) -> u32 {
+        u32::from_be_bytes(self.field(RECEIVER))
+    }
+
+    fn nonce(&self) -> Nonce {
+        Nonce::assume_unique_for_key(self.field(NUMBER))
+    }
+
+    /// The gate tag for a packet of `len` bytes. It covers the length, so that a recorded seal on a
+    /// shorter packet gets no challenge.
+    fn gate_tag(&self, gate: GateKey, len: usize) -> [u8; 4] {
+        let mut value = self.0;
+        value[GATE..].copy_from_slice(&(len as u32).to_be_bytes());
+        // The name has chosen the key. The flags take the place of its last byte.
+        value[SALT - 1] = value[FLAGS];
+        (gate.tag(&value[SALT - 1..]) as u32).to_be_bytes()
+    }
+
+    /// Writes the authenticated data of a packet with this fixed header and these other extensions.
+    /// Every 16 bytes cost time, so it omits what key and nonce cover already.
+    fn associated<'a>(&self, fixed: &[u8], extensions: &[u8], to: &'a mut [u8; HEADER_LEN_MAX]) -> Aad<&'a [u8]> {
+        const START: usize = HEADER_LEN + SEALED_KEY_LEN - TOKEN;
+        let end = START + extensions.len();
+        (to[0], to[1]) = (self.0[FLAGS], 0);
+        to[2..HEADER_LEN].copy_from_slice(&fixed[2..HEADER_LEN]);
+        to[HEADER_LEN..START].copy_from_slice(&self.0[TOKEN..]);
+        to[START..end].copy_from_slice(extensions);
+        Aad::from(&to[..end])
+    }
+}
+
+/// Stands for an address in a seal.
+pub(crate) fn fingerprint(address: Address) -> u64 {
+    GateKey([0; 16]).tag(&address.to_bytes())
+}
+
+/// Stands for the only receiver of a packet. Never 0.
+pub(crate) fn receiver(address: Address) -> u32 {
+    (fingerprint(address) as u32).max(1)
 }
 
 /// The key of one salt.
-#[derive(Clone)]
-pub(crate) struct Traffic(Aes128GcmSiv);
+#[derive(Debug)]
+pub(crate) struct Traffic(Box<LessSafeKey>);
 
 impl Traffic {
     pub(crate) fn new(root: &Secret, salt: Salt) -> Self {
-        let key: [u8; 16] = root.expand(&[b"traffic", &salt.emit()]);
-        Self(Aes128GcmSiv::new(&key.into()))
-    }
-}
-
-impl std::fmt::Debug for Traffic {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Traffic(..)")
-    }
-}
-
-fn nonce(number: u64) -> Nonce {
-    let mut nonce = [0; 12];
-    nonce[4..].copy_from_slice(&number.to_be_bytes());
-    nonce.into()
-}
-
-/// The authenticated data: the header without the extension *forwarded*, and the receiver's address.
-struct Associated {
-    bytes: [u8; HEADER_LEN_MAX + Address::LEN],
-    len: usize,
-}
-
-impl Associated {
-    fn new(header: &[u8], receiver: Option<Address>) -> Self {
-        let mut bytes = [0; HEADER_LEN_MAX + Address::LEN];
-        let mut len = header.len();
-        if forwarded(header).is_some() {
-            len -= FORWARDED_LEN;
-            bytes[..HEADER_LEN].copy_from_slice(&header[..HEADER_LEN]);
-            bytes[HEADER_LEN..len].copy_from_slice(&header[HEADER_LEN + FORWARDED_LEN..]);
-            bytes[1] = len as u8;
-        } else {
-            bytes[..len].copy_from_slice(header);
-        }
-        if let Some(receiver) = receiver {
-            bytes[len..len + Address::LEN].copy_from_slice(&receiver.to_bytes());
-            len += Address::LEN;
-        }
-        Self { bytes, len }
+        let key: [u8; 16] = root.expand(&[b"traffic", &salt.0]);
+        Self(Box::new(LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &key).expect("AES-128 has keys of 16 bytes"))))
     }
 }
 
@@ -144,132 +171,98 @@ pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// Appends the sealed form of `packet` to `to`. Returns `false`, and appends nothing, if the header
-/// would become too long.
-///
-/// With `pad`, the header gets the greatest length, so that an answer of three times the length of
-/// the packet has room for the members of a group.
+/// Replaces the contents of `to` by the sealed form of `packet`. `None` if its header is invalid or would
+/// become too long. For `pad`, see [`Options::pad`].
 pub(crate) fn seal(
     packet: &[u8],
-    seal: &Seal,
+    mut seal: Seal,
     (gate, traffic): (GateKey, &Traffic),
-    receiver: Option<Address>,
     pad: bool,
     to: &mut BytesMut,
-) -> bool {
-    let Some(header_len) = packet.get(1).map(|len| usize::from(*len)).filter(|len| *len <= packet.len()) else {
-        return false;
-    };
+) -> Option<()> {
+    let (header, body) = packet.split_at_checked(usize::from(*packet.get(1)?))?;
     // The extension with only the number and the rights is the last one.
-    let kept = find_key(packet).map_or(header_len, |(at, _)| at);
-    let least = kept + PREFIX_LEN + SEALED_KEY_LEN;
-    let new_len = if pad { HEADER_LEN_MAX } else { least };
-    if least > HEADER_LEN_MAX || kept < HEADER_LEN {
-        return false;
+    let kept = find_key(packet).map_or(header.len(), |(at, _)| at);
+    let last = HEADER_LEN_MAX - PREFIX_LEN - SEALED_KEY_LEN;
+    if !(HEADER_LEN..=last).contains(&kept) {
+        return None;
     }
-    let start = to.len();
-    to.reserve(new_len + packet.len() - header_len + SEAL_TAG_LEN);
-    to.extend_from_slice(&packet[..kept]);
-    to.resize(start + new_len - PREFIX_LEN - SEALED_KEY_LEN, 0);
-    to.extend_from_slice(&[KEY, SEALED_KEY_LEN as u8]);
-    to.extend_from_slice(&seal.emit(gate));
-    to[start + 1] = new_len as u8;
-    to.extend_from_slice(&packet[header_len..]);
-    let (header, body) = to[start..].split_at_mut(new_len);
-    let associated = Associated::new(header, receiver);
-    let associated = &associated.bytes[..associated.len];
-    match traffic.0.encrypt_in_place_detached(&nonce(seal.number), associated, body) {
-        Ok(tag) => {
-            to.extend_from_slice(&tag);
-            true
-        }
-        Err(_) => {
-            to.truncate(start);
-            false
-        }
-    }
+    let key_at = if pad { last } else { kept };
+    let header_len = key_at + PREFIX_LEN + SEALED_KEY_LEN;
+    let len = header_len + body.len() + SEAL_TAG_LEN;
+    let gate_tag = seal.gate_tag(gate, len);
+    seal.0[GATE..].copy_from_slice(&gate_tag);
+    to.clear();
+    to.resize(len, 0);
+    let (new_header, rest) = to.split_at_mut(header_len);
+    let (new_body, tag) = rest.split_at_mut(body.len());
+    new_header[..kept].copy_from_slice(&header[..kept]);
+    (new_header[1], new_header[key_at], new_header[key_at + 1]) = (header_len as u8, KEY, SEALED_KEY_LEN as u8);
+    new_header[key_at + PREFIX_LEN..].copy_from_slice(&seal.0);
+    new_body.copy_from_slice(body);
+    let room = &mut [0; HEADER_LEN_MAX];
+    let associated = seal.associated(header, &new_header[HEADER_LEN..key_at], room);
+    tag.copy_from_slice(traffic.0.seal_in_place_separate_tag(seal.nonce(), associated, new_body).ok()?.as_ref());
+    Some(())
 }
 
 /// A sealed packet that was not opened yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sealed {
     pub(crate) seal: Seal,
-    gate: u64,
-    /// Hash input of the gate tag.
-    gated: [u8; GATED_LEN],
+    pub(crate) name: KeyName,
+    /// Its R2P2 type.
+    pub(crate) kind: u8,
     pub(crate) forwarded: Option<Address>,
-    key_at: usize,
-    header_len: usize,
+    /// Its length as it was sealed, without the extension *forwarded*.
+    pub(crate) len: usize,
+    pub(crate) header_len: usize,
 }
 
 /// The header is not that of an R2P2 packet, or its seal is incomplete.
 pub(crate) struct Malformed;
 
 /// Reads the seal of a packet. Returns `None` if the packet has none.
+#[inline]
 pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
-    let [r2p2::wire::MAGIC, header_len, ..] = *packet else { return Err(Malformed) };
+    let [r2p2::wire::MAGIC, header_len, kind, ..] = *packet else { return Err(Malformed) };
     let header_len = usize::from(header_len);
     if header_len < HEADER_LEN || header_len > packet.len() {
         return Err(Malformed);
     }
     let Some((key_at, len)) = find_key(packet) else { return Ok(None) };
-    let value =
-        packet.get(key_at + PREFIX_LEN..header_len).and_then(|value| <&[u8; SEALED_KEY_LEN]>::try_from(value).ok());
-    let Some(value) = value.filter(|_| len == SEALED_KEY_LEN && packet.len() >= header_len + SEAL_TAG_LEN) else {
+    let seal = Seal(packet[key_at + PREFIX_LEN..header_len].try_into().map_err(|_| Malformed)?);
+    let name = KeyName::parse(&seal.field(0)).ok_or(Malformed)?;
+    let forwarded = forwarded(&packet[..key_at]);
+    let is_diverted = forwarded.is_some() && !seal.has(FORWARDABLE);
+    if len != SEALED_KEY_LEN || packet.len() < header_len + SEAL_TAG_LEN || is_diverted {
         return Err(Malformed);
-    };
-    let u64_at = |at: usize| u64::from_be_bytes(std::array::from_fn(|i| value[at + i]));
-    let mut name = std::array::from_fn(|i| value[i]);
-    name[7] = 0;
-    let Some(name) = KeyName::parse(&name) else { return Err(Malformed) };
-    let seal = Seal {
-        name,
-        flags: value[7],
-        salt: Salt { time: u64_at(12), random: u64_at(20) },
-        number: u64_at(28),
-        token: u64_at(36),
-    };
-    let forwarded = forwarded(&packet[..header_len]);
-    let gated = std::array::from_fn(|i| value[i]);
-    Ok(Some(Sealed { seal, gate: u64_at(GATED_LEN), gated, forwarded, key_at, header_len }))
+    }
+    let len = packet.len() - forwarded.map_or(0, |_| FORWARDED_LEN);
+    Ok(Some(Sealed { seal, name, kind: kind >> 4, forwarded, len, header_len }))
 }
 
 impl Sealed {
-    pub(crate) const fn header_len(&self) -> usize {
-        self.header_len
-    }
-
-    /// Whether the owner of the key has written this seal. This does not cover the rest of the packet.
+    /// Whether an owner of the gate key has written this seal. This does not cover the rest of the packet.
     pub(crate) fn passes(&self, gate: GateKey) -> bool {
-        gate.tag(&self.gated) == self.gate
+        self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }
 
     /// Checks and decrypts the packet in place. Returns the range that has the packet without its
-    /// seal, and the range of its body. `None` if the packet is forged.
-    pub(crate) fn open(
-        &self,
-        traffic: &Traffic,
-        receiver: Address,
-        packet: &mut [u8],
-    ) -> Option<(Range<usize>, Range<usize>)> {
-        let receiver = (self.seal.flags & ADDRESSED != 0).then_some(receiver);
+    /// seal; the body stays where it was. `None` if the packet is forged.
+    pub(crate) fn open(&self, traffic: &Traffic, packet: &mut [u8]) -> Option<Range<usize>> {
+        let key_at = self.header_len - PREFIX_LEN - SEALED_KEY_LEN;
         let (header, rest) = packet.split_at_mut_checked(self.header_len)?;
-        let (body, tag) = rest.split_at_mut_checked(rest.len().checked_sub(SEAL_TAG_LEN)?)?;
-        let associated = Associated::new(header, receiver);
-        let associated = &associated.bytes[..associated.len];
-        traffic.0.decrypt_in_place_detached(&nonce(self.seal.number), associated, body, Tag::from_slice(tag)).ok()?;
-        let body = self.header_len..self.header_len + body.len();
-        // The header moves to the end of its place, so that the body can stay.
-        let key_len = if self.seal.name.client.is_some() { PREFIX_LEN + KEY_LEN } else { 0 };
-        let new_len = self.key_at + key_len;
+        let extensions = &header[HEADER_LEN + self.forwarded.map_or(0, |_| FORWARDED_LEN)..key_at];
+        let room = &mut [0; HEADER_LEN_MAX];
+        let associated = self.seal.associated(header, extensions, room);
+        let body_len = traffic.0.open_in_place(self.seal.nonce(), associated, rest).ok()?.len();
+        // Of the seal, only the number and the rights of a client's key remain.
+        header[key_at + 1] = KEY_LEN as u8;
+        let new_len = key_at + self.name.client.map_or(0, |_| PREFIX_LEN + KEY_LEN);
+        header[1] = new_len as u8;
         let start = self.header_len - new_len;
-        if key_len > 0 {
-            packet.copy_within(self.key_at + PREFIX_LEN..self.key_at + PREFIX_LEN + KEY_LEN, self.header_len - KEY_LEN);
-            packet[self.header_len - KEY_LEN - 1] = KEY_LEN as u8;
-            packet[self.header_len - KEY_LEN - 2] = KEY;
-        }
-        packet.copy_within(..self.key_at, start);
-        packet[start + 1] = new_len as u8;
-        Some((start..body.end, body))
+        header.copy_within(..new_len, start);
+        Some(start..self.header_len + body_len)
     }
 }

@@ -1,77 +1,76 @@
 //! Sealing of the packets of one thread.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::collections::hash_map::Entry;
 
 use ahash::RandomState;
 use bytes::{Bytes, BytesMut};
-use r2p2::wire::SEAL_LEN;
+use r2p2::wire::{ClientKey, HEADER_LEN_MAX, SEAL_LEN};
 
-use crate::WallTime;
-use crate::guard::CLOCK_TOLERANCE;
-use crate::key::{GateKey, Key, KeyName, Purpose, Source};
-use crate::packet::{Salt, Seal, Traffic, seal};
-
-/// Age at which a sender replaces its salt.
-pub const RENEW_AFTER: Duration = Duration::from_secs(30);
+use crate::key::{Key, KeyName, Purpose, Source};
+use crate::packet::{Options, Seal, Traffic, seal};
+use crate::salt::{RENEW_AFTER, Salt, WallTime};
 
 /// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
 /// allocation.
 const CHUNK: usize = 64 << 10;
 /// Maximum number of clients whose keys are kept.
 const CLIENTS_MAX: usize = 65_536;
+/// Maximum number of packets under one salt: the limit of AES-GCM in RFC 9001 §6.6.
+const PACKETS_MAX: u32 = 1 << 23;
 
-/// A salt and the number of packets that were sealed under it.
+/// Time and randomness for packets that are sealed together.
+#[derive(Clone, Copy, Debug)]
+pub struct Batch {
+    /// The present time.
+    pub now: WallTime,
+    /// A part of the nonces. Draw it last, when the packets and `now` are fixed, and from a source that
+    /// is not in the memory of the process. Two machines that are resumed from one snapshot then use
+    /// equal nonces only for equal packets.
+    pub random: u64,
+}
+
+/// A salt and the packets that were sealed under it.
 #[derive(Debug)]
 struct Sequence {
     salt: Salt,
+    /// A random number plus the number of salts so far, so that no salt recurs, whatever the clock says.
+    count: u64,
     since: WallTime,
-    next: u64,
-    /// Whether the clock of this machine is behind or equal to those of all receivers. If not, the
-    /// salt has the time 0, and every receiver demands a proof.
+    next: u32,
+    /// Whether no receiver's clock is known to be behind this one. Otherwise salts have the time 0, and
+    /// every receiver demands a proof.
     trusts_clock: bool,
+    buffer: BytesMut,
 }
 
 impl Sequence {
-    const fn new(random: u64) -> Self {
-        Self { salt: Salt { time: 0, random }, since: 0, next: 0, trusts_clock: true }
+    fn new(count: u64) -> Self {
+        Self { salt: Salt::default(), count, since: 0, next: PACKETS_MAX, trusts_clock: true, buffer: BytesMut::new() }
     }
 
-    /// Replaces the salt if it is too old. Returns whether it did.
-    fn renew(&mut self, now: WallTime) -> bool {
+    /// Replaces the salt if it is too old or used up. Returns whether it did.
+    fn renew(&mut self, Batch { now, random }: Batch) -> bool {
         // The clock may have been set back.
-        if now.abs_diff(self.since) <= RENEW_AFTER.as_micros() as u64 {
+        if now.abs_diff(self.since) <= RENEW_AFTER && self.next < PACKETS_MAX {
             return false;
         }
-        // The sum differs from all earlier random numbers, whatever the clock says.
-        let random = self.salt.random.wrapping_add(1);
-        self.salt = Salt { time: if self.trusts_clock { now } else { 0 }, random };
+        self.count = self.count.wrapping_add(1);
+        self.salt = Salt::new(if self.trusts_clock { now } else { 0 }, self.count ^ random);
         (self.since, self.next) = (now, 0);
         true
     }
 
-    /// A receiver says that its time is `theirs`. If this clock is ahead, the next salt has no time.
-    fn compare(&mut self, theirs: WallTime) {
-        if self.salt.time > theirs.saturating_add(CLOCK_TOLERANCE.as_micros() as u64) {
-            (self.trusts_clock, self.since) = (false, 0);
-        }
-    }
-
-    fn take(&mut self) -> u64 {
-        let number = self.next;
+    fn seal(&mut self, batch: Batch, key: &Key, traffic: &Traffic, packet: &[u8], options: Options) -> Option<Bytes> {
+        let value = Seal::new(key.name, self.salt, (self.next, batch.random), options);
         self.next += 1;
-        number
+        let needed = packet.len() + SEAL_LEN + HEADER_LEN_MAX;
+        if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
+            self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
+        }
+        seal(packet, value, (key.gate, traffic), options.pad, &mut self.buffer)?;
+        Some(self.buffer.split().freeze())
     }
-}
-
-/// How a packet is to be sealed.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Options {
-    pub(crate) flags: u8,
-    pub(crate) token: u64,
-    /// The only receiver, with the flag `ADDRESSED`.
-    pub(crate) receiver: Option<r2p2::Address>,
-    pub(crate) pad: bool,
 }
 
 /// Seals packets under one key.
@@ -79,34 +78,37 @@ pub(crate) struct Options {
 pub(crate) struct Sealer {
     key: Key,
     sequence: Sequence,
-    traffic: Traffic,
-    buffer: BytesMut,
+    traffic: Option<Traffic>,
 }
 
 impl Sealer {
     pub(crate) fn new(key: Key, random: u64) -> Self {
-        let sequence = Sequence::new(random);
-        Self { traffic: Traffic::new(&key.root, sequence.salt), key, sequence, buffer: BytesMut::new() }
+        Self { key, sequence: Sequence::new(random), traffic: None }
     }
 
     /// Salt and number of the last packet.
-    pub(crate) const fn last(&self) -> (Salt, u64) {
+    pub(crate) const fn last(&self) -> (Salt, u32) {
         (self.sequence.salt, self.sequence.next.saturating_sub(1))
     }
 
-    /// See [`Sequence::compare`].
-    pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
-        self.sequence.compare(theirs);
+    /// Gives the next packet a new salt.
+    pub(crate) const fn end_salt(&mut self) {
+        self.sequence.next = PACKETS_MAX;
     }
 
-    pub(crate) fn seal(&mut self, now: WallTime, packet: &[u8], options: Options) -> Option<Bytes> {
-        if self.sequence.renew(now) {
-            self.traffic = Traffic::new(&self.key.root, self.sequence.salt);
+    /// A receiver says that its time is `theirs`. If this clock is ahead, later salts have no time.
+    pub(crate) fn compare_clock(&mut self, theirs: WallTime) {
+        if self.sequence.salt.is_from_the_future(theirs) {
+            self.sequence.trusts_clock = false;
+            self.end_salt();
         }
-        let Options { flags, token, receiver, pad } = options;
-        let value = Seal { name: self.key.name, flags, salt: self.sequence.salt, number: self.sequence.take(), token };
-        let buffer = room(&mut self.buffer, packet.len());
-        seal(packet, &value, (self.key.gate, &self.traffic), receiver, pad, buffer).then(|| buffer.split().freeze())
+    }
+
+    pub(crate) fn seal(&mut self, batch: Batch, packet: &[u8], options: Options) -> Option<Bytes> {
+        if self.sequence.renew(batch) {
+            self.traffic = Some(Traffic::new(&self.key.root, self.sequence.salt));
+        }
+        self.sequence.seal(batch, &self.key, self.traffic.as_ref()?, packet, options)
     }
 }
 
@@ -118,45 +120,28 @@ pub(crate) struct ClientSealer {
     sources: Vec<(u8, Source)>,
     sequence: Sequence,
     /// Keys of the present salt, by the number of the client's key.
-    clients: HashMap<u32, (KeyName, GateKey, Traffic), RandomState>,
-    buffer: BytesMut,
+    clients: HashMap<u32, (Key, Traffic), RandomState>,
 }
 
 impl ClientSealer {
     pub(crate) fn new(purpose: Purpose, sources: Vec<(u8, Source)>, random: u64, hash: RandomState) -> Self {
-        let (sequence, clients) = (Sequence::new(random), HashMap::with_hasher(hash));
-        Self { purpose, sources, sequence, clients, buffer: BytesMut::new() }
+        Self { purpose, sources, sequence: Sequence::new(random), clients: HashMap::with_hasher(hash) }
     }
 
     /// Returns `None` if the key of the client belongs to no known secret.
-    pub(crate) fn seal(&mut self, now: WallTime, client: u32, packet: &[u8], options: Options) -> Option<Bytes> {
-        if self.sequence.renew(now) || self.clients.len() >= CLIENTS_MAX {
+    pub(crate) fn seal(&mut self, batch: Batch, client: u32, packet: &[u8], options: Options) -> Option<Bytes> {
+        if self.sequence.renew(batch) || self.clients.len() >= CLIENTS_MAX {
             self.clients.clear();
         }
-        if !self.clients.contains_key(&client) {
-            let (epoch, source) = self.sources.iter().find(|(epoch, _)| epoch_of(client) == epoch % 16)?;
-            let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
-            self.clients.insert(client, (key.name, key.gate, Traffic::new(&key.root, self.sequence.salt)));
-        }
-        let (name, gate, traffic) = self.clients.get(&client)?;
-        let Options { flags, token, receiver, pad } = options;
-        let value = Seal { name: *name, flags, salt: self.sequence.salt, number: self.sequence.take(), token };
-        let buffer = room(&mut self.buffer, packet.len());
-        seal(packet, &value, (*gate, traffic), receiver, pad, buffer).then(|| buffer.split().freeze())
+        let (key, traffic) = match self.clients.entry(client) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => {
+                let (epoch, source) = self.sources.iter().find(|(epoch, _)| ClientKey::epoch(client) == *epoch)?;
+                let key = source.key(KeyName::to_client(self.purpose, *epoch, client));
+                let traffic = Traffic::new(&key.root, self.sequence.salt);
+                new.insert((key, traffic))
+            }
+        };
+        self.sequence.seal(batch, key, traffic, packet, options)
     }
-}
-
-/// Epoch of the secret to which the key of a client belongs, modulo 16. It is a part of the key's
-/// number, because log entries name only the number.
-pub(crate) const fn epoch_of(client: u32) -> u8 {
-    (client >> 28) as u8
-}
-
-fn room(buffer: &mut BytesMut, packet_len: usize) -> &mut BytesMut {
-    // A padded header is at most 255 bytes long.
-    let needed = packet_len + SEAL_LEN + 255;
-    if buffer.capacity() < needed {
-        *buffer = BytesMut::with_capacity(CHUNK.max(needed));
-    }
-    buffer
 }

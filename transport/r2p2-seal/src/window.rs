@@ -10,9 +10,9 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    /// Creates a window of `len` numbers, a multiple of 64. No number was seen.
+    /// Creates a window of `len` numbers, a power of two from 64 on. No number was seen.
     pub(crate) fn new(len: u64) -> Self {
-        debug_assert!(len.is_multiple_of(64) && len > 0);
+        debug_assert!(len.is_power_of_two() && len >= 64);
         Self { bits: vec![0; (len / 64) as usize].into(), next: 0 }
     }
 
@@ -31,7 +31,7 @@ impl Window {
         if number >= self.next {
             return true;
         }
-        let bit = number % self.len();
+        let bit = number & (self.len() - 1);
         self.next - number <= self.len() && self.bits[(bit / 64) as usize] & 1 << (bit % 64) == 0
     }
 
@@ -43,14 +43,18 @@ impl Window {
             if number - self.next >= len {
                 self.bits.fill(0);
             } else {
-                for skipped in self.next..number {
-                    let bit = skipped % len;
-                    self.bits[(bit / 64) as usize] &= !(1 << (bit % 64));
+                // A word at a time, because the sender chooses the size of the gap.
+                let mut skipped = self.next;
+                while skipped < number {
+                    let bit = skipped & (len - 1);
+                    let count = (64 - bit % 64).min(number - skipped);
+                    self.bits[(bit / 64) as usize] &= !(u64::MAX >> (64 - count) << (bit % 64));
+                    skipped += count;
                 }
             }
             self.next = number.saturating_add(1);
         }
-        let bit = number % len;
+        let bit = number & (len - 1);
         self.bits[(bit / 64) as usize] |= 1 << (bit % 64);
     }
 }

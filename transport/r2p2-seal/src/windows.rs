@@ -1,104 +1,125 @@
 //! The salts that a receiver has accepted, with the numbers seen under each.
 
 use std::collections::{HashMap, VecDeque};
-use std::time::Duration;
 
 use ahash::RandomState;
+use r2p2::Address;
 
-use crate::WallTime;
-use crate::guard::{CLOCK_TOLERANCE, FRESH_FOR};
-use crate::key::{KeyName, Purpose};
-use crate::packet::{Salt, Traffic};
+use crate::key::{GateKey, Purpose};
+use crate::packet::{SaltId, Sealed, Traffic};
+use crate::salt::{CLOCK_TOLERANCE, FORGET_AFTER, Salt, WallTime};
 use crate::window::Window;
 
-/// Time for which a salt is remembered. Its sender replaces it earlier, and when it is forgotten, it
-/// is too old to be accepted without a proof.
-const FORGET_AFTER: Duration = Duration::from_secs(40);
-const _: () = assert!(FORGET_AFTER.as_micros() > FRESH_FOR.as_micros() + CLOCK_TOLERANCE.as_micros());
-/// Maximum number of salts. A salt of a client takes about 1 KiB.
-pub(crate) const SALTS_MAX: usize = 65_536;
-/// Maximum number of salts of one client's key: a quarter, so that one client cannot displace others.
-pub(crate) const SALTS_PER_KEY_MAX: u32 = SALTS_MAX as u32 / 4;
+/// Maximum number of salts of requests. Each takes about 1.3 KiB. A key gets at most as many as are free.
+pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 };
+/// Maximum number of salts of each other purpose. Each takes 9 KiB. The limits are separate, so that
+/// neither clients nor an aggregator can keep members out.
+const OTHER_SALTS_MAX: usize = 4096;
+/// Maximum number of old salts of packets that need no proof. They may be recorded ones.
+const OLD_SALTS_MAX: usize = 64;
 /// Numbers remembered for each salt of a client.
 const CLIENT_WINDOW: u64 = 4096;
 /// Numbers remembered for each salt of a node. Its packets arrive on several sockets, and those of
 /// one socket may wait in the receive buffer. A node counts its answers to all clients together.
 const NODE_WINDOW: u64 = 65_536;
 
-/// Names a salt. The salt alone is visible on the network, so another client could use it first.
-pub(crate) type SaltId = (KeyName, Salt);
-
 /// A salt that was accepted.
 #[derive(Debug)]
 pub(crate) struct Known {
-    pub(crate) traffic: Traffic,
+    pub(crate) gate: GateKey,
+    /// `None` in a gateway or router, which cannot open requests.
+    pub(crate) traffic: Option<Traffic>,
     pub(crate) window: Window,
+    /// The address that a member has stated as its source, once a packet has come from there.
+    pub(crate) source: Option<Address>,
 }
+
+/// Purpose of a key, and its number if it seals requests. `None` for old salts without a proof.
+type Owner = Option<(Purpose, u32)>;
 
 /// All accepted salts.
 #[derive(Debug)]
 pub(crate) struct Windows {
     known: HashMap<SaltId, Known, RandomState>,
-    /// The same salts, oldest first.
-    by_age: VecDeque<(WallTime, SaltId)>,
-    /// Number of salts of each client's key.
-    of_key: HashMap<u32, u32, RandomState>,
+    /// The same salts in the order of their acceptance, with its time.
+    by_age: VecDeque<(WallTime, SaltId, Salt, Owner)>,
+    counts: HashMap<Owner, usize, RandomState>,
+    /// Packets under salts up to this time may have been accepted and forgotten, perhaps by an earlier
+    /// process. It never decreases, so a clock that is set back makes no recorded packet new.
+    horizon: WallTime,
 }
 
 impl Windows {
-    pub(crate) fn new(hash: RandomState) -> Self {
-        Self { known: HashMap::with_hasher(hash.clone()), by_age: VecDeque::new(), of_key: HashMap::with_hasher(hash) }
+    pub(crate) fn new(hash: RandomState, started: WallTime) -> Self {
+        Self {
+            known: HashMap::with_hasher(hash.clone()),
+            by_age: VecDeque::new(),
+            counts: HashMap::with_hasher(hash),
+            horizon: started + CLOCK_TOLERANCE,
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.known.len()
     }
 
+    #[inline]
     pub(crate) fn get_mut(&mut self, id: &SaltId) -> Option<&mut Known> {
         self.known.get_mut(id)
     }
 
-    /// Adds a salt after a packet with this number. `all_before` says whether earlier numbers count
-    /// as seen. Returns `false` if there is no room.
+    /// Whether no packet under an unknown salt can have been accepted before, or be an old one.
+    pub(crate) fn is_fresh(&self, now: WallTime, salt: Salt) -> bool {
+        salt.time() > self.horizon && salt.is_young(now)
+    }
+
+    /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns `false`
+    /// if there is no room.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,
-        id: SaltId,
-        traffic: Traffic,
-        number: u64,
+        sealed: &Sealed,
+        keys: impl FnOnce() -> (GateKey, Option<Traffic>),
         all_before: bool,
     ) -> bool {
-        self.forget(now);
-        let client = id.0.client.map(|client| client.number);
-        let of_key = client.map(|client| self.of_key.entry(client).or_default());
-        if self.known.len() >= SALTS_MAX || of_key.as_ref().is_some_and(|count| **count >= SALTS_PER_KEY_MAX) {
+        let Sealed { seal, name, .. } = sealed;
+        let is_client = name.purpose == Purpose::Request;
+        let (owner, limit) = if is_client {
+            (Some((name.purpose, name.number())), CLIENT_SALTS_MAX.saturating_sub(self.len()))
+        } else if all_before || seal.salt().is_young(now) {
+            (Some((name.purpose, 0)), OTHER_SALTS_MAX)
+        } else {
+            (None, OLD_SALTS_MAX)
+        };
+        if self.counts.get(&owner).copied().unwrap_or(0) >= limit {
             return false;
         }
-        of_key.into_iter().for_each(|count| *count += 1);
-        let mut window = Window::new(if id.0.purpose == Purpose::Request { CLIENT_WINDOW } else { NODE_WINDOW });
+        *self.counts.entry(owner).or_default() += 1;
+        let mut window = Window::new(if is_client { CLIENT_WINDOW } else { NODE_WINDOW });
         if all_before {
-            window.skip_to(number);
+            window.skip_to(seal.number().into());
         } else {
-            window.insert(number);
+            window.insert(seal.number().into());
         }
-        self.known.insert(id, Known { traffic, window });
-        self.by_age.push_back((now, id));
+        let (gate, traffic) = keys();
+        self.known.insert(seal.salt_id(), Known { gate, traffic, window, source: None });
+        self.by_age.push_back((now, seal.salt_id(), seal.salt(), owner));
         true
     }
 
-    fn forget(&mut self, now: WallTime) {
-        while let Some((since, id)) = self.by_age.front().copied()
-            && now.saturating_sub(since) > FORGET_AFTER.as_micros() as u64
+    /// Removes the salts that their senders have replaced by now.
+    #[inline]
+    pub(crate) fn forget(&mut self, now: WallTime) {
+        while let Some(&(since, id, salt, owner)) = self.by_age.front()
+            && now.abs_diff(since) > FORGET_AFTER
         {
             self.by_age.pop_front();
             self.known.remove(&id);
-            if let Some(client) = id.0.client
-                && let Some(count) = self.of_key.get_mut(&client.number)
-            {
-                *count -= 1;
-                if *count == 0 {
-                    self.of_key.remove(&client.number);
-                }
+            // Only packets that need no proof can have had a later time.
+            self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
+            match self.counts.get_mut(&owner) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => _ = self.counts.remove(&owner),
             }
         }
     }

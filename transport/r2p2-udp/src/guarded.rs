@@ -4,9 +4,10 @@ use std::io;
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2_seal::{Guard, WallTime};
+use r2p2_seal::{Batch, Guard, WallTime};
 
 use crate::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use crate::random;
 
 /// Datapath that seals and opens all datagrams of another one. Without a guard, it changes nothing.
 ///
@@ -39,6 +40,11 @@ impl<D: Datapath> Guarded<D> {
     pub fn guard(&self) -> Option<&Guard> {
         self.guard.as_deref()
     }
+
+    /// Returns the guard for modification, if there is one.
+    pub fn guard_mut(&mut self) -> Option<&mut Guard> {
+        self.guard.as_deref_mut()
+    }
 }
 
 impl<D: Datapath> Datapath for Guarded<D> {
@@ -52,17 +58,18 @@ impl<D: Datapath> Datapath for Guarded<D> {
         let Some(guard) = self.guard.as_mut().filter(|_| batch.len() > first) else { return Ok(taken) };
         let now = wall_time();
         batch.filter(first, |socket, from, bytes| guard.open(now, socket.0, from, bytes));
-        while let Some((socket, to, packet)) = guard.poll_control() {
-            self.control.push(SocketId(socket), to, packet);
-        }
-        if !self.control.is_empty() {
+        if guard.has_control() {
+            let together = Batch { now, random: random::draw() };
+            while let Some((socket, to, packet)) = guard.poll_control(together) {
+                self.control.push(SocketId(socket), to, packet);
+            }
             self.inner.transmit(&mut self.control)?;
         }
         Ok(taken)
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        if let Some(guard) = &mut self.guard {
+        if let Some(guard) = self.guard.as_mut().filter(|_| !batch.is_empty()) {
             seal(guard, batch);
         }
         self.inner.transmit(batch)
@@ -80,16 +87,16 @@ impl<D: Datapath> Datapath for Guarded<D> {
 /// Seals all datagrams. Adjacent datagrams with the same payload stay equal, so that the kernel can
 /// send them as before, and the work is done once.
 fn seal(guard: &mut Guard, batch: &mut TransmitBatch) {
-    let now = wall_time();
+    let together = Batch { now: wall_time(), random: random::draw() };
     let datagrams = batch.datagrams_mut();
     let mut first = 0;
     while let Some(one) = datagrams.get(first) {
         let same = |packet: &Bytes| (packet.as_ptr(), packet.len()) == (one.packet.as_ptr(), one.packet.len());
         let count = datagrams[first..].iter().take_while(|other| same(&other.packet)).count();
-        let sealed = guard.seal(now, one.socket.0, one.to, &one.packet, count > 1);
-        for datagram in &mut datagrams[first..first + count] {
-            // An empty payload marks what cannot be sent. No packet is empty.
-            datagram.packet = sealed.clone().unwrap_or_default();
+        let sealed = guard.seal(together, one.socket.0, one.to, &one.packet, count > 1);
+        // An empty payload marks what cannot be sent. No packet is empty.
+        for (datagram, packet) in datagrams[first..].iter_mut().zip(std::iter::repeat_n(sealed, count)) {
+            datagram.packet = packet.unwrap_or_default();
         }
         first += count;
     }

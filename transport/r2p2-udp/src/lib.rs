@@ -8,6 +8,7 @@ pub mod fault;
 mod guarded;
 mod losses;
 mod poller;
+mod random;
 mod raw;
 mod runs;
 mod sender;
@@ -23,6 +24,7 @@ pub use datapath::{
     Wake,
 };
 pub use guarded::{Guarded, wall_time};
+pub use random::random_bytes;
 pub use raw::{raw_socket, write_datagram};
 pub use sender::Sender;
 pub use socket::{BufferSizes, SetupError, SocketOptions};

@@ -42,6 +42,8 @@ struct Member {
     address: Address,
     matched: LogIndex,
     applied: LogIndex,
+    /// Tag of the acknowledgement of `matched`.
+    tag: u64,
     /// Acknowledgement of entries beyond the known end of the leader's log, and its arrival time.
     early: Option<(AppendAck, Instant)>,
 }
@@ -78,6 +80,7 @@ impl Arming {
             address: member.address,
             matched: 0,
             applied: 0,
+            tag: 0,
             early: None,
         });
         Self {
@@ -131,7 +134,7 @@ impl Arming {
         if let Some(member) = self.members.iter_mut().find(|member| member.id == leader)
             && persisted > member.matched
         {
-            member.matched = persisted;
+            (member.matched, member.tag) = (persisted, 0);
             // This needs no message by itself, because only the leader would learn something, and
             // it knows its own log.
         }
@@ -193,7 +196,12 @@ impl Arming {
         }
         self.risen = false;
         self.forward_at = None;
-        let figures = |member: &Member| Figures { id: member.id, matched: member.matched, applied: member.applied };
+        let figures = |member: &Member| Figures {
+            id: member.id,
+            matched: member.matched,
+            applied: member.applied,
+            tag: member.tag,
+        };
         Some(AggCommit {
             arm: self.id,
             epoch: self.epoch,
@@ -261,7 +269,9 @@ impl Member {
     /// Applies an acknowledgement and returns whether it changes anything.
     fn take(&mut self, ack: &AppendAck) -> bool {
         let is_new = ack.matched > self.matched || ack.applied > self.applied;
-        self.matched = self.matched.max(ack.matched);
+        if ack.matched >= self.matched {
+            (self.matched, self.tag) = (ack.matched, ack.tag);
+        }
         self.applied = self.applied.max(ack.applied);
         is_new
     }

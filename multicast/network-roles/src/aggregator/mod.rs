@@ -58,12 +58,12 @@ use std::time::Duration;
 use arming::{Arming, Refused};
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{Extensions, HEADER_LEN, Header, MessageType, PAYLOAD_MAX, Packet, Policy};
+use r2p2::wire::{Extensions, HEADER_LEN, MessageType, PAYLOAD_MAX, Policy};
 use r2p2::{Address, Instant};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use crate::message::{
-    AggCommit, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope, MessageError, Seen, Writer, kind,
+    AggCommit, AppendAck, AppendHead, Arm, ArmMember, Armed, Envelope, MessageError, Seen, Writer, kind, whole_message,
 };
 use crate::{Output, Role, To};
 pub use counters::{Counters, Gauges};
@@ -166,7 +166,7 @@ impl Aggregator {
     }
 
     fn receive(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        let Some(body) = whole_message(packet) else {
+        let Some((_, body)) = whole_message(packet) else {
             self.counters.packets_malformed += 1;
             return;
         };
@@ -376,15 +376,6 @@ impl Aggregator {
 
 /// Sender in the messages of an aggregator, which is not a member.
 const NOBODY: MemberId = MemberId::new(NodeId::NONE, Incarnation(0));
-
-/// Returns the internal message in a datagram, or `None` if the message has several packets or the
-/// datagram is malformed.
-fn whole_message(packet: &[u8]) -> Option<&[u8]> {
-    let view = Packet::new_checked(packet).ok()?;
-    let header = Header::parse(&view).ok()?;
-    let is_whole = header.kind == MessageType::RaftMessage && header.first && header.last;
-    is_whole.then(|| &packet[packet.len() - view.payload().len()..])
-}
 
 /// Returns the id of the `count`th arming of a process, which is never 0. Ids of one process differ
 /// for different counts. Ids of two processes are equal only with a negligible probability.

@@ -299,7 +299,7 @@ fn without_multicast_every_member_gets_a_copy() {
         panic!("the Append must be forwarded")
     };
     assert_eq!(to.addresses(), [address(2), address(3)]);
-    let body = whole_message(&packet).expect("the message has one packet");
+    let (_, body) = whole_message(&packet).expect("the message has one packet");
     let (head, seen) = Seen::parse(body).expect("the message is valid");
     assert!(head == envelope(1) && matches!(seen, Seen::Append(head) if head.last() == 20));
     let (to, ..) = harness.next_output().expect("two of three have acknowledged");
@@ -430,7 +430,7 @@ impl Harness {
     fn next_armed(&mut self) -> Option<Armed> {
         let Output::Send { to, packet } = self.core.poll_output(self.now) else { return None };
         assert_eq!(to.addresses().len(), 1);
-        let body = whole_message(&packet).expect("the message has one packet");
+        let (_, body) = whole_message(&packet).expect("the message has one packet");
         let mut from = Reader::new(body);
         let (_, kind) = Envelope::parse(&mut from).expect("the envelope is valid");
         assert_eq!(kind, kind::ARMED);
@@ -465,7 +465,7 @@ impl Harness {
 
     fn next_output(&mut self) -> Option<(To, Envelope, AggCommit)> {
         let Output::Send { to, packet } = self.core.poll_output(self.now) else { return None };
-        let body = whole_message(&packet).expect("the message has one packet");
+        let (_, body) = whole_message(&packet).expect("the message has one packet");
         let mut from = Reader::new(body);
         let (envelope, kind) = Envelope::parse(&mut from).expect("the envelope is valid");
         assert_eq!(kind, kind::AGG_COMMIT);

@@ -46,7 +46,7 @@ use std::time::Duration;
 
 use r2p2::reassembly::COPY_AGE_MAX;
 use r2p2::wire::{Header, MessageType, Nodes, Packet, ParseError, Policy};
-use r2p2::{Address, Forwarder, Instant};
+use r2p2::{Address, Forwarder, Instant, Shares};
 
 use crate::credit::{Credits, ExpiringMap, RpcId};
 use crate::{Output, Role, To};
@@ -68,16 +68,21 @@ const SLACK: Duration = Duration::from_millis(1);
 pub struct Gateway {
     config: GatewayConfig,
     directory: Directory,
-    credits: Credits<Operation>,
+    credits: Credits<Owned>,
+    /// Number of credits of each client key.
+    shares: Shares,
     /// Admitted operations that are still remembered.
-    admitted: ExpiringMap<Operation, Admitted>,
+    admitted: ExpiringMap<Owned, Admitted>,
     /// Recently refused multi-packet messages.
-    refused: ExpiringMap<Operation, ()>,
+    refused: ExpiringMap<Owned, ()>,
     pace: Option<Pace>,
     forwarder: Forwarder,
     outputs: VecDeque<Output>,
     counters: GatewayCounters,
 }
+
+/// An operation with the number of its client's key. Another client may name the same session.
+type Owned = (u32, Operation);
 
 /// Identity of a client's operation, the same for all its retransmissions.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -107,6 +112,7 @@ impl Gateway {
         let config = config.sanitized();
         Self {
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed),
+            shares: Shares::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),
             refused: ExpiringMap::new(COPY_AGE_MAX, REFUSED_MAX, seed),
             pace: config.delay_target.map(|target| Pace::new(target, config.in_flight_max)),
@@ -178,7 +184,8 @@ impl Role for Gateway {
         while !mutated!(GatewayKeepsCredit)
             && let Some((_, held)) = self.credits.pop_expired(now)
         {
-            if let Operation::Plain(_) = held.owner {
+            self.shares.remove(held.owner.0, 1);
+            if let Operation::Plain(_) = held.owner.1 {
                 self.admitted.remove(&held.owner);
             }
         }
@@ -233,13 +240,14 @@ impl Gateway {
             Some(opening) => Operation::Opening { client: from, nonce: opening.seq },
             None => Operation::Plain(rpc),
         };
+        let operation = (header.extensions.key.map_or(0, |key| key.number), operation);
         let known = self.admitted.get(&operation).copied().filter(|_| !mutated!(GatewayForgetsAdmitted));
         if let Some(Admitted { answered }) = known {
             self.counters.packets_of_known_requests += 1;
             // The credit returned at its deadline, so the group may not know the operation yet and
             // will execute it now.
-            if !answered && self.credits.get(&rpc).is_none() && self.credits.out() < self.limit() {
-                self.counters.credits_charged_again += u64::from(self.credits.charge(now, rpc, operation));
+            if !answered && self.credits.get(&rpc).is_none() && self.shares.admits(operation.0, 1, self.limit()) {
+                self.counters.credits_charged_again += u64::from(self.charge(now, rpc, operation));
             }
         } else if self.refused.get(&operation).is_some() && !mutated!(GatewayTearsMessages) {
             self.counters.packets_after_refusal += 1;
@@ -267,17 +275,22 @@ impl Gateway {
 
     /// Gives a request a credit and remembers its operation. Returns `false` if no credit is
     /// available.
-    fn admit(&mut self, now: Instant, rpc: RpcId, operation: Operation) -> bool {
+    fn admit(&mut self, now: Instant, rpc: RpcId, operation: Owned) -> bool {
         // A credit of the same RPC id belongs to an earlier operation, for which the client no
         // longer waits.
-        let takes_over = self.credits.get(&rpc).is_some();
+        let replaced = self.credits.get(&rpc).map(|held| held.owner.0);
+        let takes_over = replaced.is_some();
         let out = self.credits.out() - usize::from(takes_over);
         let limit = self.limit();
+        let is_full = !self.shares.admits(operation.0, usize::from(!takes_over), limit);
         if let Some(pace) = &mut self.pace {
-            pace.wanted(now, out >= limit);
+            pace.wanted(now, is_full);
         }
-        if out + usize::from(mutated!(GatewayRefusesEarly)) >= limit || !self.credits.charge(now, rpc, operation) {
+        if is_full || mutated!(GatewayRefusesEarly) && out + 1 >= limit || !self.charge(now, rpc, operation) {
             return false;
+        }
+        if let Some(key) = replaced {
+            self.shares.remove(key, 1);
         }
         self.counters.requests_admitted += 1;
         if self.admitted.is_full() {
@@ -286,6 +299,12 @@ impl Gateway {
         }
         _ = self.admitted.insert(now, operation, Admitted { answered: false });
         true
+    }
+
+    fn charge(&mut self, now: Instant, rpc: RpcId, operation: Owned) -> bool {
+        let is_charged = self.credits.charge(now, rpc, operation);
+        self.shares.add(operation.0, usize::from(is_charged));
+        is_charged
     }
 
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
@@ -298,10 +317,11 @@ impl Gateway {
             Ok(Some(nodes)) => return self.update_nodes(now, &nodes),
             Err(error) => return self.reject(error),
         }
-        let Self { credits, admitted, pace, .. } = self;
+        let Self { shares, credits, admitted, pace, .. } = self;
         let unknown = credits.counters().feedback_ignored_without_credit;
         credits.feedback(from, packet, |_| true, &mut |_, held| {
-            if let Operation::Plain(_) = held.owner {
+            shares.remove(held.owner.0, 1);
+            if let Operation::Plain(_) = held.owner.1 {
                 admitted.remove(&held.owner);
             } else if let Some(admitted) = admitted.get_mut(&held.owner) {
                 admitted.answered = true;
@@ -311,7 +331,7 @@ impl Gateway {
             }
         });
         if mutated!(GatewayMintsCredit) && credits.counters().feedback_ignored_without_credit > unknown {
-            _ = credits.pop_expired(Instant::FAR_FUTURE);
+            credits.pop_expired(Instant::FAR_FUTURE).inspect(|(_, held)| shares.remove(held.owner.0, 1));
         }
     }
 

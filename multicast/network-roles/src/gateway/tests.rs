@@ -92,6 +92,23 @@ fn feedback(number: u8, rid: u16) -> Feedback {
 }
 
 #[test]
+fn a_greedy_key_leaves_credits_for_others() {
+    let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 80, ..GatewayConfig::default() }, 1);
+    for (number, seqs, in_flight) in [(2, 0..1, 1), (3, 0..200, 70), (2, 1..5, 74)] {
+        for seq in seqs {
+            let session = Some(Session { client: 1, seq, first_unacked: 0 });
+            let key = Some(r2p2::wire::ClientKey { number, rights: 0 });
+            let extensions = Extensions { session, key, ..Extensions::default() };
+            let head =
+                MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: seq as u16, extensions };
+            let from = Address::v4(Ipv4Addr::LOCALHOST, number as u16);
+            write_packets(&head, b"", 1400, &mut |packet| gateway.handle_packet(Instant::ZERO, from, &packet)).unwrap();
+        }
+        assert_eq!(gateway.in_flight(), in_flight);
+    }
+}
+
+#[test]
 fn requests_in_flight_at_the_limit_and_one_past_it() {
     let mut gateway = gateway();
     for rid in 0..3 {

@@ -20,6 +20,9 @@ pub struct AppendAck {
     /// Epoch of the latest membership in the sender's log, committed or not, if there is an arm id.
     /// The acknowledgement counts only for this membership. 0 without an arm id.
     pub epoch: u64,
+    /// With an arm id, proves to other members that the sender has acknowledged `matched`. The aggregator
+    /// repeats it, and cannot compute it. 0 without an arm id, and without keys.
+    pub tag: u64,
     /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm id.
     pub clock: u64,
     /// Version of the node's service.
@@ -53,6 +56,9 @@ impl AppendAck {
         }
         to.u32(self.version);
         to.u64(if self.arm != 0 { self.epoch } else { self.clock });
+        if self.arm != 0 {
+            to.u64(self.tag);
+        }
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
                 to.u64(number);
@@ -77,6 +83,7 @@ impl AppendAck {
             commit: from.number()?,
             arm: from.u64()?,
             epoch: 0,
+            tag: 0,
             clock: 0,
             version: from.u32()?,
             heartbeat,
@@ -87,7 +94,7 @@ impl AppendAck {
             if heartbeat || rejects {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
-            ack.epoch = from.u64()?;
+            (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
         } else {
             ack.clock = from.u64()?;
         }

@@ -70,13 +70,15 @@ pub struct Figures {
     pub matched: LogIndex,
     /// Highest applied index. For the leader it is 0 until the leader states it.
     pub applied: LogIndex,
+    /// [Tag](super::AppendAck::tag) of the acknowledgement of `matched`; 0 if there was none.
+    pub tag: u64,
 }
 
 /// Length of a member in an Arm, in bytes.
 const ARM_MEMBER_LEN: usize = 36;
 
 /// Length of a member in an AggCommit, in bytes.
-const FIGURES_LEN: usize = 24;
+const FIGURES_LEN: usize = 32;
 
 impl Arm {
     /// Writes the fields.
@@ -157,6 +159,7 @@ impl AggCommit {
             to.u32(figures.id.incarnation().0);
             to.u64(figures.matched);
             to.u64(figures.applied);
+            to.u64(figures.tag);
         }
     }
 
@@ -174,7 +177,7 @@ impl AggCommit {
                 return Err(MessageError::BadValue("reserved field"));
             }
             let id = MemberId::new(node, Incarnation(from.u32()?));
-            members.push(Figures { id, matched: from.number()?, applied: from.number()? });
+            members.push(Figures { id, matched: from.number()?, applied: from.number()?, tag: from.u64()? });
         }
         Ok(Self { arm, epoch, commit, members })
     }

@@ -10,11 +10,14 @@
 mod acknowledgement;
 mod append;
 mod arming;
+mod audience;
 mod codec;
 
 pub use acknowledgement::{AppendAck, Reject};
 pub use append::{APPEND_LEN, AppendHead};
 pub use arming::{AggCommit, Arm, ArmMember, Armed, Figures, MEMBERS_MAX};
+pub(crate) use audience::whole_message;
+pub use audience::{is_for_aggregator, may_come_from_aggregator};
 pub use codec::{MessageError, Reader, Writer};
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};

@@ -57,7 +57,8 @@ fn member_count_at_the_limit_and_one_past_it() {
         let arm = Arm { request: 1, epoch: 1, first: 1, members };
         let bytes = emit(kind::ARM, |to| arm.emit(to));
         assert_eq!(Seen::parse(&bytes).is_ok(), good, "{count}");
-        let members = (1..=count as u16).map(|node| Figures { id: member(node), matched: 1, applied: 1 }).collect();
+        let members =
+            (1..=count as u16).map(|node| Figures { id: member(node), matched: 1, applied: 1, tag: 7 }).collect();
         let commit = AggCommit { arm: 1, epoch: 1, commit: 1, members };
         let mut to = Writer::with_capacity(0);
         commit.emit(&mut to);
@@ -184,6 +185,7 @@ fn any_commit() -> impl Strategy<Value = AggCommit> {
     let number = || 0..NUMBER_MAX;
     let figures =
         (1..=NodeId::MAX, any::<u32>(), number(), number()).prop_map(|(node, incarnation, matched, applied)| Figures {
+            tag: !matched,
             id: MemberId::new(NodeId(node), Incarnation(incarnation)),
             matched,
             applied,
@@ -207,6 +209,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
             let clock = if arm == 0 { matched } else { 0 };
             let (version, of_copy) = (7, heartbeat && matched > applied);
             Seen::AppendAck(AppendAck {
+                tag: arm.rotate_left(7),
                 matched,
                 applied,
                 commit,

@@ -56,6 +56,13 @@ pub enum AdminCommand {
         /// Index of the entry.
         index: LogIndex,
     },
+    /// Revoke the key of a client, and end its sessions.
+    Revoke {
+        /// Number of the key.
+        key: u32,
+        /// Accept the key again instead.
+        undo: bool,
+    },
     /// Take a snapshot of the present state.
     Snapshot,
     /// List the node's snapshots. The answer is a [`SnapshotsReport`](super::SnapshotsReport).
@@ -86,6 +93,7 @@ impl AdminCommand {
             Self::Transfer { .. } => "transfer",
             Self::Set { .. } => "set",
             Self::Skip { .. } => "skip",
+            Self::Revoke { .. } => "revoke",
             Self::Snapshot => "snapshot",
             Self::Snapshots => "snapshots",
             Self::Chunk { .. } => "chunk",
@@ -110,6 +118,7 @@ impl AdminCommand {
             Self::Transfer { to } => Arguments::Transfer(NodeMessage { node: to.map_or(0, |to| to.0.into()) }),
             Self::Set { ref name, value } => Arguments::Set(SetMessage { name: name.clone(), value }),
             Self::Skip { index } => Arguments::Skip(SkipMessage { index }),
+            Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot => Arguments::Snapshot(NoArguments {}),
             Self::Chunk { id, number } => Arguments::Chunk(ChunkMessage { id, number }),
             Self::Recover { node } => Arguments::Recover(NodeMessage { node: node.0.into() }),
@@ -154,6 +163,7 @@ impl AdminCommand {
             Arguments::Transfer(node) => Self::Transfer { to: Some(node_id(node.node)?) },
             Arguments::Set(SetMessage { name, value }) => Self::Set { name, value },
             Arguments::Skip(SkipMessage { index }) => Self::Skip { index },
+            Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
             Arguments::Chunk(ChunkMessage { id, number }) => Self::Chunk { id, number },
             Arguments::Recover(node) => Self::Recover { node: node_id(node.node)? },
@@ -224,7 +234,7 @@ struct CommandMessage {
     /// Allows a node that does not know the command to name it in its refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15")]
     arguments: Option<Arguments>,
 }
 
@@ -246,6 +256,16 @@ enum Arguments {
     Set(SetMessage),
     #[prost(message, tag = "10")]
     Skip(SkipMessage),
+    #[prost(message, tag = "15")]
+    Revoke(RevokeMessage),
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct RevokeMessage {
+    #[prost(fixed32, tag = "1")]
+    key: u32,
+    #[prost(bool, tag = "2")]
+    undo: bool,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -339,6 +359,7 @@ mod tests {
             AdminCommand::Chunk { id: u64::MAX, number: 7 },
             AdminCommand::Set { name: "limits.sessions_max".into(), value: 9 },
             AdminCommand::Skip { index: 12 },
+            AdminCommand::Revoke { key: u32::MAX, undo: true },
         ]
     }
 

@@ -339,6 +339,7 @@ impl<S: StateMachine> Applier<S> {
                 if !mutated!(SettingsOfConfig) {
                     self.sessions.set_limits(settings.sessions);
                 }
+                settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
                 self.adopt(settings);
                 self.close_sessions(index, time, entry)?;
                 Effect::Settings
@@ -470,7 +471,10 @@ impl<S: StateMachine> Applier<S> {
     /// Executes and answers a read that has no log entry of its own, on the present state.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
         let index = self.applied;
-        let client = request.session.map(|session| ClientId(session.client));
+        // The session table has not checked this request, and the service may decide by the client.
+        let owner = |session: &Session| self.sessions.owner(session.client).map_or(0, |(_, key)| key);
+        let client =
+            request.session.filter(|session| owner(session) == request.key).map(|session| ClientId(session.client));
         let context = self.context(index, self.sessions.time(), client);
         self.reply.clear();
         let status = self.query(&context, body);

@@ -198,6 +198,7 @@ fn any_message() -> impl Strategy<Value = Message> {
             let of_copy = heartbeat && matched > applied;
             let version = 7;
             Message::AppendAck(AppendAck {
+                tag: arm.rotate_left(7),
                 matched,
                 applied,
                 commit,
@@ -259,6 +260,7 @@ fn any_message() -> impl Strategy<Value = Message> {
 fn any_of_aggregator() -> impl Strategy<Value = Message> {
     let number = || 0..NUMBER_MAX;
     let figures = (1..=NodeId::MAX, number(), number()).prop_map(|(node, matched, applied)| Figures {
+        tag: !matched,
         id: MemberId::new(NodeId(node), Incarnation(1)),
         matched,
         applied,

@@ -18,6 +18,11 @@ impl Node {
     pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<AdminCommand> {
         let may_operate = request.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
         let reply = match AdminCommand::decode(&request.body) {
+            _ if request.key.is_some_and(|key| self.is_revoked(key.number)) => {
+                self.counters.requests_refused_revoked += 1;
+                AdminReply::refused(RefusalReason::Forbidden, "this key is revoked; ask an operator for a new one")
+                    .encode()
+            }
             Ok(command) if command != AdminCommand::Members && !may_operate => {
                 self.counters.admin_requests_forbidden += 1;
                 let why = "this key has no right to operate the cluster; use the key file of the cluster";
@@ -82,6 +87,7 @@ impl Node {
                 if to.is_some() && to == leader { Ok(None) } else { self.request_transfer(now, to).map(|()| None) }
             }
             AdminCommand::Set { ref name, value } => self.change_setting(now, name, value).map(|()| None),
+            AdminCommand::Revoke { key, undo } => self.revoke(now, key, undo).map(|()| None),
             AdminCommand::Skip { index } => self.skip_entry(now, index).map(|()| None),
             AdminCommand::Recover { node } if node == self.config.me.node() => {
                 let has_recovered = self.leading.is_some() && self.membership().members.len() == 1;

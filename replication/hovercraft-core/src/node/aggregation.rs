@@ -319,7 +319,8 @@ impl Node {
             return;
         }
         aggregation.persisted_told = persisted;
-        let ack = AppendAck { matched: persisted, applied, commit, arm, epoch, version, ..AppendAck::default() };
+        let tag = self.ack_tag(self.config.me, arm, persisted).unwrap_or(0);
+        let ack = AppendAck { matched: persisted, applied, commit, arm, epoch, tag, version, ..AppendAck::default() };
         self.counters.persisted_indexes_sent += 1;
         self.send_to_aggregator(&Message::AppendAck(ack));
     }
@@ -338,7 +339,8 @@ impl Node {
         if !self.following.fold(ack.matched, ack.applied) && ack.heartbeat {
             return false;
         }
-        let ack = AppendAck { arm, epoch, clock: 0, heartbeat: false, ..*ack };
+        let tag = self.ack_tag(self.config.me, arm, ack.matched).unwrap_or(0);
+        let ack = AppendAck { arm, epoch, tag, clock: 0, heartbeat: false, ..*ack };
         self.counters.acks_sent_to_aggregator += 1;
         self.send_to_aggregator(&Message::AppendAck(ack));
         true
@@ -391,7 +393,9 @@ impl Node {
             return;
         }
         self.counters.agg_commits_received += 1;
-        aggregation.announce(now, commit.commit.min(last), &timing);
+        if !self.config.has_keys() {
+            aggregation.announce(now, commit.commit.min(last), &timing);
+        }
         for member in &commit.members {
             if member.id == self.config.me {
                 continue;
@@ -400,10 +404,19 @@ impl Node {
                 self.counters.agg_commit_indexes_ignored_beyond_log += 1;
                 continue;
             }
+            let known = self.leading.as_ref().and_then(|leading| leading.aggregation.figures.get(&member.id));
+            if member.matched > known.map_or(0, |known| known.0) && !self.is_genuine(commit.arm, member) {
+                self.counters.agg_commit_indexes_ignored_unproved += 1;
+                continue;
+            }
             let Some(leading) = &mut self.leading else { return };
             if leading.aggregation.raise_figures(member.id, member.matched, member.applied) || is_unchecked {
                 self.count_folded_ack(now, member.id, member.matched, member.applied);
             }
+        }
+        // An aggregator that announces more than it proves counts as late, so the leader does without it.
+        if let Some(leading) = self.leading.as_mut().filter(|_| self.config.has_keys()) {
+            leading.aggregation.announce(now, commit.commit.min(self.consensus.commit()), &timing);
         }
     }
 
@@ -423,7 +436,11 @@ impl Node {
         if mutated!(AggCommitUnverified) {
             self.consensus.commit_unverified(commit.commit);
         }
-        self.take_notice(commit.commit);
+        if self.is_proved(commit) {
+            self.take_notice(commit.commit);
+        } else {
+            self.counters.agg_commit_indexes_ignored_unproved += 1;
+        }
     }
 
     /// The address that counts as the sender of a message. Of an armed Append that the aggregator

@@ -30,6 +30,8 @@ r2p2::counters! {
     requests_refused_invalid_session,
     /// Writes of clients whose key permits only reads.
     requests_forbidden,
+    /// Requests under a revoked key.
+    requests_refused_revoked,
     /// Updates of sessions received by the leader: keep-alives, acknowledgements, and ends.
     session_updates_received,
     /// Updates of sessions ignored because this node does not lead.
@@ -115,6 +117,8 @@ r2p2::counters! {
     agg_commits_ignored_other_epoch,
     /// Numbers of a member in an AggCommit that go beyond the leader's log, ignored.
     agg_commit_indexes_ignored_beyond_log,
+    /// Indexes in AggCommits that their tags did not prove. A few overtake the Append that proves them.
+    agg_commit_indexes_ignored_unproved,
     /// Times that a leader told the aggregator its persisted index without an Append.
     persisted_indexes_sent,
     /// Heartbeats sent.

@@ -72,6 +72,7 @@
 //! | `feedback`, `status`, `queues`, `counters` | reports to gateways, routers and operators |
 //! | `restore` | the state after a restart |
 
+mod ack_tags;
 mod admin;
 mod aggregation;
 mod bodies;
@@ -100,6 +101,7 @@ mod raft_output;
 mod reads;
 mod requests;
 mod restore;
+mod revocation;
 mod roster;
 mod settings;
 mod snapshots;

@@ -34,6 +34,8 @@ pub(super) struct Outbox {
     stored: u64,
     /// Maximum UDP payload between nodes, in bytes.
     packet_max: usize,
+    /// Key of the digests that protect Appends from the aggregator.
+    digest_key: Option<r2p2::DigestKey>,
     /// R2P2 request id of the last message to other nodes.
     rid: u16,
     /// Whether work for the applier is dropped.
@@ -51,6 +53,7 @@ impl Outbox {
             process: config.process(),
             stored: 0,
             packet_max: config.limits.packet_max,
+            digest_key: config.has_keys().then_some(config.digest_key),
             rid: 0,
             withholds_work: false,
         }
@@ -112,11 +115,12 @@ impl Outbox {
         };
         let body = message.emit(&envelope);
         self.rid = self.rid.wrapping_add(1);
+        let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
         let head = MessageHead {
             kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
             rid: self.rid,
-            extensions: Extensions::default(),
+            extensions: Extensions { digest: key.map(|key| r2p2::digest(&key, None, &body)), ..Extensions::default() },
         };
         let outputs = &mut self.outputs;
         let written = write_packets(&head, &body, self.packet_max, &mut |packet| {
@@ -140,7 +144,8 @@ impl Outbox {
     /// Answers a request about the node or its group.
     pub(super) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
         let key = request.key.and_then(|key| ClientKey::of_answer(key.number));
-        let extensions = Extensions { admin: true, epoch: Some(epoch), key, ..Extensions::default() };
+        let extensions =
+            Extensions { admin: true, epoch: Some(epoch), key, entry_index: request.nonce, ..Extensions::default() };
         self.write_response(request.from, request.rid, extensions, body, self.packet_max.min(CLIENT_PACKET_MAX));
     }
 

@@ -118,6 +118,11 @@ impl Node {
             self.advance(now);
             return;
         }
+        if envelope.from.node() == NodeId::NONE {
+            // The message of an aggregator, from another address. It must not count as that of a node.
+            self.counters.peer_messages_ignored_unknown_sender += 1;
+            return;
+        }
         if is_stranger {
             self.handle_stranger(from, &envelope, &message);
             self.advance(now);

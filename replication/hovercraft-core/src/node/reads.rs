@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::Instant;
+use r2p2::{Instant, Shares};
 
 use super::Node;
 use crate::applier::Work;
@@ -44,9 +44,9 @@ pub(super) struct DirectReads {
     /// Reads that the applier was given.
     dispatched: VecDeque<Dispatched>,
     /// Number of reads in all four states.
-    len: usize,
+    counts: Shares,
     /// Bytes of their bodies.
-    bytes: usize,
+    bytes: Shares,
     /// Number of the last question.
     number: u64,
     /// On a leader: the last question of each follower, until it is answered.
@@ -81,11 +81,11 @@ struct Placed {
     reads: Vec<Read>,
 }
 
-/// Reads that the applier executes behind the entry `behind`, so before any later entry.
+/// A read that the applier executes behind the entry `behind`, so before any later entry.
 #[derive(Debug)]
 struct Dispatched {
     behind: LogIndex,
-    len: usize,
+    key: u32,
     bytes: usize,
 }
 
@@ -106,17 +106,18 @@ impl DirectReads {
     }
 
     /// The number of reads, and its maximum.
-    pub(super) const fn fill(&self) -> (usize, usize) {
-        (self.len, READS_MAX)
+    pub(super) fn fill(&self) -> (usize, usize) {
+        (self.counts.total(), READS_MAX)
     }
 
     /// Adds a read. Returns false if there is no room.
     fn add(&mut self, read: Read, bytes_max: usize) -> bool {
-        let bytes = self.bytes + read.body.len();
-        if self.len >= READS_MAX || bytes > bytes_max {
+        let (key, bytes) = (read.request.key, read.body.len());
+        if !self.counts.admits(key, 1, READS_MAX) || !self.bytes.admits(key, bytes, bytes_max) {
             return false;
         }
-        (self.len, self.bytes) = (self.len + 1, bytes);
+        self.counts.add(key, 1);
+        self.bytes.add(key, bytes);
         self.fresh.push(read);
         true
     }
@@ -127,17 +128,13 @@ impl DirectReads {
         }
     }
 
-    fn subtract(&mut self, len: usize, bytes: usize) {
-        self.len -= len;
-        self.bytes -= bytes;
-    }
-
     /// Removes the reads that were executed before the entry `applied`.
     fn executed(&mut self, applied: LogIndex) {
-        while let Some(&Dispatched { behind, len, bytes }) = self.dispatched.front()
+        while let Some(&Dispatched { behind, key, bytes }) = self.dispatched.front()
             && behind < applied
         {
-            self.subtract(len, bytes);
+            self.counts.remove(key, 1);
+            self.bytes.remove(key, bytes);
             self.dispatched.pop_front();
         }
     }
@@ -145,11 +142,11 @@ impl DirectReads {
     /// Removes the reads that came before `oldest` and that the applier was not given. Their
     /// clients have asked all nodes by now.
     fn expire(&mut self, oldest: Instant) {
-        let (mut len, mut bytes) = (0, 0);
         let mut is_young = |read: &Read| {
             let is_young = read.at >= oldest;
             if !is_young {
-                (len, bytes) = (len + 1, bytes + read.body.len());
+                self.counts.remove(read.request.key, 1);
+                self.bytes.remove(read.request.key, read.body.len());
             }
             is_young
         };
@@ -158,7 +155,6 @@ impl DirectReads {
         self.placed.iter_mut().for_each(|placed| placed.reads.retain(&mut is_young));
         self.asked.retain(|asked| !asked.reads.is_empty());
         self.placed.retain(|placed| !placed.reads.is_empty());
-        self.subtract(len, bytes);
     }
 }
 
@@ -283,9 +279,8 @@ impl Node {
                 self.reads.fresh.extend(placed.reads);
                 continue;
             }
-            let (len, bytes) = (placed.reads.len(), placed.reads.iter().map(|read| read.body.len()).sum());
-            self.reads.dispatched.push_back(Dispatched { behind, len, bytes });
             for Read { request, body, at } in placed.reads {
+                self.reads.dispatched.push_back(Dispatched { behind, key: request.key, bytes: body.len() });
                 self.outbox.apply(Work::Query { request, body, received: at });
             }
         }
@@ -293,7 +288,7 @@ impl Node {
 
     /// Removes old reads at every tick.
     pub(super) fn expire_reads(&mut self, now: Instant) {
-        if self.reads.len > 0 {
+        if self.reads.counts.total() > 0 {
             self.reads.executed(self.execution.applied);
             self.reads.expire(now - self.config.timing.order_age_max);
         }
@@ -318,8 +313,7 @@ mod tests {
         reads.expire(Instant::from_nanos(24));
         assert_eq!(reads.fill().0, READS_MAX - 24);
         let fresh = std::mem::take(&mut reads.fresh);
-        let (len, bytes) = (fresh.len(), 8 * fresh.len());
-        reads.dispatched.push_back(Dispatched { behind: 7, len, bytes });
+        reads.dispatched.extend(fresh.iter().map(|_| Dispatched { behind: 7, key: 0, bytes: 8 }));
         reads.executed(7);
         assert_eq!(
             reads.fill().0,
@@ -327,7 +321,7 @@ mod tests {
             "only a later entry shows that the reads behind entry 7 are executed"
         );
         reads.executed(8);
-        assert_eq!((reads.len, reads.bytes), (0, 0));
+        assert_eq!((reads.counts.total(), reads.bytes.total()), (0, 0));
         assert!(reads.add(read(1), 16) && reads.add(read(1), 16) && !reads.add(read(1), 16));
     }
 }

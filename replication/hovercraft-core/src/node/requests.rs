@@ -85,12 +85,23 @@ impl Node {
     fn handle_request(&mut self, now: Instant, request: IncomingRequest) {
         let IncomingRequest { from, via, message } = request;
         if message.extensions.admin {
-            let admin = AdminRequest { from, rid: message.rid, key: message.extensions.key, body: message.body };
+            let Extensions { key, entry_index: nonce, .. } = message.extensions;
+            let admin = AdminRequest { from, rid: message.rid, key, nonce, body: message.body };
             self.outbox.push(Output::Admin(admin));
             return;
         }
         let (session, client_key) = (message.extensions.session, message.extensions.key);
         let key = client_key.map_or(0, |key| key.number);
+        if self.is_revoked(key) {
+            self.counters.requests_refused_revoked += 1;
+            // A gateway knows no revocations, and has given the request a credit.
+            self.forwarders.finished(&RequestHead { client: from, rid: message.rid, ..RequestHead::NONE });
+            return;
+        }
+        if session.is_none() && key != 0 && !self.config.sessionless_clients {
+            self.counters.requests_forbidden += 1;
+            return;
+        }
         if let Some(Session { client, seq: 0, .. }) = session.filter(|session| session.client != 0) {
             self.take_session_update(now, (from, message.rid), (client, key), &message.body);
             return;
@@ -292,7 +303,7 @@ impl Node {
             return false;
         };
         if let Some(leading) = &mut self.leading {
-            leading.pending.push_back((identity, stay));
+            leading.pending.push(head.key, (identity, stay));
         }
         if self.fetcher.done(&identity) {
             self.retry_pending_appends(now);

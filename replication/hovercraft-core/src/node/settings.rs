@@ -133,7 +133,7 @@ impl Node {
         self.config.durable || first == 1 || self.snapshots().any(|info| info.index < at && info.index + 1 >= first)
     }
 
-    fn change_settings(&mut self, now: Instant, next: &Settings) -> Result<(), CommandError> {
+    pub(super) fn change_settings(&mut self, now: Instant, next: &Settings) -> Result<(), CommandError> {
         if next == self.settings() {
             return Ok(());
         }

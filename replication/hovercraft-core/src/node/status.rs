@@ -91,6 +91,9 @@ pub struct StatusReport {
     /// Entries that no node executes.
     #[prost(uint64, repeated, tag = "34")]
     pub skipped: Vec<u64>,
+    /// Numbers of the revoked client keys.
+    #[prost(fixed32, repeated, tag = "80")]
+    pub revoked: Vec<u32>,
     /// The entry on which the service has panicked on this node, which executes nothing since then.
     #[prost(uint64, optional, tag = "35")]
     pub halted: Option<u64>,
@@ -232,6 +235,7 @@ impl Node {
             cluster: if self.cluster().is_complete() { self.cluster().0 } else { 0 },
             settings: if settings.is_complete() { values.into() } else { Vec::new() },
             skipped: settings.skipped.clone(),
+            revoked: settings.revoked.clone(),
             halted: self.execution.halted,
             diverged_at: self.divergence.diverged_at,
             disputed_at: self.divergence.disputed_at,

@@ -1,4 +1,4 @@
-//! The leader keeps time and sessions (protocol.md §3.3, §3.5, §5.9 to §5.11).
+//! The leader keeps time and sessions (protocol.md §3.3, §3.6, §5.9 to §5.11).
 //!
 //! - Log time continues from the last heartbeat when a node begins to lead.
 //! - The agreed time of day is the median of the members' clocks.
@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Address, Instant};
+use r2p2::{Address, Instant, Shares};
 
 use super::Node;
 use crate::applier::{Agenda, Committed, Work};
 use crate::config::Mode;
 use crate::entry::Entry;
+use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
 use crate::message::{AppendEntry, NUMBER_MAX};
@@ -57,6 +58,9 @@ pub(super) struct Timekeeper {
     correction: Option<UnixTime>,
     /// Session updates that wait for an entry, by session and key.
     updates: BTreeMap<(u64, u32), SessionUpdate>,
+    /// The order in which they get entries. A client that floods the leader must not let other sessions expire.
+    turns: FairQueue<(u64, u32)>,
+    shares: Shares,
     /// When the first of them came.
     updated_at: Option<Instant>,
     /// When to order the next upkeep entry, if nothing happens before.
@@ -83,7 +87,7 @@ impl Timekeeper {
     pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log) -> Instant {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.updated_at, self.wake) = Default::default();
-        self.updates.clear();
+        (self.updates, self.turns, self.shares) = Default::default();
         self.repeat_all_after = Some(last);
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
@@ -93,7 +97,7 @@ impl Timekeeper {
     /// Notes that this node does not lead any longer. Log time was `time`.
     pub(super) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
         self.follow(now, term, time);
-        self.updates.clear();
+        (self.updates, self.turns, self.shares) = Default::default();
         (self.updated_at, self.wake) = (None, None);
     }
 
@@ -113,8 +117,12 @@ impl Timekeeper {
     }
 
     fn add(&mut self, now: Instant, update: SessionUpdate) -> bool {
-        if self.updates.len() >= WAITING_MAX && !self.updates.contains_key(&(update.client, update.key)) {
-            return false;
+        if !self.updates.contains_key(&(update.client, update.key)) {
+            if !self.shares.admits(update.key, 1, WAITING_MAX) {
+                return false;
+            }
+            self.shares.add(update.key, 1);
+            self.turns.push(update.key, (update.client, update.key));
         }
         let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
         let (acknowledged, closes) = (waiting.acknowledged.max(update.acknowledged), waiting.closes || update.closes);
@@ -127,8 +135,9 @@ impl Timekeeper {
     fn take(&mut self, now: Instant) -> Upkeep {
         let clock = self.correction.take();
         self.proposed = clock.or(self.proposed);
-        let updates = std::iter::from_fn(|| self.updates.pop_first()).take(UPDATES_MAX).map(|(_, update)| update);
-        let updates = updates.collect();
+        let updates = std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
+        let mut updates: Vec<_> = updates.inspect(|update| self.shares.remove(update.key, 1)).collect();
+        updates.sort_unstable_by_key(|update| (update.client, update.key));
         self.updated_at = (!self.updates.is_empty()).then_some(now - COLLECT_FOR);
         Upkeep { clock, updates }
     }

@@ -219,6 +219,6 @@ pub enum SessionEnd {
     Closed,
     /// The client has not been heard for the session's expiry time.
     Expired,
-    /// There were too many sessions, and this one was the least recently used.
+    /// There were too many sessions, or an operator has revoked the client's key.
     Evicted,
 }

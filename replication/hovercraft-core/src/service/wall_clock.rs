@@ -1,4 +1,4 @@
-//! The time of day on which the members of a group have agreed (protocol.md §3.5).
+//! The time of day on which the members of a group have agreed (protocol.md §3.6).
 
 use std::fmt;
 use std::ops::Add;

@@ -64,6 +64,10 @@ impl SessionTable {
         if let Some(end) = session.own_end() {
             self.lifetimes.bounds.insert((end, client));
         }
+        // A client chooses the bound, so those of ended sessions might stay for years.
+        if self.lifetimes.bounds.len() > 2 * self.sessions.len() {
+            self.lifetimes.bounds.retain(|(_, client)| self.by_client.contains_key(client));
+        }
     }
 
     /// Ends the sessions whose own expiry time has passed.

@@ -5,6 +5,7 @@
 //! in the same order, no matter which replica answers them. So all replicas make the same
 //! decisions, cache the same replies and expire the same sessions.
 
+mod eviction;
 mod lifetime;
 mod mixing;
 mod ordered_slab;
@@ -20,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::{ReplyStatus, Session};
-use r2p2::{Address, Instant};
+use r2p2::{Address, Instant, Shares};
 
 use crate::id::LogIndex;
 use crate::service::SessionEnd;
@@ -58,10 +59,6 @@ impl Default for SessionLimits {
         }
     }
 }
-
-/// Number of sessions, least recently used first, among which one is chosen to end. If none of them
-/// belongs to the right owner, the session ends that this owner has opened first.
-const LOOKED_AT_MAX: usize = 64;
 
 /// Memory that a cached reply takes beside its body, in bytes.
 pub const REPLY_COST: usize = 128;
@@ -149,7 +146,7 @@ pub struct SessionTable {
     sessions: OrderedSlab<SessionState>,
     /// The cached replies in log order.
     replies: OrderedSlab<Cached>,
-    reply_bytes: usize,
+    reply_bytes: Shares,
     lifetimes: Lifetimes,
     /// Sum of the hashes of all sessions, executed seqs and cached replies; see
     /// [`SessionTable::hash`].
@@ -204,7 +201,7 @@ impl SessionTable {
             owners: Owners::default(),
             sessions: OrderedSlab::new(),
             replies: OrderedSlab::new(),
-            reply_bytes: 0,
+            reply_bytes: Shares::default(),
             lifetimes: Lifetimes::default(),
             sum: 0,
             counters: SessionCounters::default(),
@@ -306,7 +303,7 @@ impl SessionTable {
     }
 
     /// Caches the reply to the write that was admitted at `index`. If there is no room, the oldest
-    /// replies in log order are evicted.
+    /// replies of the client keys that have much are evicted.
     ///
     /// Returns the hash of the reply and its index if it was cached, so that it is hashed only once.
     ///
@@ -334,10 +331,10 @@ impl SessionTable {
             self.counters.replies_evicted += 1;
             return None;
         }
-        while self.reply_bytes + cost(body) > self.limits.cache_bytes_max {
-            let Some(oldest) = self.replies.front() else { break };
-            self.evict(oldest);
+        while self.reply_bytes.total() + cost(body) > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
+            let dispensable = self.dispensable_reply(self.sessions.get(key).owner)?;
+            self.evict(dispensable);
         }
         let before = self.sum;
         self.keep(key, seq, index, status, body);
@@ -396,7 +393,7 @@ impl SessionTable {
     /// Memory that the cached replies take; at most `cache_bytes_max`.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
-        self.reply_bytes
+        self.reply_bytes.total()
     }
 
     /// Log time: the latest time of all entries so far.
@@ -420,7 +417,7 @@ impl SessionTable {
             self.end(least_recently_used, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
-        while self.reply_bytes > limits.cache_bytes_max {
+        while self.reply_bytes.total() > limits.cache_bytes_max {
             let Some(oldest) = self.replies.front() else { break };
             self.evict(oldest);
             self.counters.replies_evicted += 1;
@@ -438,22 +435,6 @@ impl SessionTable {
     #[must_use]
     pub fn counters(&self) -> &SessionCounters {
         &self.counters
-    }
-
-    /// The session that ends when `owner` opens one and there are too many: of the owners with the most
-    /// sessions, the least recently used one. So no client can end the sessions of others by opening its
-    /// own.
-    fn dispensable(&self, owner: u32) -> Option<Key> {
-        let (most, oldest) = self.owners.most()?;
-        if self.owners.count(owner) >= most {
-            // The new session would make this owner the one with the most.
-            let own = self.sessions.iter().take(LOOKED_AT_MAX).find(|session| session.owner == owner);
-            let own = own.map(|session| session.client).or_else(|| self.owners.first(owner))?;
-            return self.by_client.get(&own).copied();
-        }
-        let mut oldest_uses = self.sessions.iter().take(LOOKED_AT_MAX);
-        let found = oldest_uses.find(|session| self.owners.count(session.owner) == most);
-        self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
     }
 
     /// Finds the session of a client with the key `owner`.
@@ -482,7 +463,7 @@ impl SessionTable {
         {
             session.replies.pop_front();
             let cached = self.replies.remove(reply);
-            self.reply_bytes -= cost(&cached.body);
+            self.reply_bytes.remove(session.owner, cost(&cached.body));
             self.sum = self.sum.wrapping_sub(cached.hash);
         }
         self.sessions.move_to_back(key);
@@ -500,7 +481,7 @@ impl SessionTable {
         }
         for (_, reply) in session.replies {
             let cached = self.replies.remove(reply);
-            self.reply_bytes -= cost(&cached.body);
+            self.reply_bytes.remove(session.owner, cost(&cached.body));
             self.sum = self.sum.wrapping_sub(cached.hash);
         }
     }
@@ -509,7 +490,7 @@ impl SessionTable {
     fn keep(&mut self, key: Key, seq: u64, index: LogIndex, status: Option<ReplyStatus>, body: &[u8]) {
         let session = self.sessions.get_mut(key);
         let cached = Cached::new(session.client, seq, index, status, body);
-        self.reply_bytes += cost(body);
+        self.reply_bytes.add(session.owner, cost(body));
         self.sum = self.sum.wrapping_add(cached.hash);
         // A session's operations are mostly ordered by seq, so the place is nearly always the last
         // one.
@@ -524,9 +505,9 @@ impl SessionTable {
     /// Evicts a reply. Its write still counts as executed.
     fn evict(&mut self, reply: Key) {
         let cached = self.replies.remove(reply);
-        self.reply_bytes -= cost(&cached.body);
         self.sum = self.sum.wrapping_sub(cached.hash);
         let key = self.by_client[&cached.client];
+        self.reply_bytes.remove(self.sessions.get(key).owner, cost(&cached.body));
         let replies = &mut self.sessions.get_mut(key).replies;
         let place = replies.binary_search_by_key(&cached.seq, |&(seq, _)| seq);
         replies.remove(place.expect("a session lists all of its cached replies"));

@@ -169,7 +169,7 @@ impl SessionTable {
         if index <= newest {
             return Err(SnapshotError::Damaged("a reply is out of order"));
         }
-        if self.reply_bytes + cost(body) > self.limits.cache_bytes_max {
+        if self.reply_bytes.total() + cost(body) > self.limits.cache_bytes_max {
             return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
         }
         let key = self.by_client.get(&client).copied();

@@ -25,6 +25,8 @@ pub enum Reader {
         rid: u16,
         /// The operator's key, if it has one.
         key: Option<ClientKey>,
+        /// The number that the answer repeats.
+        nonce: Option<u64>,
     },
 }
 

@@ -34,7 +34,7 @@ pub(super) const SLOT_LEN: u64 = CHUNK_LEN as u64 + 8;
 
 pub(crate) const SUFFIX: &str = ".snapshot";
 
-pub(super) fn file_name(info: &SnapshotInfo) -> String {
+pub(crate) fn file_name(info: &SnapshotInfo) -> String {
     format!("{:020}-{:016x}{SUFFIX}", info.index, info.id)
 }
 

@@ -22,8 +22,8 @@ use hovercraft_core::snapshot::stream::{Joined, SnapshotHasher, cut};
 use hovercraft_core::snapshot::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, chunk_checksum};
 use hovercraft_core::storage::{StorageError, io_error};
 
-pub(crate) use self::format::SUFFIX as SNAPSHOT_SUFFIX;
-use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, file_name, header, identify, read_chunk, read_error, trailer};
+use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer};
+pub(crate) use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::storage::{Safety, create_directory};
 

@@ -2,14 +2,17 @@
 //! it.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::snapshot::SnapshotInfo;
 use r2p2_seal::{Secret, is_equal};
 
 use super::Keys;
 use super::file::to_hex;
-use crate::archive::SNAPSHOT_SUFFIX;
+use crate::archive::{SNAPSHOT_SUFFIX, file_name};
+use crate::private_dir::own_uid;
 
 /// Ending of the name of a signature, after the name of the signed file.
 const SUFFIX: &str = ".signature";
@@ -25,6 +28,9 @@ pub enum BackupSignatureError {
         /// Error from the operating system.
         source: io::Error,
     },
+    /// Another user could change the backup between its check and its use.
+    #[error("another user owns {} or can write to it; use a directory of your own, or correct it with chown and chmod", .0.display())]
+    Exposed(PathBuf),
     /// The backup is not the one that the cluster has written. The message does not say what differs.
     #[error(
         "{} is not signed with this key; name the key file of the cluster that was backed up with --key, or use --trust \
@@ -38,32 +44,65 @@ pub enum BackupSignatureError {
 }
 
 impl Keys {
-    /// Signs all snapshots in the directory of a backup. Returns whether this key can sign backups.
+    /// Returns whether this is the key file of the cluster, which alone signs backups.
+    pub fn can_sign_backups(&self) -> bool {
+        self.archive.is_some()
+    }
+
+    /// Signs a snapshot that this process has just written into the directory of a backup. Does nothing
+    /// if this key cannot sign.
     ///
     /// # Errors
-    /// If a file cannot be read or written.
-    pub fn sign_backup(&self, directory: &Path) -> Result<bool, BackupSignatureError> {
-        let Some(secret) = self.backups() else { return Ok(false) };
-        for path in snapshots(directory)? {
-            let signature = signature_path(&path);
-            let text = to_hex(&tag(&secret, &path)?);
-            fs::write(&signature, text).map_err(|source| BackupSignatureError::Io { path: signature, source })?;
-        }
-        Ok(true)
+    /// If a file cannot be read or written, or if another user could have replaced it.
+    pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
+        let Some(secret) = self.backups() else { return Ok(()) };
+        check_backup_path(directory)?;
+        let path = directory.join(file_name(snapshot));
+        let (text, path) = (to_hex(&tag(&secret, &path)?), signature_path(&path));
+        let write = || {
+            let mut options = File::options();
+            let mut file =
+                options.write(true).create(true).truncate(true).custom_flags(libc::O_NOFOLLOW).open(&path)?;
+            file.write_all(text.as_bytes())?;
+            // Without its signature the backup would be refused.
+            file.sync_all()?;
+            File::open(directory)?.sync_all()
+        };
+        write().map_err(|source| BackupSignatureError::Io { path, source })
     }
 
     /// Checks the signatures of a backup, before anything in it is interpreted.
     ///
     /// # Errors
-    /// If a snapshot is not signed with this key.
+    /// If a snapshot is not signed with this key, or if another user could change it after the check.
     pub fn verify_backup(&self, directory: &Path) -> Result<(), BackupSignatureError> {
+        check_backup_path(directory)?;
         for path in snapshots(directory)? {
+            check_backup_path(&path)?;
             let signed = fs::read(signature_path(&path)).unwrap_or_default();
             let expected = self.backups().map(|secret| tag(&secret, &path)).transpose()?;
             if !expected.is_some_and(|tag| is_equal(to_hex(&tag).as_bytes(), &signed)) {
                 return Err(BackupSignatureError::Foreign { path });
             }
         }
+        Ok(())
+    }
+}
+
+/// Checks that a part of a backup, and the link to it if there is one, belong to this user or to root. A
+/// path that does not exist passes.
+///
+/// # Errors
+/// If another user owns it, or if all users can write to it.
+pub fn check_backup_path(path: &Path) -> Result<(), BackupSignatureError> {
+    let is_exposed = |found: fs::Metadata| {
+        ![0, own_uid()].contains(&found.uid()) || !found.is_symlink() && found.mode() & 0o002 != 0
+    };
+    // With a final slash, the kernel would follow a link.
+    let both = [fs::symlink_metadata(path.components().as_path()), fs::metadata(path)];
+    if both.into_iter().flatten().any(is_exposed) {
+        Err(BackupSignatureError::Exposed(path.to_owned()))
+    } else {
         Ok(())
     }
 }

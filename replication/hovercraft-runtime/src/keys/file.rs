@@ -67,8 +67,16 @@ pub enum KeyError {
         /// The first problem.
         why: String,
     },
+    /// The steps of a replacement are out of order.
+    #[error("this is not the next step for {}; run `hovercraft key replace {next}`", path.display())]
+    OutOfOrder {
+        /// Path of the file.
+        path: PathBuf,
+        /// Name of the next step.
+        next: &'static str,
+    },
     /// The file is for another purpose.
-    #[error("the key file is for a {has}, but this process is a {is}; use {remedy}")]
+    #[error("the key file is for {}, but this process is {}; use {remedy}", with_article(has), with_article(is))]
     WrongKind {
         /// Owner of the file.
         has: &'static str,
@@ -77,6 +85,10 @@ pub enum KeyError {
         /// The file to use instead.
         remedy: &'static str,
     },
+}
+
+fn with_article(noun: &str) -> String {
+    format!("{} {noun}", if noun.starts_with(['a', 'o']) { "an" } else { "a" })
 }
 
 /// Owner of a key file.
@@ -88,6 +100,7 @@ pub(super) enum Owner {
     Client,
     /// Gateways and routers.
     Gateway,
+    Aggregator,
 }
 
 impl Owner {
@@ -96,6 +109,7 @@ impl Owner {
             Self::Cluster => "cluster",
             Self::Client => "client",
             Self::Gateway => "gateway or router",
+            Self::Aggregator => "aggregator",
         }
     }
 }
@@ -130,6 +144,8 @@ pub(super) struct KeyFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) roles: Vec<Numbered>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) aggregation: Vec<Numbered>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) refusals: Vec<Numbered>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) gates: Vec<NumberedGates>,
@@ -155,6 +171,7 @@ impl KeyFile {
             members: Vec::new(),
             clients: Vec::new(),
             roles: Vec::new(),
+            aggregation: Vec::new(),
             refusals: Vec::new(),
             gates: Vec::new(),
         }
@@ -163,12 +180,16 @@ impl KeyFile {
     /// Reads a file that only this user, or root, can have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
         let unreadable = |source| KeyError::Unreadable { path: path.to_owned(), source };
-        let metadata = fs::metadata(path).map_err(unreadable)?;
+        // The checks are about the open file, because its name may meanwhile stand for another one.
+        let file = fs::File::open(path).map_err(unreadable)?;
+        let metadata = file.metadata().map_err(unreadable)?;
         let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
-        if mode & 0o077 != 0 || ![0, own_uid()].contains(&owner) {
+        // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
+        let is_handed_over = (mode, owner) == (0o440, 0);
+        if mode & 0o077 != 0 && !is_handed_over || ![0, own_uid()].contains(&owner) {
             return Err(KeyError::Exposed { path: path.to_owned(), mode, owner });
         }
-        let text = fs::read_to_string(path).map_err(unreadable)?;
+        let text = io::read_to_string(file).map_err(unreadable)?;
         toml::from_str(&text).map_err(|error| {
             // The complete message quotes the line, which may have a secret.
             KeyError::Invalid { path: path.to_owned(), why: error.message().to_owned() }
@@ -204,6 +225,7 @@ impl KeyFile {
             Owner::Cluster => "A process that can read this file controls the cluster and can read all of its data.",
             Owner::Client => "A process that can read this file can act as this client.",
             Owner::Gateway => "For gateways and routers. This key opens no requests and no answers.",
+            Owner::Aggregator => "For aggregators. This key opens no requests, and commits nothing.",
         };
         let body = toml::to_string(self).expect("a key file consists of text and small numbers");
         format!("# Key file of hovercraft. {warning}\n{body}")

@@ -11,6 +11,7 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use super::http::{Answer, REQUEST_MAX, Request};
+use crate::local_user::is_own_connection;
 
 /// Maximum number of open connections. For one more, the oldest is closed.
 pub(super) const CONNECTIONS_MAX: usize = 64;
@@ -29,6 +30,8 @@ pub(super) struct Connections {
     listener: TcpListener,
     /// Token that clients have to know.
     bearer: Option<String>,
+    /// Whether this user needs no token. At other addresses a local proxy may speak for anyone.
+    is_on_loopback: bool,
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
@@ -40,6 +43,8 @@ pub(super) struct Connections {
 
 struct Connection {
     stream: TcpStream,
+    /// Whether the client needs no token.
+    is_exempt: bool,
     received: Vec<u8>,
     /// The rest of the answer, once the request is complete.
     answer: Option<Vec<u8>>,
@@ -51,6 +56,7 @@ impl Connections {
     pub(super) fn new(poll: Poll, mut listener: TcpListener, bearer: Option<String>) -> io::Result<Self> {
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self {
+            is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
             bearer,
@@ -118,7 +124,9 @@ impl Connections {
         let interest = Interest::READABLE | Interest::WRITABLE;
         if self.poll.registry().register(&mut stream, self.last_token, interest).is_ok() {
             let closes_at = self.clock.now() + LIFETIME;
-            let connection = Connection { stream, received: Vec::new(), answer: None, closes_at };
+            let ends = stream.local_addr().ok().zip(stream.peer_addr().ok()).filter(|_| self.is_on_loopback);
+            let is_exempt = ends.is_some_and(|(local, peer)| is_own_connection(local, peer));
+            let connection = Connection { stream, is_exempt, received: Vec::new(), answer: None, closes_at };
             self.open.insert(self.last_token, connection);
             self.advance(self.last_token, answer);
         }
@@ -173,7 +181,7 @@ impl Connection {
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {
-            if let Some(request) = Request::parse(&self.received, bearer) {
+            if let Some(request) = Request::parse(&self.received, bearer.filter(|_| !self.is_exempt)) {
                 return Ok(Some(request));
             }
             match self.stream.read(&mut buffer[self.received.len()..]) {

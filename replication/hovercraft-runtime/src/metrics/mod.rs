@@ -11,8 +11,8 @@
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
 //! any operator can see.
 //!
-//! At an address that other machines can reach, `/metrics` demands a token that is derived from the
-//! cluster's key.
+//! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it exempts
+//! this user and root, who can read the key file anyway.
 //!
 //! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
 //! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
@@ -121,10 +121,7 @@ impl MetricsListener {
         let refused = |source| MetricsError::Listen { address, source };
         let poll = Poll::new().map_err(refused)?;
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
-        let token = match address.ip().is_loopback() {
-            true => None,
-            false => options.keys.load()?.and_then(|keys| keys.metrics_token()),
-        };
+        let token = options.keys.load()?.and_then(|keys| keys.metrics_token());
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), token).map_err(refused)?;
         let options = ClientOptions { give_up: PATIENCE, ..options };
         let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };

@@ -137,7 +137,7 @@ fn invalid_datagrams_are_counted_and_ignored() {
         cluster.statuses().iter().all(|status| {
             counter(status, "socket.datagrams_dropped_too_long.requests") == 1
                 && counter(status, "socket.datagrams_dropped_too_long.group_requests") == 1
-                && counter(status, "node.peer_messages_ignored_unknown_sender") >= 5
+                && counter(status, "guard.packets_refused_unsealed") >= 15
         })
     });
 }

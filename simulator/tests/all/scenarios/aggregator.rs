@@ -388,7 +388,7 @@ pub(crate) fn forged_agg_commits_are_counted_and_commit_nothing() {
         (arm, commit + 1, peer_address(f)),
     ] {
         let member = |node| MemberId::new(NodeId(node), Incarnation(1));
-        let members = vec![Figures { id: member(f), matched, applied: 0 }];
+        let members = vec![Figures { id: member(f), matched, applied: 0, tag: 0 }];
         let said = Message::AggCommit(AggCommit { arm, epoch, commit: commit + 1, members });
         let envelope = Envelope::new(GroupId(1), MemberId::new(NodeId::NONE, Incarnation(0)), 1, term);
         let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];

@@ -28,15 +28,14 @@ impl Client {
     fn open(s: &mut Scenario<Registers>, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
-        let answer = client.ask(s, 0, 77, b"").expect("the group opens a session");
+        let answer = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
         client.session = answer.extensions.session.expect("the answer names the session").client;
         client
     }
 
     /// Sends an operation of `session` to the group, and returns the answer.
     fn ask(&mut self, s: &mut Scenario<Registers>, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
-        let session = Some(Session { client: session, seq, first_unacked: 1 });
-        let packet = self.write(Extensions { session, key: Some(self.key), ..Extensions::default() }, body);
+        let packet = self.request(session, seq, body);
         s.send_raw_to_group(self.at, packet);
         s.run_for(Duration::from_millis(5));
         self.answer(s)
@@ -49,6 +48,12 @@ impl Client {
         s.send_raw(self.at, request_address(node), packet);
         s.run_for(Duration::from_millis(5));
         self.answer(s)
+    }
+
+    fn request(&mut self, client: u64, seq: u64, body: &[u8]) -> bytes::Bytes {
+        // In a request for a session, the last field is the expiry time.
+        let session = Some(Session { client, seq, first_unacked: client.min(1) });
+        self.write(Extensions { session, key: Some(self.key), ..Extensions::default() }, body)
     }
 
     fn write(&mut self, extensions: Extensions, body: &[u8]) -> bytes::Bytes {
@@ -65,7 +70,7 @@ impl Client {
             let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
             let key = message.extensions.key.map(|key| key.number);
             assert_eq!(key, Some(self.key.number), "every answer names the key for which it is to be sealed");
-            (message.rid == self.rid).then_some(message)
+            (message.rid == self.rid && message.kind == MessageType::Response).then_some(message)
         });
         answers.next()
     }
@@ -130,4 +135,98 @@ pub(crate) fn a_key_without_that_right_cannot_operate_the_group() {
     let mut operator = Client::open(&mut s, 2, ALL);
     let answer = operator.command(&mut s, leader, &remove).expect("the node answers");
     assert!(matches!(AdminReply::decode(&answer.body), Some(AdminReply::Accepted { .. })));
+}
+
+#[test]
+pub(crate) fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, f, g] = s.cast();
+    let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
+    // This request waits at the followers, and reaches a leader only behind the revocation.
+    let waiting = revoked.request(0, 78, b"");
+    [f, g].into_iter().for_each(|node| s.send_raw(revoked.at, request_address(node), waiting.clone()));
+    operator.command(&mut s, leader, &AdminCommand::Revoke { key: 2, undo: false });
+    s.kill(leader);
+    let leader = s.until_another_leads(leader);
+    s.run_for(Duration::from_millis(100));
+    let undo = AdminCommand::Revoke { key: 2, undo: true };
+    revoked.command(&mut s, leader, &undo);
+    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(None));
+    assert!(revoked.ask(&mut s, 0, 79, b"").is_none());
+    assert!([f, g].iter().all(|node| s.applier(*node).unwrap().sessions().len() == 1));
+    operator.command(&mut s, leader, &undo);
+    assert_eq!(value(revoked.ask(&mut s, revoked.session, 1, &Add(1, 1).encode())), Err(Some(ReplyStatus::Expired)));
+    Client::open(&mut s, 2, ALL);
+}
+
+#[test]
+pub(crate) fn a_greedy_client_delays_only_itself() {
+    let narrow = |config: &mut simulator::WorldConfig| {
+        config.node.limits.unordered.count_max = 500;
+        config.node.limits.window_entries_max = 8;
+    };
+    let mut s = Scenario::cluster(3).with(narrow).registers();
+    let leader = s.elect();
+    let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+    let stalled = s.hold("append_ack");
+    for seq in 1..=1000 {
+        s.send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
+        s.run_for(Duration::from_micros(2));
+    }
+    assert!(s.counters(leader).requests_refused_full > 0);
+    assert!(modest.ask(&mut s, modest.session, 1, &Get(1).encode()).is_none());
+    s.release(&stalled);
+    s.run_for(Duration::from_millis(20));
+    let before = value(modest.answer(&mut s)).expect("the unordered set had room");
+    assert!(before <= 10, "{before} writes of the greedy client came first");
+}
+
+/// A session whose keep-alives wait too long expires, and its client loses its locks.
+#[test]
+fn a_flood_of_session_updates_delays_no_other_client() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.window_entries_max = 4).registers();
+    let leader = s.elect();
+    let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
+    let (stalled, keep_alive) = (s.hold("append_ack"), [0; 9]);
+    for session in 100..3000 {
+        s.send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
+        s.run_for(Duration::from_micros(1));
+    }
+    modest.ask(&mut s, modest.session, 0, &keep_alive);
+    let last = s.last(leader);
+    s.release(&stalled);
+    s.run_for(Duration::from_millis(50));
+    let index = modest.answer(&mut s).and_then(|answer| answer.extensions.entry_index);
+    assert!(index.is_some_and(|index| index <= last + 1), "{index:?} after {last}");
+}
+
+/// Requests that reach only followers make the leader seem deaf.
+#[test]
+pub(crate) fn one_client_cannot_change_the_leader() {
+    for (numbers, is_believed) in [(&[2][..], false), (&[2, 3], true), (&[ClientKey::OWNER], true)] {
+        let mut s = Scenario::cluster(3).with(|config| config.node.digest_key = DigestKey::new([7; 16])).registers();
+        let [leader, follower, _] = s.cast();
+        let mut clients: Vec<_> = numbers.iter().map(|number| Client::open(&mut s, *number, 0)).collect();
+        for seq in 1..300 {
+            for client in &mut clients {
+                s.send_raw(client.at, request_address(follower), client.request(client.session, seq, &Get(1).encode()));
+            }
+            s.run_for(Duration::from_millis(5));
+        }
+        assert!(s.counters(leader).requests_ordered_by_hint > 16);
+        assert_eq!(s.leader() != Some(leader), is_believed, "{numbers:?}");
+    }
+}
+
+#[test]
+fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
+    let mut s = Scenario::cluster(3).registers();
+    let leader = s.elect();
+    let mut client = Client::open(&mut s, 2, ALL);
+    for node in 1..=3 {
+        s.send_raw(client.at, request_address(node), client.request(client.session, 1, &Add(1, node.into()).encode()));
+    }
+    s.run_for(Duration::from_millis(200));
+    assert_eq!(value(client.ask(&mut s, client.session, 2, &Get(1).encode())), Ok(leader.into()));
+    s.converge();
 }

@@ -23,7 +23,7 @@
 //!   `a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session` in `clocks.rs`
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
 //!   `upkeep::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
-//! - §3.5, the leader's clock is one hour ahead: `upkeep::the_time_of_day_is_that_of_most_clocks`
+//! - §3.6, the leader's clock is one hour ahead: `upkeep::the_time_of_day_is_that_of_most_clocks`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
 //! - §5.6, a replier waits for the commit index:
@@ -160,6 +160,7 @@ mod clusters;
 mod divergence;
 mod elections;
 mod following;
+mod forgers;
 mod keys;
 mod leaders;
 mod members;

@@ -23,7 +23,10 @@ impl Client {
             Role::Open { nonce } => session.is_some_and(|session| session.seq == nonce),
             Role::Session { client, seq } => session.is_some_and(|s| (s.client, s.seq) == (client, seq)),
             Role::Update { client, .. } => session.is_some_and(|s| (s.client, s.seq) == (client, 0)),
-            Role::Plain { .. } | Role::Admin { .. } => session.is_none(),
+            Role::Plain { .. } => session.is_none(),
+            Role::Admin { nonce, .. } => {
+                session.is_none() && header.extensions.entry_index.is_none_or(|repeated| repeated == nonce)
+            }
         });
         let Some((ticket, _)) = operation.filter(|_| belongs) else {
             let ended = session.and_then(|s| Some(self.sessions.get(&s.client)?.has_taken(s.seq)));
@@ -96,7 +99,7 @@ impl Client {
             }
             Some(ReplyStatus::NotLeader) => return,
         };
-        self.end(ticket, outcome, answer.extensions.entry_index, Some(from));
+        self.end(ticket, outcome, answer.extensions.entry_index.filter(|_| !admin), Some(from));
     }
 
     fn handle_not_leader(&mut self, now: Instant, ticket: Ticket) {

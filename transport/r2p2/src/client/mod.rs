@@ -106,6 +106,8 @@ pub struct Client {
     in_flight: usize,
     /// Number of operations with [`Role::Admin`].
     admin_in_flight: usize,
+    /// Nonce of the last admin request. It begins at the seed.
+    admin_nonce: u64,
     rids: Rids,
     /// Timers of the operations, as (`wake`, ticket).
     timers: BTreeSet<(Instant, Ticket)>,
@@ -153,6 +155,7 @@ impl Client {
             held: BTreeSet::new(),
             in_flight: 0,
             admin_in_flight: 0,
+            admin_nonce: seed,
             rids: Rids::new(rng.random()),
             timers: BTreeSet::new(),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
@@ -215,7 +218,8 @@ impl Client {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.admin_max });
         }
-        let ticket = self.add(now, Role::Admin { node }, Kind::Read, body);
+        self.admin_nonce = self.admin_nonce.wrapping_add(1);
+        let ticket = self.add(now, Role::Admin { node, nonce: self.admin_nonce }, Kind::Read, body);
         self.admin_in_flight += 1;
         self.send_first(now, ticket);
         Ok(ticket)

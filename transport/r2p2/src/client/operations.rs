@@ -58,8 +58,8 @@ pub(super) enum Role {
     Session { client: u64, seq: u64 },
     /// In flight without a session. `handshake`: the first packet waits for an ACK.
     Plain { handshake: bool },
-    /// Admin request to a single node.
-    Admin { node: Address },
+    /// Admin request to a single node. The node repeats the nonce in place of an entry index.
+    Admin { node: Address, nonce: u64 },
 }
 
 /// Destination of a copy.

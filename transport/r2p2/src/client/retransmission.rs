@@ -21,7 +21,7 @@ impl Client {
         let Some(operation) = self.operations.find_mut(ticket) else { return };
         let sticky = self.sticky.filter(|_| self.config.fan_out == Route::Sticky && !operation.to_group);
         let (target, path) = match (operation.role, sticky) {
-            (Role::Admin { node }, _) => (Target::Address(node), Path::Full),
+            (Role::Admin { node, .. }, _) => (Target::Address(node), Path::Full),
             _ if let Some(reader) = reader => (Target::Address(reader), Path::Reader(reader)),
             (_, Some(address)) => (Target::Address(address), Path::Sticky(address)),
             (_, None) => (Target::Group, Path::Full),
@@ -52,7 +52,8 @@ impl Client {
             Role::Session { client, seq } => self.sessions.get(&client).map(|session| session.extension(seq)),
             Role::Held | Role::Plain { .. } | Role::Admin { .. } => None,
         };
-        let admin = matches!(operation.role, Role::Admin { .. });
+        let entry_index = if let Role::Admin { nonce, .. } = operation.role { Some(nonce) } else { None };
+        let admin = entry_index.is_some();
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0 && session.is_some());
         let mut head = MessageHead {
             kind: MessageType::Request,
@@ -62,7 +63,7 @@ impl Client {
                 self.config.policy.unwrap_or(operation.kind.policy())
             },
             rid: operation.rid,
-            extensions: Extensions { session, admin, cluster, ..Extensions::default() },
+            extensions: Extensions { session, entry_index, admin, cluster, ..Extensions::default() },
         };
         let several_packets = !fits_one_packet(&head, &operation.body, self.config.packet_max);
         let transmits = &mut self.transmits;

@@ -11,6 +11,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::Shares;
 use crate::message::{Message, MessageHead};
 use crate::short;
 use crate::wire::{DigestKey, Header, Packet, digest};
@@ -45,6 +46,8 @@ pub struct Reassembler {
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
+    /// Number of slots of each client key.
+    shares: Shares,
     next_serial: Serial,
     bytes: usize,
     counters: ReassemblyCounters,
@@ -76,6 +79,7 @@ impl Reassembler {
             slots: BTreeMap::new(),
             by_key: BTreeMap::new(),
             by_peer: BTreeMap::new(),
+            shares: Shares::default(),
             next_serial: 0,
             bytes: 0,
             counters: ReassemblyCounters::default(),
@@ -224,7 +228,7 @@ impl Reassembler {
             self.counters.evicted_slots_per_peer += 1;
         }
         if self.slots.len() >= self.limits.slots_max
-            && let Some((&oldest, _)) = self.slots.first_key_value()
+            && let Some(oldest) = self.dispensable(self.next_serial)
         {
             self.remove(oldest);
             self.counters.evicted_slots += 1;
@@ -236,6 +240,7 @@ impl Reassembler {
         self.bytes += slot.charge();
         self.slots.insert(serial, slot);
         self.by_key.insert(key, serial);
+        self.shares.add(key.client_key, 1);
         self.by_peer.entry(key.from).or_default().insert(serial);
         serial
     }
@@ -291,13 +296,20 @@ impl Reassembler {
     /// `needed` bytes.
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
         while self.bytes - before + needed > self.limits.bytes_max {
-            let Some(&oldest) = self.slots.keys().find(|other| **other != serial) else {
+            let Some(oldest) = self.dispensable(serial) else {
                 debug_assert!(needed > self.limits.bytes_max, "all held bytes belong to slots");
                 break;
             };
             self.remove(oldest);
             self.counters.evicted_bytes += 1;
         }
+    }
+
+    /// The message to drop for `spared`: the oldest one, if possible of a client key that has many.
+    fn dispensable(&self, spared: Serial) -> Option<Serial> {
+        let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
+        let heavy = others.clone().find(|(_, slot)| self.shares.is_heavy(slot.key.client_key));
+        heavy.or_else(|| others.next()).map(|(serial, _)| *serial)
     }
 
     fn remove(&mut self, serial: Serial) {
@@ -307,6 +319,7 @@ impl Reassembler {
         };
         self.bytes -= slot.charge();
         self.by_key.remove(&slot.key);
+        self.shares.remove(slot.key.client_key, 1);
         if let Some(peer) = self.by_peer.get_mut(&slot.key.from) {
             peer.remove(&serial);
             if peer.is_empty() {

@@ -17,7 +17,7 @@ pub(super) struct Key {
     session: Option<(u64, u64)>,
     entry_index: Option<u64>,
     /// Number of the client's key, so that no other client can add packets.
-    client_key: u32,
+    pub(super) client_key: u32,
 }
 
 impl Key {

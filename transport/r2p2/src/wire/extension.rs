@@ -68,6 +68,25 @@ pub struct ClientKey {
 }
 
 impl ClientKey {
+    /// Serial of the key that the owners of the cluster's key file use as clients.
+    pub const OWNER: u32 = 1;
+
+    /// Returns the number of a key: 4 bits of its secret's epoch, and 28 bits of its serial. The epoch is a
+    /// part of it because log entries name only the number.
+    pub const fn number(epoch: u8, serial: u32) -> u32 {
+        (epoch as u32) << 28 | serial & 0x0fff_ffff
+    }
+
+    /// Returns the epoch of the secret to which the key with this number belongs.
+    pub const fn epoch(number: u32) -> u8 {
+        (number >> 28) as u8
+    }
+
+    /// Returns whether the key with this number has the serial [`Self::OWNER`].
+    pub const fn is_of_owner(number: u32) -> bool {
+        Self::number(0, number) == Self::OWNER
+    }
+
     /// Right to send requests that change the service's state.
     pub const WRITE: u8 = 1;
     /// Right to send commands of an operator.

@@ -43,9 +43,10 @@ impl StateMachine for Text {
         reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]);
     }
 
-    fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         match str::from_utf8(request).unwrap() {
             "read" => reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]),
+            "read client" => reply.write(&[context.client.map_or(0, |client| client.0 as u8)]),
             "read long 101" => reply.write(&[b'L'; 101]),
             request => panic!("asked for: {request}"),
         }

@@ -30,7 +30,7 @@ pub(super) struct Following {
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
     /// Highest index that the leader of this term has reported persisted.
-    leader_persisted: LogIndex,
+    pub(super) leader_persisted: LogIndex,
     /// Entries given to the applier and not reported applied yet, of which this node is the
     /// replier.
     owed: VecDeque<LogIndex>,
@@ -272,6 +272,7 @@ impl Node {
             commit: self.consensus.commit(),
             arm: 0,
             epoch: 0,
+            tag: 0,
             clock: self.timekeeper.time_of_day(now).as_nanos(),
             version: self.config.service_version,
             heartbeat: self.following.heartbeat_ack_due,

@@ -2,6 +2,8 @@
 //! them.
 
 use bytes::Bytes;
+use r2p2::Digest;
+use r2p2::wire::Extensions;
 
 use crate::config::{Mode, NodeConfig};
 use crate::entry::ENTRY_LEN;
@@ -120,5 +122,7 @@ impl Node {
 
 /// Number of bytes of entries that fit one datagram between nodes.
 fn entries_budget(config: &NodeConfig) -> usize {
-    config.limits.packet_max.saturating_sub(r2p2::wire::HEADER_LEN + ENVELOPE_LEN + APPEND_LEN)
+    let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
+    let header_len = Extensions { digest, ..Extensions::default() }.header_len();
+    config.limits.packet_max.saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
 }

@@ -13,7 +13,7 @@ mod reach;
 mod replication;
 mod transfer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
@@ -24,6 +24,7 @@ use self::transfer::Health;
 use super::Node;
 use super::aggregation::Aggregation;
 use crate::config::{Limits, Timing};
+use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::Membership;
 use crate::repliers::Repliers;
@@ -39,7 +40,7 @@ pub(super) struct Leading {
     /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
     /// set. A request that has left the set and returned is queued again under its new number, so
     /// no request is ordered twice.
-    pub(super) pending: VecDeque<(Digest, u64)>,
+    pub(super) pending: FairQueue<(Digest, u64)>,
     pub(super) repliers: Repliers,
     /// Requests that this node knows only because a follower has sent a Hint.
     pub(super) by_hint: BTreeSet<Digest>,
@@ -256,7 +257,8 @@ impl Node {
             }
         }
         let waiting = self.unordered.in_arrival_order().filter(|_| !mutated!(WaitingForgotten));
-        let pending = waiting.map(|waiting| (waiting.head.identity, waiting.stay)).collect();
+        let mut pending = FairQueue::default();
+        waiting.for_each(|waiting| pending.push(waiting.head.key, (waiting.head.identity, waiting.stay)));
         // Raft's own first Appends were dropped, because they came before this state existed. So
         // each follower is probed just before the new entry.
         let probed =

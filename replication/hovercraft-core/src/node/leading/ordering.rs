@@ -67,9 +67,10 @@ impl Node {
             }
             self.counters.batches_proposed += 1;
             self.counters.requests_ordered += count as u64;
-            for (identity, _) in leading.pending.drain(..count) {
+            for (identity, _) in std::iter::from_fn(|| leading.pending.pop()).take(count) {
                 let by_hint = leading.by_hint.remove(&identity);
-                leading.health.ordered(by_hint);
+                let hinted = by_hint.then(|| self.unordered.get(&identity).map_or(0, |waiting| waiting.head.key));
+                leading.health.ordered(hinted);
                 self.counters.requests_ordered_by_hint += u64::from(by_hint);
             }
             self.advance(now);
@@ -110,10 +111,12 @@ impl Node {
         let count_max = waiting.min(limits.batch_entries_max);
         let mut entries = Vec::with_capacity(count_max);
         for at in 0..count_max {
-            let (identity, stay) = self.leading.as_ref()?.pending[at];
-            // A request that has left the unordered set is dropped when it comes to the front of
-            // the queue.
+            let (identity, stay) = *self.leading.as_mut()?.pending.get(at)?;
+            // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = self.unordered.get(&identity).filter(|waiting| waiting.stay == stay) else { break };
+            if now.since(waiting.at) >= timing.order_age_max || self.is_revoked(waiting.head.key) {
+                break;
+            }
             let mut entry = self.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
             let len = waiting.body.len();
             let leading = self.leading.as_mut()?;
@@ -140,22 +143,25 @@ impl Node {
         (!entries.is_empty()).then_some(entries)
     }
 
-    /// Drops requests from the front of the queue that have left the unordered set, and those that
-    /// are too old to be ordered: followers may have dropped their bodies (§7.1).
+    /// Drops requests from the front of the queue that have left the unordered set, those of revoked
+    /// keys, and those that are too old: followers may have dropped their bodies (§7.1).
     fn drop_unorderable(&mut self, now: Instant) {
         let age_max = self.config.timing.order_age_max;
-        while let Some((identity, stay)) = self.leading.as_ref().and_then(|leading| leading.pending.front().copied()) {
+        while let Some((identity, stay)) = self.leading.as_mut().and_then(|leading| leading.pending.get(0).copied()) {
             let waiting = self.unordered.get(&identity).filter(|waiting| waiting.stay == stay);
             if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
-                if now.since(at) < age_max {
+                if self.is_revoked(head.key) {
+                    self.counters.requests_refused_revoked += 1;
+                } else if now.since(at) >= age_max {
+                    self.counters.requests_refused_waited_too_long += 1;
+                } else {
                     return;
                 }
-                self.counters.requests_refused_waited_too_long += 1;
                 self.unordered.take(&identity);
                 self.refuse_request(&head, None);
             }
             if let Some(leading) = &mut self.leading {
-                leading.pending.pop_front();
+                leading.pending.pop();
                 leading.by_hint.remove(&identity);
             }
         }

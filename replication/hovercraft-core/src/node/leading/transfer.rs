@@ -2,9 +2,11 @@
 //! stop hands leadership to a follower (protocol.md §7.1, §7.6, §7.7). Its heartbeats go on, so no
 //! follower would start an election by itself.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::wire::ClientKey;
+use r2p2::{Instant, Recurring};
 
 use crate::id::{LogIndex, MemberId};
 use crate::node::Node;
@@ -16,8 +18,10 @@ pub(super) struct Health {
     since: Option<Instant>,
     /// Requests ordered.
     ordered: u64,
-    /// Of these, requests that the leader knew only because a follower had sent a Hint.
-    by_hint: u64,
+    /// Of these, requests that the leader knew only because a follower had sent a Hint, by client key.
+    by_hint: BTreeMap<u32, u64>,
+    /// Windows in which only one client made this leader seem deaf.
+    doubted: Recurring,
     /// The last follower that has hinted at a request unknown to this leader.
     hinter: Option<MemberId>,
     /// The applied index, and since when committed entries have waited behind it.
@@ -29,10 +33,12 @@ pub(super) struct Health {
 const DEAF_MIN: u64 = 16;
 
 impl Health {
-    /// Counts an ordered request.
-    pub(super) fn ordered(&mut self, by_hint: bool) {
+    /// Counts an ordered request. `hinted` is the key of its client, if it came by hint.
+    pub(super) fn ordered(&mut self, hinted: Option<u32>) {
         self.ordered += 1;
-        self.by_hint += u64::from(by_hint);
+        if let Some(key) = hinted {
+            *self.by_hint.entry(key).or_default() += 1;
+        }
     }
 
     /// Notes that a follower has received a request that this leader has not.
@@ -42,15 +48,32 @@ impl Health {
 
     /// Decides at the end of each window whether this leader is deaf. Returns the follower that
     /// shall lead instead.
-    fn deaf(&mut self, now: Instant, window: Duration) -> Option<MemberId> {
+    fn deaf(&mut self, now: Instant, window: Duration, has_keys: bool) -> Option<MemberId> {
         let since = *self.since.get_or_insert(now);
         if now.since(since) < window {
             return None;
         }
-        let is_deaf = self.by_hint >= DEAF_MIN && self.by_hint * 2 > self.ordered;
+        let by_hint: u64 = self.by_hint.values().sum();
+        let is_deaf_without = |some| by_hint - some >= DEAF_MIN && (by_hint - some) * 2 > self.ordered - some;
+        let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
+        if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
+            tracing::warn!(
+                keys = ?self.by_hint.keys(),
+                "the requests of one client reach only followers; if multicast does not reach this leader, run \
+                 `hovercraft cluster transfer`"
+            );
+        }
         let hinter = self.hinter.take();
-        (self.since, self.ordered, self.by_hint) = (Some(now), 0, 0);
+        (self.since, self.ordered, self.by_hint) = (Some(now), 0, BTreeMap::new());
         hinter.filter(|_| is_deaf)
+    }
+
+    /// Number of requests by hint that prove nothing, because one client may have withheld them from the
+    /// leader. That is all without a key, and those of the key with the most. The owner of the cluster
+    /// could transfer leadership anyway.
+    fn of_one_client(&self) -> u64 {
+        let limited = self.by_hint.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
+        self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
     /// Whether committed entries have waited here for `patience` while none was executed.
@@ -70,7 +93,8 @@ impl Node {
     /// requests from followers.
     pub(in crate::node) fn watch_for_deafness(&mut self, now: Instant) {
         let window = self.config.timing.deaf_window;
-        let hinter = self.leading.as_mut().and_then(|leading| leading.health.deaf(now, window));
+        let has_keys = self.config.has_keys() && !mutated!(OneClientBelieved);
+        let hinter = self.leading.as_mut().and_then(|leading| leading.health.deaf(now, window, has_keys));
         let Some(hinter) = hinter.filter(|_| !mutated!(DeafLeaderStays)) else {
             return;
         };
@@ -169,12 +193,12 @@ mod tests {
         for (own, by_hint, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
             let mut health = Health::default();
             health.hinted_by(PEER);
-            assert_eq!(health.deaf(at(0), window), None, "the window begins");
-            (0..own).for_each(|_| health.ordered(false));
-            (0..by_hint).for_each(|_| health.ordered(true));
-            assert_eq!(health.deaf(at(99), window), None);
-            assert_eq!(health.deaf(at(100), window).is_some(), is_deaf, "{own} {by_hint}");
-            assert_eq!(health.deaf(at(200), window), None, "each window counts anew");
+            assert_eq!(health.deaf(at(0), window, false), None, "the window begins");
+            (0..own).for_each(|_| health.ordered(None));
+            (0..by_hint).for_each(|_| health.ordered(Some(0)));
+            assert_eq!(health.deaf(at(99), window, false), None);
+            assert_eq!(health.deaf(at(100), window, false).is_some(), is_deaf, "{own} {by_hint}");
+            assert_eq!(health.deaf(at(200), window, false), None, "each window counts anew");
         }
     }
 

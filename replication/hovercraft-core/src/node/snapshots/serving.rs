@@ -58,7 +58,7 @@ impl Node {
             (kept.used, kept.is_read) = (now, true);
         }
         snapshots.reads += 1;
-        let to = Reader::Operator { from: request.from, rid: request.rid, key: request.key };
+        let to = Reader::Operator { from: request.from, rid: request.rid, key: request.key, nonce: request.nonce };
         self.outbox.archive(ArchiveWork::Read { to, id, number });
     }
 
@@ -73,9 +73,9 @@ impl Node {
             Reader::Peer(to) => {
                 self.send(to, self.consensus.term(), &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
             }
-            Reader::Operator { from, rid, key } => {
+            Reader::Operator { from, rid, key, nonce } => {
                 let answer = ChunkReport { info, chunk }.encode();
-                self.answer_admin(&AdminRequest { from, rid, key, body: Bytes::new() }, &answer);
+                self.answer_admin(&AdminRequest { from, rid, key, nonce, body: Bytes::new() }, &answer);
             }
         }
     }
@@ -88,10 +88,10 @@ impl Node {
                 let missing = SnapshotMissing { id, min: 0, soon: false };
                 self.send(to, self.consensus.term(), &Message::SnapshotMissing(missing));
             }
-            Reader::Operator { from, rid, key } => {
+            Reader::Operator { from, rid, key, nonce } => {
                 let refused =
                     AdminReply::refused(RefusalReason::Other, "the snapshot was removed; start the backup again");
-                self.answer_admin(&AdminRequest { from, rid, key, body: Bytes::new() }, &refused.encode());
+                self.answer_admin(&AdminRequest { from, rid, key, nonce, body: Bytes::new() }, &refused.encode());
             }
         }
     }

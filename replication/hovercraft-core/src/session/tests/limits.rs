@@ -170,3 +170,22 @@ fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
         assert_eq!(restored.hash(), log.table.hash());
     }
 }
+
+#[test]
+fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
+    let address = "10.0.0.1:1".parse().unwrap();
+    // With 100, none of the greedy key's replies is among the oldest.
+    for modest in [1, 100] {
+        let mut table = SessionTable::new(SessionLimits { cache_bytes_max: 300 * REPLY_COST, ..Default::default() });
+        let mut indexes = 1..;
+        for (owner, count) in [(2, modest), (3, 1000)] {
+            let client = table.open(indexes.next().unwrap(), Instant::ZERO, address, owner);
+            for (seq, index) in (1..=count).zip(&mut indexes) {
+                table.admit(Session { client, seq, first_unacked: 1 }, index, Instant::ZERO, false, (address, owner));
+                table.record(client, seq, index, None, b"");
+            }
+        }
+        assert_eq!(table.cached_replies(), 300);
+        assert!((1..=modest).all(|seq| matches!(table.lookup(1, 2, seq), Lookup::Executed(Remembered::Reply(_)))));
+    }
+}

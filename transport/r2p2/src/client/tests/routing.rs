@@ -125,11 +125,19 @@ fn admin_requests_go_only_to_their_node() {
         let sent = world.only_sent();
         assert_eq!(sent.target, Target::Address(NODES[2]));
         assert_eq!(sent.head.policy, Policy::Fixed);
-        assert_eq!(sent.head.extensions, Extensions { admin: true, ..Extensions::default() });
+        let entry_index = Some(world.client.admin_nonce);
+        assert_eq!(sent.head.extensions, Extensions { admin: true, entry_index, ..Extensions::default() });
         world.fire("retransmit request");
     }
     let sent = world.only_sent();
-    world.answer(&sent, NODES[2], b"fine");
+    let recorded = Extensions { entry_index: Some(!world.client.admin_nonce), ..sent.head.extensions };
+    world.answer_with(
+        &sent,
+        NODES[2],
+        MessageHead { extensions: recorded, ..reply(&sent) },
+        b"answer to an earlier question",
+    );
+    world.answer_with(&sent, NODES[2], MessageHead { extensions: sent.head.extensions, ..reply(&sent) }, b"fine");
     let done = world.only_done();
     assert_eq!((done.ticket, done.outcome), (ticket, Outcome::Ok("fine".into())));
     assert_eq!(world.client.sticky, None);

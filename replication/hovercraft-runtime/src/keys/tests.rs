@@ -1,0 +1,131 @@
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
+
+use r2p2_seal::{Batch, Guard};
+
+use super::*;
+
+fn directory() -> PathBuf {
+    let path = std::env::temp_dir().join(format!("hovercraft-keys-{:016x}", entropy::draw()));
+    fs::create_dir(&path).unwrap();
+    path
+}
+
+#[test]
+fn the_first_process_creates_the_key_and_all_others_read_it() {
+    let directory = directory();
+    let source = KeySource::Own { path: directory.join("own/key"), must_own: true };
+    let all: Vec<_> = std::thread::scope(|scope| {
+        let load = || source.load().unwrap().unwrap().members;
+        let threads: Vec<_> = (0..8).map(|_| scope.spawn(load)).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    assert!(all.windows(2).all(|two| two[0] == two[1]));
+    assert_eq!(fs::read_dir(directory.join("own")).unwrap().count(), 1, "no temporary file is left");
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+#[test]
+fn a_file_that_others_can_read_is_refused() {
+    let directory = directory();
+    let path = directory.join("key");
+    create_cluster(&path).unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert!(matches!(create_cluster(&path), Err(KeyError::Unwritable { .. })), "a key is never replaced");
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+    let error = KeySource::File(path).load().unwrap_err().to_string();
+    assert!(error.contains("mode 640") && error.contains("chmod 600"), "{error}");
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+#[test]
+fn each_file_serves_only_its_purpose() {
+    let directory = directory();
+    let [cluster, client, gateway] = ["cluster", "client", "gateway"].map(|name| directory.join(name));
+    create_cluster(&cluster).unwrap();
+    create_client(&cluster, &client, "alice", 0, Some(Duration::from_secs(86_400))).unwrap();
+    create_gateway(&cluster, &gateway).unwrap();
+    let [cluster, client, gateway] =
+        [cluster, client, gateway].map(|path| KeySource::File(path).load().unwrap().unwrap());
+    let works = |keys: &Keys| {
+        [
+            keys.node(Vec::new(), false).is_ok(),
+            keys.aggregator(Vec::new()).is_ok(),
+            keys.gateway(Address::new([127, 0, 0, 1], 1), false).is_ok(),
+            keys.role_status().is_ok(),
+            keys.client(None).is_ok(),
+        ]
+    };
+    assert_eq!(works(&cluster), [true; 5]);
+    assert_eq!(works(&gateway), [false, false, true, true, false]);
+    create_aggregator(&directory.join("cluster"), &directory.join("aggregator")).unwrap();
+    let aggregator = Keys::read(&directory.join("aggregator")).unwrap();
+    assert_eq!(works(&aggregator), [false, true, false, true, false]);
+    assert_eq!(aggregator.digest_key(), DigestKey::default());
+    assert_eq!(works(&client), [false, false, false, false, true]);
+    let error = client.node(Vec::new(), false).unwrap_err().to_string();
+    assert_eq!(error, "the key file is for a client, but this process is a node; use the key file of the cluster");
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+/// With the key, a client could construct two requests with one identity, and replicas would
+/// execute different ones.
+#[test]
+fn the_nodes_compute_identities_with_a_key_of_their_own() {
+    let directory = directory();
+    let [path, client] = ["key", "client"].map(|name| directory.join(name));
+    create_cluster(&path).unwrap();
+    create_client(&path, &client, "alice", 0, None).unwrap();
+    let own = Keys::read(&path).unwrap().digest_key();
+    assert_ne!(own, DigestKey::default());
+    assert_eq!(Keys::read(&client).unwrap().digest_key(), DigestKey::default());
+    rotate(&path, Rotation::Add).unwrap();
+    rotate(&path, Rotation::Use).unwrap();
+    assert_eq!(Keys::read(&path).unwrap().digest_key(), own, "the log refers to this key");
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+#[test]
+fn keys_are_replaced_in_three_steps() {
+    let directory = directory();
+    let path = directory.join("key");
+    create_cluster(&path).unwrap();
+    let mut seen = Vec::new();
+    for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
+        rotate(&path, step).unwrap();
+        assert!(matches!(rotate(&path, step), Err(KeyError::OutOfOrder { .. })), "{step:?} twice");
+        let keys = Keys::read(&path).unwrap();
+        seen.push(keys.members.iter().map(|(epoch, _)| *epoch).collect::<Vec<_>>());
+    }
+    assert_eq!(seen, [vec![1, 2], vec![2, 1], vec![2]]);
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+/// Nodes take each step one by one, so neighbouring steps must understand each other. 16 replacements
+/// use all epochs.
+#[test]
+fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
+    let directory = directory();
+    let path = directory.join("key");
+    create_cluster(&path).unwrap();
+    let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
+    let guard = |keys: &Keys| GuardConfig { started: 0, ..keys.node(Vec::new(), false).unwrap() };
+    let reaches = |from: &Keys, to: &Keys| {
+        let message = bytes::Bytes::from_static(&[0xcc, 8, 0x71, 0xc0, 0, 0, 0, 1]);
+        let sealed = Guard::new(guard(from)).seal(Batch { now, random: 0 }, 0, at, &message, true).unwrap();
+        Guard::new(guard(to)).open(now, 0, at, &mut sealed.to_vec()).is_some()
+    };
+    for _ in 0..16 {
+        let removed = Keys::read(&path).unwrap();
+        for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
+            let before = Keys::read(&path).unwrap();
+            rotate(&path, step).unwrap();
+            let after = Keys::read(&path).unwrap();
+            assert!(reaches(&before, &after) && reaches(&after, &before), "{step:?}");
+            assert_eq!(guard(&before).addresses, guard(&after).addresses, "tokens stay valid");
+            assert_eq!(reaches(&removed, &after), step != Rotation::Drop);
+        }
+    }
+    fs::remove_dir_all(&directory).unwrap();
+}

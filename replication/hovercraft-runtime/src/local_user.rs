@@ -1,0 +1,79 @@
+//! Finds the user at the other end of a TCP connection on loopback. Every user of a machine can connect
+//! there, so the address alone proves nothing.
+
+use std::io::Read;
+use std::net::{IpAddr, SocketAddr};
+
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::private_dir::own_uid;
+
+/// Type of request and answer in sock_diag(7).
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+/// Length of `nlmsghdr` and `inet_diag_req_v2`.
+const REQUEST_LEN: u32 = 72;
+/// Offsets of the user and the inode in `nlmsghdr` and `inet_diag_msg`.
+const UID_AT: usize = 80;
+const INODE_AT: usize = 84;
+
+/// Returns whether a process of this user, or of root, has opened the connection from `peer` to `local`.
+/// `false` unless both are loopback addresses, and if the kernel does not say.
+pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
+    let is_local = [local, peer].iter().all(|address| address.ip().to_canonical().is_loopback());
+    is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
+}
+
+/// The user who owns the socket at `source` that is connected to `destination`. A search of /proc/net/tcp
+/// would take longer with every connection that a stranger opens.
+fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
+    let family = if source.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let ip = |address: SocketAddr| match address.ip().to_canonical() {
+        IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    let ports = [source.port(), destination.port()].map(u16::to_be_bytes);
+    let (sequence_and_sender, all_states, any_interface, no_cookie) = ([0; 8], [0xff; 4], [0; 4], [0xff; 8]);
+    let request = [
+        &REQUEST_LEN.to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &(libc::NLM_F_REQUEST as u16).to_ne_bytes(),
+        &sequence_and_sender,
+        &[family as u8, libc::IPPROTO_TCP as u8, 0, 0],
+        &all_states,
+        ports.as_flattened(),
+        &ip(source),
+        &ip(destination),
+        &any_interface,
+        &no_cookie,
+    ];
+    let (domain, protocol) = (Domain::from(libc::AF_NETLINK), Protocol::from(libc::NETLINK_SOCK_DIAG));
+    let mut socket = Socket::new(domain, Type::DGRAM.nonblocking(), Some(protocol)).ok()?;
+    // The kernel has answered when this call returns.
+    socket.send(&request.concat()).ok()?;
+    let mut answer = [0; 512];
+    let len = socket.read(&mut answer).ok()?;
+    let field = |at: usize| answer[..len].get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
+    // Without the connection, the kernel may describe a listener. A closed socket has no inode, and user 0.
+    let is_connection = answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && answer[20..24] == *ports.as_flattened();
+    (is_connection && field(INODE_AT)? != 0).then_some(field(UID_AT)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn only_an_open_connection_has_an_owner() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let local = listener.local_addr().unwrap();
+        let client = TcpStream::connect(local).unwrap();
+        let peer = client.local_addr().unwrap();
+        assert_eq!(owner(peer, local), Some(own_uid()));
+        assert!(is_own_connection(local, peer));
+        assert_eq!(owner(local, SocketAddr::new(local.ip(), 1)), None, "a listener");
+        drop(client);
+        assert!(!is_own_connection(local, peer));
+    }
+}

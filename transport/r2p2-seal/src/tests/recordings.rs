@@ -1,0 +1,185 @@
+//! A stranger sends packets that it has recorded.
+
+use super::*;
+
+/// Attack 2: recorded heartbeats, after the follower has restarted and has forgotten all numbers. Its
+/// leader proves itself without a restart of its own.
+#[test]
+fn a_restarted_member_ignores_recorded_messages() {
+    let (mut leader, mut follower) = (node(1, 1, START), node(2, 2, START));
+    let (from, to) = (node_address(1, PEERS), node_address(2, PEERS));
+    let old = leader.seal(at(NOW), PEERS, to, &message(b"old"), true).unwrap();
+    assert_eq!(open(&mut follower, NOW, PEERS, from, &old), Some(message(b"old")));
+    assert_eq!(open(&mut follower, NOW, PEERS, from, &old), None, "a copy");
+
+    let restart = NOW + SECOND;
+    let mut follower = node(2, 3, restart);
+    let now = restart + SECOND / 2;
+    assert_eq!(open(&mut follower, now, PEERS, from, &old), None);
+    let (_, _, challenge) = follower.poll_control(at(now)).expect("the follower demands a proof");
+    assert_eq!(open(&mut leader, now, PEERS, to, &challenge), None);
+    let (_, _, proof) = leader.poll_control(at(now)).expect("the leader proves itself");
+    assert_eq!(open(&mut follower, now, PEERS, from, &proof), None);
+    assert_eq!(open(&mut follower, now, PEERS, from, &old), None, "the proof does not cover what came before");
+    let new = leader.seal(at(now), PEERS, to, &message(b"new"), true).unwrap();
+    assert_eq!(open(&mut follower, now, PEERS, from, &new), Some(message(b"new")));
+    // A recorded proof is useless for the next process.
+    let mut follower = node(2, 4, now);
+    assert_eq!(open(&mut follower, now, PEERS, from, &proof), None);
+    assert_eq!(open(&mut follower, now, PEERS, from, &new), None);
+}
+
+/// Attack 3: a recorded session opening, write and direct read after all nodes have restarted.
+#[test]
+fn restarted_nodes_ignore_recorded_requests() {
+    let mut before = node(1, 1, START);
+    let mut client = settled_client(5, &mut before);
+    let opening = carry(&mut client, CLIENT, &mut before, &request(Some(0), b"")).1;
+    let write = carry(&mut client, CLIENT, &mut before, &request(Some(3), b"add 1")).1;
+    for restart in [NOW, NOW + 60 * SECOND, NOW + 7200 * SECOND] {
+        for later in [0, SECOND / 2, 5 * SECOND, 100 * SECOND] {
+            let mut after = node(1, 2, restart);
+            for recorded in [&opening, &write] {
+                assert_eq!(open(&mut after, restart + later, REQUESTS, CLIENT, recorded), None);
+            }
+        }
+    }
+}
+
+/// A client that is still running after its node has restarted loses one round trip.
+#[test]
+fn a_running_client_proves_itself_to_a_restarted_node() {
+    let mut client = settled_client(5, &mut node(1, 1, START));
+    let mut node = node(1, 2, NOW);
+    let write = request(Some(3), b"add 1");
+    assert_eq!(carry(&mut client, CLIENT, &mut node, &write).0, None);
+    settle(&mut client, &mut node, NOW);
+    assert!(carry(&mut client, CLIENT, &mut node, &write).0.is_some());
+}
+
+/// A new client is served although its node has only just started.
+#[test]
+fn the_first_question_of_a_client_is_repeated_by_its_guard() {
+    for (now, needs_proof) in [(START + SECOND / 2, true), (NOW, false)] {
+        let mut node = node(1, 1, START);
+        let admin = Extensions { admin: true, ..Extensions::default() };
+        for (question, needs_token) in [(&b"members"[..], false), (b"status", true)] {
+            let mut client = client_with(name(5, ALL), now + question.len() as u64);
+            let packet = packet(MessageType::Request, admin, question);
+            let sealed = client.seal(at(now), 0, node_address(1, REQUESTS), &packet, false).unwrap();
+            let opened = open(&mut node, now, REQUESTS, CLIENT, &sealed);
+            assert_eq!(opened.is_none(), needs_proof || needs_token, "{question:?}");
+            let repeated = settle(&mut client, &mut node, now);
+            let received: Vec<_> = opened.into_iter().chain(repeated).collect();
+            assert_eq!(received.len(), 1, "{question:?}");
+            assert!(received[0].ends_with(question));
+        }
+    }
+}
+
+/// Sends each packet from the stranger's address. Returns the number of bytes that come back.
+fn replay(guard: &mut Guard, now: WallTime, recorded: &[Bytes]) -> usize {
+    let returned = recorded.iter().map(|packet| {
+        assert_eq!(open(guard, now, REQUESTS, VICTIM, packet), None);
+        guard.poll_control(at(now)).map_or(0, |(.., challenge)| challenge.len())
+    });
+    returned.sum()
+}
+
+#[test]
+fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
+    let mut before = node(1, 1, START);
+    let mut client = settled_client(5, &mut before);
+    let write = request(Some(3), b"");
+    let recorded: Vec<_> = (0..2000).map(|_| carry(&mut client, CLIENT, &mut before, &write).1).collect();
+    let later = NOW + 60 * SECOND;
+    let mut node = node(1, 2, later);
+    let sent: usize = recorded.iter().map(Bytes::len).sum();
+    assert!(9 * replay(&mut node, later, &recorded) <= 3 * sent);
+    assert_eq!((replay(&mut node, later, &recorded), node.salts(), node.counters().keys_derived), (0, 0, 0));
+    let sealed = client.seal(at(later), 0, node_address(1, REQUESTS), &write, true).unwrap();
+    assert_eq!(open(&mut node, later, REQUESTS, CLIENT, &sealed), None);
+    assert_eq!(settle(&mut client, &mut node, later).len(), 1);
+}
+
+#[test]
+fn a_recorded_seal_costs_one_key_at_most() {
+    let mut node = node(1, 1, START);
+    let original = client(5).seal(at(NOW), 0, GATEWAY, &request(Some(0), b""), true).unwrap();
+    let mut changed = original.to_vec();
+    changed[5] ^= 1;
+    assert_eq!(replay(&mut node, NOW, &vec![changed.into(); 100]), 0);
+    assert_eq!((node.salts(), node.counters().keys_derived), (0, 1));
+    assert!(open(&mut node, NOW, REQUESTS, CLIENT, &original).is_some());
+}
+
+/// Every process can join a multicast group. The core ignores heartbeats from a stranger's address, so
+/// the follower would begin an election.
+#[test]
+fn a_copy_that_arrives_first_does_not_displace_the_original() {
+    let (mut leader, mut follower) = (node(2, 2, START), node(1, 1, START));
+    for turn in 0..5 {
+        let sealed = leader.seal(at(NOW), PEERS, GATEWAY, &message(b"heartbeat"), true).unwrap();
+        let opened = [VICTIM, node_address(2, PEERS)].map(|from| open(&mut follower, NOW, PEERS, from, &sealed));
+        assert!(turn == 0 || opened == [None, Some(message(b"heartbeat"))]);
+    }
+    let mut client = settled_client(5, &mut follower);
+    let (copy, sealed) = carry(&mut client, VICTIM, &mut follower, &request(Some(3), b"add 1"));
+    assert!(copy.is_none() && open(&mut follower, NOW, REQUESTS, CLIENT, &sealed).is_some());
+}
+
+#[test]
+fn a_clock_that_is_set_back_makes_no_recorded_packet_new() {
+    for started in [START, NOW] {
+        let (mut client, mut node) = (client(5), node(1, 1, started));
+        let mut recorded = vec![carry(&mut client, CLIENT, &mut node, &request(Some(0), b"")).1];
+        if let Some((.., challenge)) = node.poll_control(at(NOW)) {
+            open(&mut client, NOW, 0, node_address(1, REQUESTS), &challenge);
+            recorded.extend(std::iter::from_fn(|| client.poll_control(at(NOW))).map(|(.., packet)| packet));
+        }
+        for now in [NOW, NOW + 60 * SECOND, NOW] {
+            recorded.iter().for_each(|packet| _ = open(&mut node, now, REQUESTS, CLIENT, packet));
+        }
+        assert_eq!(node.counters().packets_opened, 1);
+    }
+}
+
+/// Each request that passes takes a credit, and is sent to all nodes.
+#[test]
+fn a_gateway_passes_no_recorded_seal() {
+    let (mut client, mut before, mut restarted) = (client(5), gateway(START), gateway(NOW));
+    let sealed = client.seal(at(NOW), 0, GATEWAY, &request(Some(3), b"add 1"), true).unwrap();
+    assert!(open(&mut before, NOW, 0, CLIENT, &sealed).is_some());
+    for now in [NOW, NOW + 60 * SECOND] {
+        replay(&mut before, now, std::slice::from_ref(&sealed));
+    }
+    assert_eq!(open(&mut restarted, NOW, 0, CLIENT, &sealed), None);
+    assert_eq!(round_trip(&mut client, (&mut restarted, GATEWAY), NOW).len(), 1, "the client proves itself");
+}
+
+#[test]
+fn a_network_role_sends_its_status_only_to_a_proved_address() {
+    let key = Source::new(&secret("roles")).key(KeyName::shared(Purpose::Roles, 1));
+    let accepted = vec![Accepted::Key(Box::new(key.clone()))];
+    let mut operator = Guard::new(GuardConfig { accepted, requests: Some(key), ..GuardConfig::new(seed(1), START) });
+    let mut gateway = gateway(START);
+    let status = packet(MessageType::Request, Extensions { admin: true, ..Extensions::default() }, b"status");
+    let sealed = operator.seal(at(NOW), 0, GATEWAY, &status, false).unwrap();
+    assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &sealed), None);
+    assert_eq!(round_trip(&mut operator, (&mut gateway, GATEWAY), NOW), std::slice::from_ref(&status));
+    let sealed = operator.seal(at(NOW), 0, GATEWAY, &status, false).unwrap();
+    assert_eq!(open(&mut gateway, NOW, 0, VICTIM, &sealed), None);
+    assert_eq!(open(&mut gateway, NOW + 60 * SECOND, 0, CLIENT, &sealed), None);
+}
+
+#[test]
+fn recorded_answers_cost_a_client_neither_its_token_nor_later_answers() {
+    let (mut node, mut earlier, answer) = (node(1, 1, START), node(1, 2, START), answer(1 << 28 | 5, b""));
+    let mut client = settled_client(5, &mut node);
+    for minutes in 1..200 {
+        let sealed = earlier.seal(at(NOW - minutes * 60 * SECOND), REQUESTS, VICTIM, &answer, false).unwrap();
+        assert!(open(&mut client, NOW, 0, VICTIM, &sealed).is_some(), "a node may have a wrong clock");
+    }
+    assert_eq!(client.salts(), 1 + 64);
+    assert!(carry(&mut client, CLIENT, &mut node, &request(Some(3), b"add 1")).0.is_some());
+}

@@ -1,0 +1,104 @@
+//! How much of a limited resource each client key holds (protocol.md §3.5).
+
+use std::collections::BTreeMap;
+
+/// Ratio between what one key may hold and what it has to leave free.
+const HELD_PER_FREE: usize = 7;
+
+/// The amounts of a resource by the number of the client's key; 0 stands for all clients without one.
+///
+/// While only one key was seen, it can use everything, and the accounts cost one comparison.
+#[derive(Clone, Debug, Default)]
+pub struct Shares {
+    /// The first key that was seen, and its amount.
+    first: Option<(u32, usize)>,
+    /// The amounts of the other keys, if they are not 0.
+    others: BTreeMap<u32, usize>,
+    /// Their sum.
+    of_others: usize,
+    is_contended: bool,
+}
+
+impl Shares {
+    /// Notes that `key` takes an amount.
+    #[inline]
+    pub fn add(&mut self, key: u32, amount: usize) {
+        match self.first.get_or_insert((key, 0)) {
+            (first, held) if *first == key => *held += amount,
+            _ => self.set_other(key, self.held(key) + amount),
+        }
+    }
+
+    /// Notes that `key` returns an amount that it has taken.
+    #[inline]
+    pub fn remove(&mut self, key: u32, amount: usize) {
+        match &mut self.first {
+            Some((first, held)) if *first == key => *held -= amount,
+            _ => self.set_other(key, self.held(key) - amount),
+        }
+    }
+
+    fn set_other(&mut self, key: u32, held: usize) {
+        let before = if held == 0 { self.others.remove(&key) } else { self.others.insert(key, held) };
+        self.of_others = self.of_others + held - before.unwrap_or(0);
+    }
+
+    fn held(&self, key: u32) -> usize {
+        match self.first {
+            Some((first, held)) if first == key => held,
+            _ => self.others.get(&key).copied().unwrap_or(0),
+        }
+    }
+
+    /// Returns the sum of all amounts.
+    #[inline]
+    pub fn total(&self) -> usize {
+        self.first.map_or(0, |(_, held)| held) + self.of_others
+    }
+
+    /// Returns whether `key` may take an amount if all keys together have `limit`.
+    ///
+    /// Once a second key has asked, each may hold seven times what stays free. So a modest key always
+    /// finds room, and greedy ones end up with equal amounts. This is the dynamic threshold of Choudhury
+    /// and Hahne (1998).
+    #[inline]
+    pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
+        self.is_contended |= self.first.is_some_and(|(first, _)| first != key);
+        let Some(free) = limit.checked_sub(self.total() + amount) else { return false };
+        !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
+    }
+
+    /// Returns whether `key` holds at least the average of the keys that hold anything. That depends on
+    /// the amounts alone, not on their history.
+    pub fn is_heavy(&self, key: u32) -> bool {
+        let keys = self.others.len() + usize::from(self.first.is_some_and(|(_, held)| held > 0));
+        self.held(key).saturating_mul(keys) >= self.total()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(shares: &mut Shares, key: u32) -> usize {
+        while shares.admits(key, 1, 800) {
+            shares.add(key, 1);
+        }
+        shares.held(key)
+    }
+
+    #[test]
+    fn a_key_leaves_room_once_another_has_asked() {
+        let mut shares = Shares::default();
+        assert_eq!((fill(&mut shares, 1), fill(&mut shares, 2)), (800, 0));
+        shares.remove(1, 800);
+        assert_eq!([1, 2, 3].map(|key| fill(&mut shares, key)), [700, 87, 11]);
+        assert_eq!([1, 2, 3].map(|key| shares.is_heavy(key)), [true, false, false]);
+        shares.remove(3, 11);
+        for key in [1, 2].repeat(1000) {
+            shares.remove(key, 1);
+            fill(&mut shares, key);
+        }
+        assert!(shares.held(1).abs_diff(shares.held(2)) <= 8, "{shares:?}");
+    }
+}
