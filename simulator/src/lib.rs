@@ -8,6 +8,7 @@ pub mod check;
 pub mod checkers;
 mod event;
 pub mod flight;
+pub mod fuzz;
 pub mod history;
 pub mod linearizability;
 pub mod network;

@@ -9,7 +9,6 @@ mod gateway;
 #[cfg(feature = "mutations")]
 #[expect(clippy::disallowed_methods, reason = "mutants run on all processors")]
 mod mutants;
-#[expect(clippy::disallowed_methods, reason = "the environment selects the time and the seeds")]
 mod mutated_packets;
 mod network;
 mod normal_path;

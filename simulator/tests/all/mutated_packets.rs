@@ -2,9 +2,8 @@
 //! sender. Nothing may panic, whatever a member, a client or a damaged network sends
 //! (protocol.md §6.12).
 //!
-//! Random bytes are refused by the first check. A genuine packet with one other number gets much
-//! further. `FUZZ_SECONDS=3600 cargo test -p simulator --test all mutated_packets` runs for an hour
-//! instead of a few seeds, and `FUZZ_SEED` sets the first one.
+//! This reaches node, applier, client, gateway, router and aggregator. [`with_seeds`] says how to run it
+//! for hours.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,6 +15,7 @@ use r2p2::Address;
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use simulator::fuzz::{mutate, with_seeds};
 use simulator::registers::Request;
 use simulator::world::{aggregator_address, client_address, gateway_address, peer_address, request_address};
 use simulator::{Party, Registers, World, WorldConfig};
@@ -38,51 +38,6 @@ fn address(party: Party, is_internal: bool) -> Option<Address> {
     })
 }
 
-/// Changes one to three places of a packet. `other` is another genuine packet.
-fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
-    let mut bytes = packet.to_vec();
-    for _ in 0..rng.random_range(1..=3) {
-        if bytes.is_empty() {
-            break;
-        }
-        let at = rng.random_range(0..bytes.len());
-        match rng.random_range(0..12) {
-            0 => bytes[at] ^= 1 << rng.random_range(0..8),
-            1 => bytes[at] = [0, 1, 0x7f, 0x80, 0xff][rng.random_range(0..5)],
-            2 => bytes.truncate(at),
-            3 => bytes.extend(std::iter::repeat_n(rng.random::<u8>(), rng.random_range(1..80))),
-            4 if other.len() > at => {
-                bytes.truncate(at);
-                bytes.extend_from_slice(&other[at..]);
-            }
-            // The numbers of internal messages lie at multiples of 8 behind the header, or 4 or 2 off.
-            5..=10 if bytes.len() >= 32 => {
-                let place = 8 * rng.random_range(3..bytes.len() / 8) + [0, 0, 2, 4, 1][rng.random_range(0..5)];
-                let Some(number) = bytes.get_mut(place..place + 8) else { continue };
-                let old = u64::from_be_bytes(std::array::from_fn(|i| number[i]));
-                let new = match rng.random_range(0..10) {
-                    0 => 0,
-                    1 => 1,
-                    2 => old.wrapping_add(1),
-                    3 => old.wrapping_sub(1),
-                    4 => old.wrapping_add(rng.random_range(2..3000)),
-                    5 => old.wrapping_sub(rng.random_range(2..3000)),
-                    6 => (1 << 62) - 1,
-                    7 => u64::MAX,
-                    8 => 1 << rng.random_range(0..64),
-                    _ => old / 2,
-                };
-                number.copy_from_slice(&new.to_be_bytes());
-            }
-            // The kind of an internal message.
-            _ if bytes.len() > 9 && bytes[2] >> 4 == 7 => bytes[9] = rng.random_range(0..26),
-            _ if bytes.len() > 2 => bytes[2] = rng.random(),
-            _ => {}
-        }
-    }
-    bytes.into()
-}
-
 fn world(rng: &mut SmallRng, seed: u64) -> World<Registers> {
     let mut config = WorldConfig::new(seed, [1, 3, 3, 3, 5][rng.random_range(0..5)]);
     config.collect = true;
@@ -100,6 +55,10 @@ fn world(rng: &mut SmallRng, seed: u64) -> World<Registers> {
         config.router = Some(Default::default());
         config.node.mode = Mode::Unreplicated;
         (config.aggregators, config.plain_clients, config.node.durable) = (0, 3, false);
+    }
+    config.client.direct_reads = rng.random_bool(0.3);
+    if rng.random_bool(0.5) {
+        config.node.digest_key = r2p2::DigestKey::new([7; 16]);
     }
     config.unicast = rng.random_bool(0.3);
     World::new(config, Registers::default)
@@ -124,9 +83,20 @@ fn run(seed: u64) {
     });
     world.run_for(Duration::from_millis(150));
     for step in 0..600 {
+        // Without these there would be no votes, snapshots or changes of the membership to mutate.
+        let node = rng.random_range(1..=world.hosts());
+        match rng.random_range(0..150) {
+            0 => _ = world.request_transfer(None),
+            1 => _ = world.take_snapshot(node),
+            2 => world.isolate(node, &[]),
+            3..=5 => world.reconnect(),
+            6 if step > 300 => _ = world.remove(node),
+            _ => {}
+        }
         if step % 3 == 0 {
             for client in 0..3 {
                 _ = world.try_submit(client, Kind::Write, Request::Add(rng.random_range(0..5), 1).encode());
+                _ = world.try_submit(client, Kind::Read, Request::Get(1).encode());
                 world.completions(client);
             }
         }
@@ -150,13 +120,5 @@ fn run(seed: u64) {
 
 #[test]
 fn mutated_packets_cause_no_panic() {
-    let number = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().expect("a number"));
-    let (seconds, first) = (number("FUZZ_SECONDS"), number("FUZZ_SEED").unwrap_or(1));
-    let start = std::time::Instant::now();
-    let mut seed = first;
-    while seconds.map_or(seed < first + SEEDS, |seconds| start.elapsed().as_secs() < seconds) {
-        println!("FUZZ_SEED={seed}");
-        run(seed);
-        seed += 1;
-    }
+    with_seeds(SEEDS, run);
 }

@@ -14,6 +14,7 @@ mod illnesses;
 mod locks;
 mod members;
 mod metrics;
+mod mutated_files;
 mod old_copies;
 mod operating;
 mod pauses;

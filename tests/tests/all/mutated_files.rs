@@ -1,0 +1,127 @@
+//! Genuine files of a node, changed in a few places. Their checksums are mostly made to fit, so that the
+//! changes reach the parsers. Nothing may panic. [`with_seeds`] says how to run this for hours.
+
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use hovercraft_apps::kv::Kv;
+use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::snapshot::Archive;
+use hovercraft_core::storage::Storage;
+use hovercraft_core::{GroupId, NodeId};
+use hovercraft_runtime::archive::FileArchive;
+use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::keys::Keys;
+use hovercraft_runtime::node::restore;
+use hovercraft_runtime::storage::{DiskStorage, Safety};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use simulator::fuzz::{mutate, with_seeds};
+use system_tests::{Scratch, Up};
+
+const N1: NodeId = NodeId(1);
+
+/// The files come from a real node, so a seed repeats the changes but not the bytes. The directories of a
+/// failed seed are kept.
+#[test]
+fn mutated_files_cause_no_panic() {
+    let scratch = Scratch::new();
+    let (data, backup) = (scratch.path("data"), scratch.path("backup"));
+    let up = Up::start(&["--nodes", "1", "--fan-out", "unicast", "--data", &data, "--durability", "os"]);
+    up.kv(&["set", "greeting", "hello"]).good();
+    up.kv(&["incr", "visits"]).good();
+    up.cluster(&["backup", &backup]).good();
+    up.kv(&["incr", "visits"]).good();
+    let config = up.config();
+    let keys = config.key_source().load().unwrap().unwrap();
+    drop(up);
+    let mut loaded = 0;
+    with_seeds(30, |seed| {
+        let (rng, directory) = (&mut SmallRng::seed_from_u64(seed), system_tests::fresh_directory());
+        loaded += usize::from(journal(rng, &config, &directory.join("store")));
+        forged_backup(rng, &keys, backup.as_ref(), &directory.join("forged"));
+        trusted_backup(rng, &config, backup.as_ref(), &directory);
+        fs::remove_dir_all(directory).unwrap();
+    });
+    assert!(loaded > 0, "some changed records pass their checksums");
+}
+
+/// Changes one record of the journal. Returns whether the store has accepted a change.
+fn journal(rng: &mut SmallRng, config: &ClusterConfig, to: &Path) -> bool {
+    let mut files = copy(&config.node_dir(N1).unwrap(), to).into_iter().map(|path| (fs::read(&path).unwrap(), path));
+    // The salt of a segment begins each of its records (storage/record.rs).
+    let is_segment = |bytes: &[u8]| bytes.starts_with(b"hvrcraft") && bytes.get(64..72) == bytes.get(36..44);
+    let (mut bytes, path) = files.find(|(bytes, _)| is_segment(bytes)).expect("the store has a segment");
+    let (mut records, mut at) = (Vec::new(), 64);
+    while bytes.get(at..at + 8) == bytes.get(36..44) {
+        let end = at + 32 + u32::from_be_bytes(bytes[at + 12..at + 16].try_into().unwrap()) as usize;
+        records.push(at..end);
+        at = end;
+    }
+    let other = bytes[records[0].clone()].to_vec();
+    // A damaged last record would count as a torn write.
+    let record = &mut bytes[records[rng.random_range(0..records.len() - 1)].clone()];
+    let mut changed = mutate(rng, &record[16..], &other[16..]).to_vec();
+    changed.resize(record.len() - 16, 0);
+    let differs = record[16..] != changed;
+    record[16..].copy_from_slice(&changed);
+    let checksum = crc32fast::hash(&[&record[..8], &record[12..]].concat());
+    record[8..12].copy_from_slice(&checksum.to_be_bytes());
+    fs::write(path, bytes).unwrap();
+    let store = DiskStorage::open(to, GroupId(config.group), N1, Safety::Written).ok().flatten();
+    store.is_some_and(|mut store| store.load().is_ok()) && differs
+}
+
+/// Changes the snapshot or its signature. Either is refused, and reading it all the same is safe.
+fn forged_backup(rng: &mut SmallRng, keys: &Keys, backup: &Path, to: &Path) {
+    for path in copy(backup, to) {
+        let genuine = fs::read(&path).unwrap();
+        for _ in 0..10 {
+            let changed = mutate(rng, &genuine, &[]);
+            fs::write(&path, &changed).unwrap();
+            assert_eq!(keys.verify_backup(to).is_ok(), changed == genuine);
+            _ = contents(to);
+        }
+        fs::write(path, genuine).unwrap();
+    }
+}
+
+/// Changes what a backup contains, as if it were restored with --trust.
+fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to: &Path) {
+    let (position, meta, state) = contents(backup).expect("the backup is genuine");
+    let applier = || Applier::new(Kv::default(), ApplierConfig::new(N1));
+    applier().restore(&mut &state[..]).expect("the state is genuine");
+    for _ in 0..100 {
+        _ = applier().restore(&mut &mutate(rng, &state, &meta)[..]);
+    }
+    let changed = mutate(rng, &[position.0, position.1, 0, 0].map(u64::to_be_bytes).concat(), &[]);
+    let number = |at: usize| changed.get(at..at + 8).map_or(1, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
+    let (position, meta) =
+        if rng.random() { ((number(0), number(8)), meta) } else { (position, mutate(rng, &meta, &state).to_vec()) };
+    let open = || FileArchive::open(&to.join("trusted"), Safety::Written);
+    open().unwrap().put(position.0, position.1, &meta, Box::new(state)).unwrap();
+    let config = ClusterConfig { data_dir: Some(to.join("restored")), ..config.clone() };
+    _ = open().map(|mut archive| restore(&config, N1, &mut archive));
+}
+
+/// Index and term, description and state of a snapshot.
+type Contents = ((u64, u64), Vec<u8>, Vec<u8>);
+
+fn contents(backup: &Path) -> Option<Contents> {
+    let mut archive = FileArchive::open(backup, Safety::Written).ok()?;
+    let (mut opened, mut state) = (archive.open(archive.list().last()?.id).ok()??, Vec::new());
+    opened.state.read_to_end(&mut state).ok()?;
+    Some(((opened.info.index, opened.info.term), opened.meta.to_vec(), state))
+}
+
+/// Copies a directory. Returns the new files.
+fn copy(from: &Path, to: &Path) -> Vec<PathBuf> {
+    if from.is_file() {
+        fs::copy(from, to).unwrap();
+        return vec![to.to_owned()];
+    }
+    fs::create_dir_all(to).unwrap();
+    let names = fs::read_dir(from).unwrap().map(|entry| entry.unwrap().file_name());
+    names.flat_map(|name| copy(&from.join(&name), &to.join(&name))).collect()
+}
