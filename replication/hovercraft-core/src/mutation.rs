@@ -90,7 +90,7 @@ macro_rules! mutations {
                         | Self::MessagesNotRepeated
                         | Self::SnapshotWithoutTimers
                         | Self::OwnExpiryIgnored
-                        | Self::KeepAliveIgnored
+                        | Self::UpdatesNotPassed
                         | Self::TimeOfLeader
                         | Self::TimeOfDayGoesBack
                 )
@@ -166,6 +166,8 @@ mutations! {
     OldCopyAccepted "old-copy-accepted" "§7.5"
         "The members accept a process that continues from an old copy of its data";
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
+    NamelessStrangerBelieved "nameless-stranger-believed" "§3.4"
+        "A node believes the membership of a stranger that names no cluster";
     IncarnationReused "incarnation-reused" "§7.5"
         "A node that has lost its state joins under its previous incarnation";
     // Durability.
@@ -280,6 +282,7 @@ mutations! {
     OwnExpiryIgnored "own-expiry-ignored" "§5.11"
         "A session expires by the expiry time of the cluster, not by that of its client";
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
+    UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
     MessagesNotRepeated "messages-not-repeated" "§5.10"
         "The leader does not repeat unacknowledged messages to clients";
     TimeOfLeader "time-of-leader" "§3.6"

@@ -2,6 +2,7 @@
 //! taking them in (protocol.md §7.1).
 
 use bytes::Bytes;
+use r2p2::server::Via;
 use r2p2::{Digest, Instant};
 
 use super::Node;
@@ -45,7 +46,7 @@ impl Node {
         }
     }
 
-    /// Takes the bodies in the answer to a Fetch.
+    /// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
     pub(super) fn handle_bodies(&mut self, now: Instant, bodies: Bodies) {
         for missing in &bodies.missing {
             self.fetcher.not_there(now, missing);
@@ -56,6 +57,11 @@ impl Node {
             let head = forget_fence(head);
             let is_genuine = mutated!(FetchedBodyUnchecked)
                 || head.body_len as usize == body.len() && self.identity_of(&head, &body) == head.identity;
+            if is_genuine && head.session.is_some_and(|session| session.client != 0 && session.seq == 0) {
+                // A node that no longer leads must not pass the update on again.
+                self.take_session_update(now, Via::Group, head, body);
+                continue;
+            }
             if !is_genuine || !self.fetcher.done(&head.identity) {
                 self.counters.bodies_unexpected += 1;
                 continue;

@@ -138,7 +138,10 @@ impl Node {
     pub(super) fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message) {
         self.counters.peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
-            self.handle_members(envelope.from.node(), membership, true);
+            // A stranger that does not know its cluster may belong to another one.
+            if envelope.cluster.is_complete() || !self.cluster().is_complete() || mutated!(NamelessStrangerBelieved) {
+                self.handle_members(envelope.from.node(), membership, true);
+            }
             return;
         }
         if !self.inquiries.admits_stranger() {

@@ -102,11 +102,8 @@ impl Node {
             self.counters.requests_forbidden += 1;
             return;
         }
-        if let Some(Session { client, seq: 0, .. }) = session.filter(|session| session.client != 0) {
-            self.take_session_update(now, (from, message.rid), (client, key), &message.body);
-            return;
-        }
-        if self.is_direct_read(&message) {
+        let is_update = session.is_some_and(|session| session.client != 0 && session.seq == 0);
+        if !is_update && self.is_direct_read(&message) {
             let request = RequestHead {
                 client: from,
                 rid: message.rid,
@@ -126,6 +123,9 @@ impl Node {
             body_len: message.body.len() as u32,
             key,
         };
+        if is_update {
+            return self.take_session_update(now, via, head, message.body);
+        }
         if self.is_forbidden(&head, client_key, &message.body) {
             return;
         }

@@ -10,16 +10,18 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Address, Instant, Shares};
+use r2p2::server::Via;
+use r2p2::wire::Session;
+use r2p2::{Instant, Shares};
 
 use super::Node;
 use crate::applier::{Agenda, Committed, Work};
 use crate::config::Mode;
-use crate::entry::Entry;
+use crate::entry::{Entry, RequestHead};
 use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
-use crate::message::{AppendEntry, NUMBER_MAX};
+use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
 use crate::service::UnixTime;
 use crate::upkeep::{SessionUpdate, UPDATES_MAX, Upkeep};
 
@@ -171,15 +173,11 @@ impl Node {
         }
     }
 
-    /// Takes an update of a session: a request with seq 0. The leader alone reacts.
-    pub(super) fn take_session_update(
-        &mut self,
-        now: Instant,
-        (address, rid): (Address, u16),
-        (client, key): (u64, u32),
-        body: &Bytes,
-    ) {
-        let Some((acknowledged, closes)) = parse_update(body).filter(|_| client < NUMBER_MAX) else {
+    /// Takes an update of a session: a request with seq 0. A follower passes a copy for itself alone
+    /// to the leader, which may be deaf to clients.
+    pub(super) fn take_session_update(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
+        let RequestHead { client: address, rid, key, session: Some(Session { client, .. }), .. } = head else { return };
+        let Some((acknowledged, closes)) = parse_update(&body).filter(|_| client < NUMBER_MAX) else {
             self.counters.requests_refused_invalid_session += 1;
             return;
         };
@@ -187,7 +185,13 @@ impl Node {
         if self.config.mode == Mode::Unreplicated {
             self.execute_upkeep(now, &Upkeep { clock: None, updates: vec![update] });
         } else if self.leading.is_none() {
-            self.counters.session_updates_ignored_not_leader += 1;
+            match self.consensus.leader().filter(|_| via == Via::Unicast && !mutated!(UpdatesNotPassed)) {
+                Some(leader) => {
+                    let bodies = Bodies { found: vec![Body { head, body }], missing: Vec::new() };
+                    self.send(leader.node(), self.consensus.term(), &Message::Bodies(bodies));
+                }
+                None => self.counters.session_updates_ignored_not_leader += 1,
+            }
         } else if self.timekeeper.add(now, update) {
             self.counters.session_updates_received += 1;
         } else {

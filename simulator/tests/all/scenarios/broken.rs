@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, clients, clusters, divergence, elections, keys, leaders, members, messages, moves, multicast,
-    old_copies, overload, plain, reads, upkeep,
+    aggregator, bodies, clients, clusters, divergence, elections, keys, leaders, leases, members, messages, moves,
+    multicast, old_copies, overload, plain, reads, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -83,6 +83,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::SnapshotWithoutTimers, upkeep::timers_and_messages_survive_a_restart_from_a_snapshot),
     (Mutation::OwnExpiryIgnored, upkeep::a_dead_client_loses_its_session_after_the_time_that_it_has_chosen),
     (Mutation::KeepAliveIgnored, upkeep::a_dead_client_loses_its_session_after_the_time_that_it_has_chosen),
+    (Mutation::UpdatesNotPassed, leases::an_idle_session_survives_a_deaf_leader),
     (Mutation::TimeOfLeader, upkeep::the_time_of_day_is_that_of_most_clocks),
     (Mutation::TimeOfDayGoesBack, upkeep::the_time_of_day_never_goes_back),
     (Mutation::AcknowledgeWithoutBody, bodies::followers_fetch_a_body_that_only_the_leader_received),

@@ -163,6 +163,7 @@ mod following;
 mod forgers;
 mod keys;
 mod leaders;
+mod leases;
 mod members;
 mod messages;
 mod moves;

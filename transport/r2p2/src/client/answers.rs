@@ -77,7 +77,8 @@ impl Client {
             Role::Update { .. } => return self.handle_updated(ticket, &answer),
             Role::Session { client, seq } => {
                 let is_refused = answer.extensions.status == Some(ReplyStatus::TooLarge);
-                let was_ordered = !matches!(operation.path, Path::Reader(_)) && !is_refused;
+                // The answer to a direct read may arrive after its retransmission to all nodes.
+                let was_ordered = !operation.was_direct && !is_refused;
                 if let Some(session) = self.sessions.get_mut(&client).filter(|_| was_ordered) {
                     session.ordered(seq, operation.first_sent);
                 }

@@ -40,6 +40,8 @@ pub(super) struct Operation {
     pub(super) path: Path,
     /// The operation timed out or got a NOT LEADER reply, so further copies go to the group.
     pub(super) to_group: bool,
+    /// Whether a copy was sent as a direct read.
+    pub(super) was_direct: bool,
     /// A DROP or NOT LEADER reply arrived after the latest copy. The timer then means a retry, not
     /// a missing answer.
     pub(super) backing_off: bool,
@@ -91,6 +93,7 @@ impl Operation {
             wait: Duration::ZERO,
             path: Path::Full,
             to_group: false,
+            was_direct: false,
             backing_off: false,
         }
     }

@@ -96,6 +96,7 @@ impl Client {
         debug_assert!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
 
         operation.path = path;
+        operation.was_direct |= reader.is_some();
         operation.backing_off = false;
         self.counters.retransmissions += u64::from(operation.attempts > 0);
         operation.attempts = operation.attempts.saturating_add(1);
