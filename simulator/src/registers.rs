@@ -131,7 +131,8 @@ impl StateMachine for Registers {
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        self.values.iter().flat_map(|(key, value)| [key.to_be_bytes(), value.to_be_bytes()].concat()).collect()
+        let pairs: Vec<_> = self.values.iter().map(|(key, value)| [key.to_be_bytes(), value.to_be_bytes()]).collect();
+        pairs.into_flattened().into_flattened()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {

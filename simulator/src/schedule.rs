@@ -62,6 +62,22 @@ impl<E> Schedule<E> {
         self.events[slot as usize].take().map(|event| (at, event))
     }
 
+    /// All pending events with their times, in no particular order.
+    pub fn iter(&self) -> impl Iterator<Item = (Instant, &E)> {
+        self.due.iter().filter_map(|Reverse(due)| Some((due.at, self.events[due.slot as usize].as_ref()?)))
+    }
+
+    /// Makes the selected events due at `latest`, unless they are due earlier.
+    pub fn bring_forward(&mut self, latest: Instant, is_selected: impl Fn(&E) -> bool) {
+        let mut all = std::mem::take(&mut self.due).into_vec();
+        for Reverse(due) in &mut all {
+            if self.events[due.slot as usize].as_ref().is_some_and(&is_selected) {
+                due.at = due.at.min(latest);
+            }
+        }
+        self.due = all.into();
+    }
+
     /// Number of pending events.
     pub fn len(&self) -> usize {
         self.due.len()

@@ -4,13 +4,13 @@
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use r2p2_udp::Clock;
-use simulator::swarm::{self, Case, Overrides, Report, Verdict};
+use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
 
 use super::departures::{OverrideArgs, parse_seed};
 use super::report::{self, EXIT_UNDECIDED};
@@ -19,6 +19,8 @@ use super::smaller::ShrinkArgs;
 use super::summary::Summary;
 use super::target::{Target, TargetArgs};
 use crate::output::{EXIT_FAILED, Failure, grouped, say, tell, tell_progress};
+
+const UNPOISONED: &str = "no thread panics while it holds the lock";
 
 /// Run many simulations on all cores, until one fails.
 #[derive(clap::Args, Debug)]
@@ -116,7 +118,6 @@ impl Swarm {
         overrides: &Overrides,
         saved: Option<&Mutex<Saved>>,
     ) -> Result<(Summary, Option<Report>), Failure> {
-        const UNPOISONED: &str = "no thread panics while it holds the lock";
         let clock = Clock::new();
         let runs_max = self.runs.unwrap_or(if self.limit().is_some() { u64::MAX } else { 1000 });
         let first = saved.map_or(0, |saved| saved.lock().expect(UNPOISONED).next());
@@ -129,27 +130,28 @@ impl Swarm {
             let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
             say(format!("swarm with seed {swarm_seed}{overrides}: {} on {threads} threads", bounds.join(" or ")));
         }
-        let (next, stop) = (AtomicU64::new(first), AtomicBool::new(false));
+        let (seeds, stop) = (Seeds::new(swarm_seed, first), AtomicBool::new(false));
         let broken = Mutex::new(None::<Failure>);
         let (summary, failed) = (Mutex::new(Summary::default()), Mutex::new(None::<Report>));
         let (done, progress) = mpsc::channel::<()>();
         std::thread::scope(|scope| {
             for _ in 0..threads {
                 let done = done.clone();
-                let (next, stop, summary, failed, clock, broken) = (&next, &stop, &summary, &failed, &clock, &broken);
+                let (seeds, stop, summary, failed, clock, broken) = (&seeds, &stop, &summary, &failed, &clock, &broken);
                 scope.spawn(move || {
                     let _done = done;
                     while !stop.load(Ordering::Relaxed) {
-                        let number = next.fetch_add(1, Ordering::Relaxed);
                         let late = self.limit().is_some_and(|limit| clock.now().since(r2p2::Instant::ZERO) >= limit);
-                        if number >= runs_max || late {
-                            break;
-                        }
-                        let seed = swarm::seed_of(swarm_seed, number);
+                        let next = if late { None } else { seeds.begin(runs_max) };
+                        let Some((number, seed)) = next else { break };
                         let case = Case { seed, overrides: overrides.clone() };
                         let report = target.simulation.run(&case);
+                        seeds.end(number, &report);
                         let mut summary = summary.lock().expect("no thread panics while it holds the lock");
                         summary.add(&report);
+                        if matches!(report.verdict, Verdict::Undecided(_)) {
+                            summary.undecided.push(seed);
+                        }
                         if let Some(saved) = saved {
                             let has_failed = report.has_failed();
                             let failure = has_failed.then_some((&case, &report));
@@ -162,13 +164,9 @@ impl Swarm {
                             }
                             continue;
                         }
-                        match report.verdict {
-                            Verdict::Clean => {}
-                            Verdict::Undecided(_) => summary.undecided.push(report.seed),
-                            _ => {
-                                stop.store(true, Ordering::Relaxed);
-                                failed.lock().expect("no thread panics while it holds the lock").get_or_insert(report);
-                            }
+                        if report.has_failed() {
+                            stop.store(true, Ordering::Relaxed);
+                            failed.lock().expect(UNPOISONED).get_or_insert(report);
                         }
                     }
                 });
@@ -239,9 +237,44 @@ impl Swarm {
                 grouped(summary.runs),
                 grouped(summary.delivered),
                 summary.virtual_time.as_secs_f64(),
-                if summary.undecided.is_empty() { "all clean" } else { "none failed, some undecided" }
+                match summary.failed {
+                    0 if summary.undecided.is_empty() => "all clean".to_owned(),
+                    0 => "none failed, some undecided".to_owned(),
+                    failed => format!("{} failed", grouped(failed)),
+                }
             )),
         }
+    }
+}
+
+/// The seeds of a swarm, for several threads.
+struct Seeds {
+    /// The explorer, and the number of the next run.
+    state: Mutex<(Explorer, u64)>,
+    ended: Condvar,
+}
+
+impl Seeds {
+    fn new(swarm: u64, first: u64) -> Self {
+        Self { state: Mutex::new((Explorer::new(swarm, first), first)), ended: Condvar::new() }
+    }
+
+    /// Returns number and seed of the next run below the number `end`. Other threads may wait for its report.
+    fn begin(&self, end: u64) -> Option<(u64, u64)> {
+        let mut state = self.state.lock().expect(UNPOISONED);
+        while state.1 < end {
+            if let Some(run) = state.0.begin() {
+                state.1 += 1;
+                return Some(run);
+            }
+            state = self.ended.wait(state).expect(UNPOISONED);
+        }
+        None
+    }
+
+    fn end(&self, number: u64, report: &Report) {
+        self.state.lock().expect(UNPOISONED).0.end(number, report);
+        self.ended.notify_all();
     }
 }
 

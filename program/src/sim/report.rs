@@ -116,7 +116,7 @@ pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: 
 }
 
 /// Number of injected faults of each kind.
-pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 13] {
+pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 16] {
     let faults = &report.faults;
     [
         ("datagrams lost", faults.lost),
@@ -132,6 +132,9 @@ pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 13] {
         ("nodes started again from disk", faults.restarts),
         ("nodes let into the group", faults.admissions),
         ("disks full or failing", faults.disks),
+        ("data replaced by an old copy", faults.rollbacks),
+        ("hosts moved to another address", faults.moves),
+        ("datagrams of a second cluster", faults.of_neighbour),
     ]
 }
 

@@ -94,10 +94,15 @@ impl Saved {
             self.next += 1;
         }
         let Some((case, report)) = failed else { return Ok(()) };
+        let replay = target.replay_command(case);
+        // A continued swarm repeats the runs that had ended behind one that was interrupted.
+        if self.failed.iter().any(|known| known["replay"] == replay) {
+            return Ok(());
+        }
         self.failed_count += 1;
         if self.failed.len() < FAILED_MAX {
             self.failed.push(json!({
-                "replay": target.replay_command(case),
+                "replay": replay,
                 "verdict": report.verdict.name(),
                 "detail": report.verdict.to_string(),
             }));

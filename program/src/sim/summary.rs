@@ -15,6 +15,7 @@ use crate::output::{Table, grouped};
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     pub(super) runs: u64,
+    pub(super) failed: u64,
     pub(super) delivered: u64,
     operations: u64,
     answered: u64,
@@ -61,6 +62,7 @@ const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corru
 impl Summary {
     pub(super) fn add(&mut self, report: &Report) {
         self.runs += 1;
+        self.failed += u64::from(report.has_failed());
         self.delivered += report.delivered;
         self.operations += report.operations;
         self.answered += report.answered;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use hovercraft_core::{LogIndex, Mode, StateMachine};
 use r2p2::client::Outcome;
 
-use super::executed::{Answer, Executed, Logs, lock};
+use super::executed::{Action, Answer, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::plan::{ModelVerdict, Plan};
 use super::replay::replay;
@@ -130,6 +130,16 @@ fn executed_too_often<M>(plan: &Plan<M>, log: &Executed, operations: &[Operation
         let count = submitted.entry(&operation.request).or_insert(Some(0));
         // A write without a session may take effect more than once.
         *count = count.filter(|_| operation.has_session).map(|count| count + usize::from(!operation.is_refused()));
+    }
+    for ((index, _), (call, ..)) in &log.calls {
+        if let Action::Write(request) = &call.action
+            && !submitted.contains_key(request)
+        {
+            return Some(format!(
+                "no client has submitted `{}`, which was executed at index {index}",
+                (plan.texts.request)(request)
+            ));
+        }
     }
     submitted.into_iter().find_map(|(request, submitted)| {
         let (submitted, indices) = (submitted?, log.indices(request).collect::<Vec<_>>());

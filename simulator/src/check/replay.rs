@@ -44,7 +44,9 @@ impl<M: StateMachine> ServiceCopy<M> {
     pub(super) fn call(&mut self, call: &Call) -> Done {
         let mut reply = Reply::new(call.reply_max);
         // The log contains the calls of timers that are due.
-        while self.effects.timers.take_due(call.context.now()).is_some() {}
+        if let Action::Timer(id) = call.action {
+            self.effects.timers.cancel(id);
+        }
         let context = &mut Context::new(call.context, &mut self.effects);
         let answer = match &call.action {
             Action::Write(request) => {

@@ -41,6 +41,7 @@
 //!
 //! | § | invariant | checker |
 //! |---|---|---|
+//! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
 //! | 7.5 | an identity is never reused | [`identities`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
@@ -75,6 +76,7 @@ pub mod persisted;
 pub mod plain_once;
 pub mod pre_vote;
 pub mod read_only;
+pub mod read_places;
 pub mod recent;
 pub mod replier_queue;
 pub mod routing;
@@ -129,6 +131,7 @@ pub struct Checkers {
     verified: verified::Verified,
     same_log: same_log::SameLog,
     read_only: read_only::ReadOnly,
+    read_places: read_places::ReadPlaces,
     same_state: same_state::SameState,
     replier_queue: replier_queue::ReplierQueue,
     at_most_once: at_most_once::AtMostOnce,
@@ -157,6 +160,8 @@ struct Seen {
     /// committed.
     proposed: LogIndex,
     committed: LogIndex,
+    /// Commit index at the last check, with the term of its entry.
+    commit: (LogIndex, Option<Term>),
 }
 
 impl Checkers {
@@ -180,6 +185,7 @@ impl Checkers {
             verified: verified::Verified::default(),
             same_log: same_log::SameLog::default(),
             read_only: read_only::ReadOnly::default(),
+            read_places: read_places::ReadPlaces::default(),
             same_state: same_state::SameState::default(),
             replier_queue: replier_queue::ReplierQueue::default(),
             at_most_once: at_most_once::AtMostOnce::default(),
@@ -235,6 +241,9 @@ impl Checkers {
         let from = envelope.from;
         match message {
             Message::AppendAck(ack) => self.replier_queue.reported(to, from.node(), ack.applied),
+            Message::ReadIndex(question) => {
+                self.read_places.asked(to, envelope.term, question, self.seen.get(&to).map_or(0, |seen| seen.last))
+            }
             Message::AggCommit(said) => {
                 for of in &said.members {
                     self.replier_queue.reported(to, of.id.node(), of.applied);
@@ -252,6 +261,7 @@ impl Checkers {
         let id = me.node();
         match message {
             Message::Members(membership) => self.epochs.told(id, membership),
+            Message::ReadPlace(place) => self.read_places.answers(id, term, place),
             Message::Arm(arm) => {
                 let membership = node.membership();
                 let committed = node.committed_membership() == membership;
@@ -278,7 +288,10 @@ impl Checkers {
     /// Returns whether [`Checkers::sent`] and [`Checkers::received`] use messages of this name, as
     /// [`crate::Flight::what`] gives it. Other messages need not be parsed.
     pub fn inspects(what: &str) -> bool {
-        matches!(what, "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit")
+        matches!(
+            what,
+            "append_ack" | "vote" | "vote_reply" | "members" | "arm" | "agg_commit" | "read_index" | "read_place"
+        )
     }
 
     /// Records a packet that a client sends.
@@ -314,7 +327,7 @@ impl Checkers {
         &mut self,
         node: &Node,
         index: LogIndex,
-        entry: &Entry,
+        (entry, body): (&Entry, &[u8]),
         effect: Effect,
         applier: &Applier<S>,
     ) -> Result {
@@ -341,9 +354,9 @@ impl Checkers {
         self.at_most_once.applied(id, index, entry, effect)?;
         self.stated.applied(index, entry)?;
         self.fence.applied(index, entry, effect)?;
-        let record = consensus.log().get(index);
-        let body = record.map_or(&[][..], |record| &record.body);
+
         self.session_model.applied(sessions.limits(), index, (entry, body), effect)?;
+        self.session_model.counts(index, sessions.len())?;
         // Without a log, nodes do not remember sessionless requests.
         if self.mode != Mode::Unreplicated {
             self.plain_once.applied(index, entry)?;
@@ -392,7 +405,10 @@ impl Checkers {
         self.scan_log(node)?;
         let (commit, log) = (consensus.commit(), consensus.log());
         self.commit_index.check(id, commit, node.applied(), log.last())?;
-        self.verified.commits(id, consensus.term(), commit, from(log, commit), |index| log.term_at(index))?;
+        let committed = (commit, log.term_at(commit));
+        if std::mem::replace(&mut self.seen.entry(id).or_default().commit, committed) != committed {
+            self.verified.commits(id, consensus.term(), commit, from(log, commit), |index| log.term_at(index))?;
+        }
         self.scan_memberships(node)?;
         if began_to_lead {
             self.elected.leads(me, consensus.term(), possible(node))?;
@@ -512,10 +528,7 @@ impl Checkers {
         if returned == 0 {
             memory::within(id, "bytes of unordered bodies", node.unordered().bytes(), limits.unordered.bytes_max)?;
         }
-        for queue in node.queues() {
-            memory::within(id, queue.what, queue.len, queue.max)?;
-        }
-        Ok(())
+        node.queues().try_for_each(|queue| memory::within(id, queue.what, queue.len, queue.max))
     }
 }
 

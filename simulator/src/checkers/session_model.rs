@@ -93,6 +93,13 @@ impl SessionModel {
                     }
                 }
             }
+            (EntryKind::Settings, _) => {
+                while self.sessions.len() > limits.sessions_max {
+                    let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
+                    self.sessions.remove(&oldest.unwrap_or_default());
+                }
+                return Ok(());
+            }
             (EntryKind::Upkeep, _) => {
                 for update in Upkeep::parse(body).unwrap_or_default().updates {
                     let owned = |session: &&mut Session| session.owner == update.key;
@@ -121,6 +128,18 @@ impl SessionModel {
 }
 
 impl SessionModel {
+    /// Checks the number of sessions that a node has after the entry at `index`.
+    ///
+    /// # Errors
+    /// A session has ended too early or too late.
+    pub fn counts(&self, index: LogIndex, found: usize) -> Result {
+        let expected = self.sessions.len();
+        if index != self.executed || found == expected {
+            return Ok(());
+        }
+        Err(Violation::WrongSession { what: format!("{found} are open after index {index}, instead of {expected}") })
+    }
+
     /// Ends a session, because a client with the key `owner` opens another one: the least recently used
     /// one of the keys that have the most.
     fn evict(&mut self, owner: u32) {

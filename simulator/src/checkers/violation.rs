@@ -383,6 +383,21 @@ pub enum Violation {
     /// A client received an answer that the service never gives.
     #[error("clients receive valid answers (protocol.md §6.9): {what}")]
     InvalidAnswer { what: String },
+    /// See [`super::read_places`].
+    #[error("a read place is a new entry (protocol.md §5.8): {leader} had {last} entries, and names entry {index}")]
+    OldReadPlace { leader: NodeId, index: LogIndex, last: LogIndex },
+    /// A session has begun or ended at the wrong time.
+    #[error("sessions begin and end as the log demands (protocol.md §5.11): {what}")]
+    WrongSession { what: String },
+    /// An application has taken another message than the next one of its session.
+    #[error("messages arrive once and in order (protocol.md §6.14): {what}")]
+    WrongMessage { what: String },
+    /// The time that a service sees has decreased.
+    #[error("log time and the time of day never decrease: one of them does at index {index}")]
+    TimeDecreases { index: LogIndex },
+    /// A cluster on the same multicast addresses was disturbed.
+    #[error("clusters never mix (protocol.md §3.4): in the other cluster, {what}")]
+    ClustersMix { what: String },
     /// The order of the log contradicts real time.
     #[error("an operation sees all operations that were answered before it (protocol.md §6.9): {what}")]
     StaleAnswer { what: String },

@@ -59,6 +59,15 @@ pub const STATES: &[(&str, &str)] = &[
     ("operations ended: reply gone", "client_completed_reply_gone"),
     ("operations ended: outcome unknown", "client_completed_unknown"),
     ("abandoned operations rejected at execution", "below_window_at_apply"),
+    ("timers fired", "timers_fired"),
+    ("messages sent to clients", "messages_sent"),
+    ("messages repeated", "messages_repeated"),
+    ("messages dropped: too many", "messages_dropped"),
+    ("messages dropped: too long", "messages_too_long"),
+    ("session updates received", "session_updates_received"),
+    ("Appends refused: slow service", "appends_dropped_log_full"),
+    ("messages ignored: other cluster", "peer_messages_ignored_other_cluster"),
+    ("messages ignored: old copy of data", "peer_messages_ignored_old_copy"),
 ];
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use rand::distr::uniform::SampleRange;
 use super::lasting::LastingFault;
 use super::network::network;
 use super::options::{GatewayDraw, Options, RouterDraw};
+use super::variation::seed_for;
 use crate::streams::stream;
 use crate::world::{DiskConfig, ExitDetectionConfig};
 
@@ -83,6 +84,14 @@ impl Options {
             leaves: changes("leaves"),
             replaces: changes("replaces"),
             transfers: changes("transfers"),
+            rollbacks: draw.chance("rollbacks", 0.4),
+            settings: draw.chance("settings", 0.25),
+            cluster_ids: draw.chance("cluster ids", 0.5),
+            neighbour: draw.chance("neighbour", 0.25),
+            slow_services: draw.chance("slow services", 0.25),
+            wrong_dates: draw.chance("wrong dates", 0.25),
+            turn: draw.chance("batches", 0.4).then(|| draw.micros("turn", 20..=500)),
+            small_buffers: draw.chance("small buffers", 0.2),
             disk: durable.then(|| DiskConfig {
                 latency: draw.micros("sync", 1..=1_000),
                 jitter: draw.micros("sync jitter", 0..=2_000),
@@ -109,7 +118,7 @@ impl Options {
             window_entries_max: *draw.pick("P", &[1, 3, 16, 256, 4096, 4096]),
             batch_entries_max: *draw.pick("batch", &[1, 2, 16, 512, 512]),
             retained_entries_max: if short_log { draw.range("retained", 10..300) } else { 65_536 },
-            snapshot_after: *draw.pick("snapshot after", &[20, 100, 500, 8_000_000]),
+            snapshot_after: *draw.pick("snapshot after", &[10, 40, 200, 8_000_000]),
             chunks_max: *draw.pick("chunks", &[1, 3, 64]),
             held_entries_max: *draw.pick("held", &[20, 1_000, 1 << 20]),
             order_age_max: Duration::from_millis(*draw.pick("order age", &[40, 200, 1_000, 1_000, 1_000])),
@@ -141,7 +150,18 @@ impl Options {
             seq_window: *draw.pick("seq window", &[1, 2, 5, 1024, 1024, 1024]),
             think: draw.micros("think", 0..=5_000),
             rests: if short_sessions { 0.02 } else { 0.0 },
+            closes: if draw.chance("closes", 0.2) { 0.05 } else { 0.0 },
+            own_expiry: draw.chance("keep-alives", 0.2).then(|| draw.micros("own expiry", 100_000..=300_000)),
+            reminders: if draw.chance("reminders", 0.3) { 0.3 } else { 0.0 },
+            large_states: draw.chance("large states", 0.4),
         };
+        // Most mistakes show during faults, so as many faults in less time find more for the same work.
+        if draw.chance("dense", 0.8) {
+            options.fault_time = options.fault_time / 4 + options.tick * 30;
+            options.fault_every /= 3;
+            options.operations /= 3;
+            options.retained_entries_max /= if short_log { 3 } else { 1 };
+        }
         options.set_mode(mode);
         options
     }
@@ -157,8 +177,13 @@ const MODES: [Mode; 12] = {
 };
 
 /// Faults that never end.
-const LASTING: [Option<LastingFault>; 4] =
-    [Some(LastingFault::OneWayCut), Some(LastingFault::Cut), Some(LastingFault::Deaf), Some(LastingFault::SlowDisk)];
+const LASTING: [Option<LastingFault>; 5] = [
+    Some(LastingFault::NoMulticast),
+    Some(LastingFault::OneWayCut),
+    Some(LastingFault::Cut),
+    Some(LastingFault::Deaf),
+    Some(LastingFault::SlowDisk),
+];
 
 /// Policies that no client should use for requests to a group.
 const POLICIES: [Option<Policy>; 2] = [Some(Policy::Fixed), Some(Policy::LoadBalanced)];
@@ -191,11 +216,11 @@ pub(super) struct Draw(u64);
 
 impl Draw {
     pub(super) fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
-        stream(self.0, name, 0).random_range(range)
+        stream(seed_for(self.0, name), name, 0).random_range(range)
     }
 
     pub(super) fn chance(self, name: &str, share: f64) -> bool {
-        stream(self.0, name, 0).random_bool(share)
+        stream(seed_for(self.0, name), name, 0).random_bool(share)
     }
 
     pub(super) fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
@@ -212,7 +237,7 @@ impl Draw {
     }
 
     fn share_of(self, name: &str, number: u64, most: f64) -> f64 {
-        let mut rng = stream(self.0, name, number);
+        let mut rng = stream(seed_for(self.0, name), name, number);
         if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
     }
 }

@@ -5,13 +5,12 @@
 //! retransmissions now: each operation must be answered because of its first copy. Then the leader
 //! dies in the middle of some operations, and the others must finish them too (protocol.md §7.3).
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::{MemberId, Mode, StateMachine};
 use r2p2::client::{Kind, Outcome};
-use r2p2::wire::{Header, Packet};
+use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
 use super::lasting::LastingFault;
@@ -22,11 +21,11 @@ use crate::streams::stream;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
 
-/// Time without any operation before the drill, and before and after the leader dies.
+/// Time without any operation before the drill, and after the leader has died.
 const REST: Duration = Duration::from_millis(60);
 
-/// The same before the drill, if some nodes notice the end of other processes late.
-const REST_LATE: Duration = Duration::from_millis(350);
+/// Maximum distance between the agreed time of day and the median of the clocks.
+const DATE_ERROR_MAX: Duration = Duration::from_millis(200);
 
 /// Maximum time for an operation. It is long because a client may first send a read to a node that
 /// is no longer there.
@@ -38,20 +37,20 @@ const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 /// Number of clients that have an operation in flight when the leader dies.
 const AT_DEATH: usize = 3;
 
-/// Runs the drill. `affected` nodes have a fault that never ends. Returns a description of the first
+/// Runs the drill. `affected` nodes have a fault that never ends. The error describes the first
 /// thing that is not as it should be.
 pub(super) fn run<M: StateMachine>(
     options: &Options,
     world: &mut World<Observed<M>>,
     workload: &mut Workload<M>,
     affected: &BTreeSet<u16>,
-) -> Option<String> {
+) -> Result {
     // A slow disk delays answers for longer than the drill waits.
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
-        return None;
+        return Ok(());
     }
     let mut drill = Drill { options, workload, is_healthy: affected.is_empty() };
-    drill.all(world).err().filter(|_| world.violation().is_none())
+    drill.all(world)
 }
 
 struct Drill<'a, M> {
@@ -66,7 +65,19 @@ type Result = std::result::Result<(), String>;
 
 impl<M: StateMachine> Drill<'_, M> {
     fn all(&mut self, world: &mut World<Observed<M>>) -> Result {
-        world.run_for(if self.options.ends.late > 0.0 { REST_LATE } else { REST });
+        world.run_for(world.last_arrival().since(world.now()) + REST);
+        // A node that was behind keeps old requests until they expire. As the next leader it would order
+        // them again, before those of the drill.
+        let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;
+        while let Some(id) = holds_requests(world)
+            && self.is_healthy
+            && world.violation().is_none()
+        {
+            if world.now() > end {
+                return Err(format!("n{id} never forgets its unordered requests"));
+            }
+            world.run_for(REST);
+        }
         let before = elections(world);
         let rule = lose_retransmissions(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends again.
@@ -85,10 +96,34 @@ impl<M: StateMachine> Drill<'_, M> {
         if !self.is_healthy {
             return Ok(());
         }
-        world.run_for(REST);
-        no_leaks(world)?;
+        self.check_date(world)?;
+        // Timers and keep-alives cause new work now and then.
+        if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
+            return no_leaks(world);
+        }
         if self.can_lose_leader(world) {
             self.lose_leader(world, rule)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the time of day that a write sees.
+    fn check_date(&mut self, world: &mut World<Observed<M>>) -> Result {
+        let before = self.workload.operations.len();
+        self.call(world, world.clients().count() - 1, Kind::Write)?;
+        self.workload.check_sessions(self.options, world);
+        let context = self.workload.sessions.last_context().filter(|_| self.workload.operations.len() > before);
+        let (Some(context), Some(members)) = (context, world.members()) else { return Ok(()) };
+        // The leader may still count the clock of a dead voter, as it was long ago.
+        let clocks = members.voters().map(|id| world.node(id.node().0).map(|_| world.time_of_day(id.node().0)));
+        let Some(mut clocks) = clocks.collect::<Option<Vec<_>>>() else { return Ok(()) };
+        clocks.sort_unstable();
+        // This leaves out that the agreed time stands still after it was set back.
+        let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
+        let waited = world.now().since(self.workload.operations[before].call);
+        let error = clocks[(clocks.len() - 1) / 2].since(agreed + waited).max(agreed.since(clocks[clocks.len() / 2]));
+        if error > DATE_ERROR_MAX {
+            return Err(format!("the time of day differs from the median of the clocks by {error:?}"));
         }
         Ok(())
     }
@@ -183,22 +218,40 @@ fn name(kind: Kind) -> &'static str {
 /// Loses all copies of requests except the first one for each receiver. Returns the number of the
 /// rule.
 fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
-    let seen = RefCell::new(BTreeSet::new());
+    let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.lose_when(move |flight| {
-        if flight.what != "request" || !matches!(flight.from, Party::Client(_)) {
+        if !matches!((flight.what, flight.from), ("request", Party::Client(_)) | ("drop", Party::Gateway)) {
             return false;
         }
         let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
         let Ok(header) = header else { return false };
-        // Questions for the members are repeated until they are answered.
-        let key = (flight.from, flight.to, header.rid, header.first, header.order);
-        !header.extensions.admin && !seen.borrow_mut().insert(key)
+        // No node has a request that the gateway has refused. A checker asks whether it had to.
+        if flight.from == Party::Gateway {
+            seen.remove(&(flight.to, header.rid));
+            return false;
+        }
+        // Questions for the members and session updates are repeated until they are answered.
+        let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
+        // A direct read that gets no answer becomes an ordered one, which has a first copy of its own.
+        let is_direct = header.policy == Policy::Fixed;
+        let copy = (flight.to, is_direct, header.first, header.order);
+        !header.extensions.admin && !is_update && !seen.entry((flight.from, header.rid)).or_default().insert(copy)
     })
+}
+
+/// Returns a node that has unordered requests.
+fn holds_requests<S: StateMachine>(world: &World<S>) -> Option<u16> {
+    (1..=world.hosts()).find(|id| world.node(*id).is_some_and(|node| !node.unordered().is_empty()))
 }
 
 /// Checks that nothing is left of earlier work.
 fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
-    const EMPTY: [&str; 3] = ["entries with the applier", "replies owed", "snapshot chunks read for others"];
+    const EMPTY: [&str; 4] = [
+        "messages that wait for the disk",
+        "entries with the applier",
+        "replies owed",
+        "snapshot chunks read for others",
+    ];
     for id in world.running() {
         let Some(node) = world.node(id) else { continue };
         if let Some(queue) = node.queues().find(|queue| EMPTY.contains(&queue.what) && queue.len > 0) {

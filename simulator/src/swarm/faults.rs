@@ -69,11 +69,21 @@ pub enum FaultKind {
     GatewayCut,
     /// A process outside the group sends forged messages that only nodes may send.
     Forgery,
+    /// The data of a node is replaced by an old copy.
+    Rollback,
+    /// A setting of the cluster changes, and the configuration of a host contradicts it.
+    Setting,
+    /// A service is slow or hangs for a while.
+    SlowService,
+    /// The time of day of some hosts is set wrong.
+    WrongDate,
+    /// A node has no room for snapshots for a while.
+    ArchiveFull,
 }
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 30] = [
         Self::Split,
         Self::OneWay,
         Self::Partial,
@@ -99,6 +109,11 @@ impl FaultKind {
         Self::GatewayPause,
         Self::GatewayCut,
         Self::Forgery,
+        Self::Rollback,
+        Self::Setting,
+        Self::SlowService,
+        Self::WrongDate,
+        Self::ArchiveFull,
     ];
 
     /// Returns the name that overrides use.
@@ -129,6 +144,11 @@ impl FaultKind {
             Self::GatewayPause => "gatewaypause",
             Self::GatewayCut => "gatewaycut",
             Self::Forgery => "forgery",
+            Self::Rollback => "rollback",
+            Self::Setting => "setting",
+            Self::SlowService => "slowservice",
+            Self::WrongDate => "wrongdate",
+            Self::ArchiveFull => "archivefull",
         }
     }
 
@@ -162,6 +182,11 @@ impl FaultKind {
             Self::GatewayPause => any(options.gateway_pauses && options.has_frontend()),
             Self::GatewayCut => any(options.gateway_cuts && options.has_frontend()),
             Self::Forgery => any(options.forgeries),
+            Self::Rollback => any(options.rolls_back()),
+            Self::Setting => any(options.settings),
+            Self::SlowService => any(options.slow_services),
+            Self::WrongDate => any(options.wrong_dates),
+            Self::ArchiveFull => any(options.disk_faults),
         }
     }
 
@@ -185,6 +210,11 @@ impl FaultKind {
             Self::GatewayPause => (8, 3),
             Self::GatewayCut => (6, 5),
             Self::Forgery => (1, 0),
+            Self::Rollback => (2, 0),
+            Self::Setting => (4, 0),
+            Self::SlowService => (4, 5),
+            Self::WrongDate => (5, 0),
+            Self::ArchiveFull => (6, 5),
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::StateMachine;
 use hovercraft_core::node::StopReason;
+use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -21,6 +22,8 @@ use crate::{NetworkConfig, Party, World};
 
 /// Exclusive upper bound on the number of outputs after which a node crashes.
 const OUTPUTS_MAX: u32 = 60;
+/// Maximum error of a time of day, in nanoseconds.
+const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
 /// Starts and ends faults when they are due.
 #[derive(Debug)]
@@ -36,6 +39,8 @@ pub(super) struct Injector {
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
+    /// Node whose service is slow, or whose archive is full.
+    impaired: BTreeMap<FaultId, u16>,
     /// Nodes with a fault that never ends.
     affected: BTreeSet<u16>,
 }
@@ -62,6 +67,7 @@ impl Injector {
             operator: Operator::default(),
             down: BTreeMap::new(),
             forger: Forger::default(),
+            impaired: BTreeMap::new(),
             affected: BTreeSet::new(),
         };
         world.impersonate(options.imposters);
@@ -171,11 +177,31 @@ impl Injector {
                     world.set_disk(id, DiskConfig { latency: latency * 100, jitter: Duration::ZERO });
                 }
             }
+            FaultKind::Setting => change_settings(options, world, rng),
+            FaultKind::SlowService => {
+                if let Some(id) = victim(world, rng) {
+                    self.impaired.insert(fault.id, id);
+                    world.set_service_delay(id, fault.lasts / (1 << rng.random_range(0..8)));
+                }
+            }
+            FaultKind::ArchiveFull => {
+                if let Some(id) = victim(world, rng) {
+                    self.impaired.insert(fault.id, id);
+                    world.set_archive_full(id, true);
+                }
+            }
+            FaultKind::WrongDate => {
+                for id in 1..=world.hosts() {
+                    if rng.random_bool(0.5) {
+                        world.set_time_of_day_error(id, rng.random_range(-DATE_ERROR_MAX..=DATE_ERROR_MAX));
+                    }
+                }
+            }
             FaultKind::Forgery => self.forger.forge(world, rng),
             FaultKind::GatewayCrash => world.kill_gateway(),
             FaultKind::GatewayPause => world.pause_gateway(),
             FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
-            FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer => {
+            FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
             FaultKind::AggCrash => {
@@ -215,6 +241,9 @@ impl Injector {
             FaultKind::GatewayPause => world.resume_gateway(),
             _ => {}
         }
+        if let Some(node) = self.impaired.remove(&id) {
+            repair(world, node);
+        }
         if id.kind == FaultKind::SlowDisks {
             world.set_disks(options.disk.unwrap_or_default());
         }
@@ -243,6 +272,7 @@ impl Injector {
         world.start_gateway();
         for id in 1..=world.hosts() {
             world.set_processing(id, None);
+            repair(world, id);
             world.resume(id);
             world.set_disk_fault(id, None);
             world.spare(id);
@@ -250,6 +280,7 @@ impl Injector {
                 self.restart(world, id);
             }
         }
+        world.end_hangs();
         self.affected = lasting::begin(options, world);
     }
 
@@ -260,7 +291,7 @@ impl Injector {
             Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
         );
         let can_return = world.member(id).is_some() && !world.is_gone(id);
-        if can_return && !turned_away && !self.operator.is_dead(id) {
+        if can_return && !turned_away && !self.operator.is_dead(id) && !self.operator.has_rolled_back(id) {
             world.kill(id);
             world.start(id);
         }
@@ -285,6 +316,26 @@ impl Injector {
             world.block(from, to);
         }
     }
+}
+
+/// Gives a node a fast service, and room for snapshots.
+fn repair<S: StateMachine>(world: &mut World<S>, id: u16) {
+    world.set_service_delay(id, Duration::ZERO);
+    world.set_archive_full(id, false);
+}
+
+/// Changes a setting of the cluster, and gives the next process on a host other limits than the log has.
+fn change_settings<S: StateMachine>(options: &Options, world: &mut World<S>, rng: &mut SmallRng) {
+    // Until the first settings are committed, any configuration may still become that of the cluster.
+    if !world.leader().and_then(|id| world.node(id)).is_some_and(|node| node.cluster().is_complete()) {
+        return;
+    }
+    let limits = SessionLimits { sessions_max: 1, seq_window: 3, ..SessionLimits::default() };
+    world.set_session_limits(rng.random_range(1..=world.hosts()), limits);
+    let name = if rng.random_bool(0.7) { "limits.sessions_max" } else { "seed" };
+    let value = options.clients as u64 + rng.random_range(0..3);
+    // The leader may refuse, for example during a leader transfer.
+    _ = world.command(|node, now| node.change_setting(now, name, value));
 }
 
 /// Draws a running node. In half of the draws it is the leader.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hovercraft_core::{Mode, StateMachine};
+use r2p2::server::Via;
 use rand::seq::SliceRandom;
 
 use super::options::Options;
@@ -23,6 +24,8 @@ pub enum LastingFault {
     Deaf,
     /// Each sync of a disk takes 200 ms. Nodes without disks have no such fault.
     SlowDisk,
+    /// Multicast between the nodes reaches none of them.
+    NoMulticast,
 }
 
 /// Duration of a sync of a slow disk.
@@ -58,6 +61,10 @@ pub(super) fn begin<S: StateMachine>(options: &Options, world: &mut World<S>) ->
         }
         LastingFault::SlowDisk if options.disk.is_some() => world.set_disk(one, SLOW),
         LastingFault::SlowDisk => return BTreeSet::new(),
+        LastingFault::NoMulticast if options.unicast => return BTreeSet::new(),
+        LastingFault::NoMulticast => {
+            world.lose_when(|flight| flight.via == Via::Group && matches!(flight.from, Party::Node(_)));
+        }
     }
     BTreeSet::from([one, other])
 }

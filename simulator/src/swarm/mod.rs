@@ -6,9 +6,11 @@
 
 mod case;
 pub mod coverage;
+mod description;
 mod draw;
 mod drill;
 mod events;
+mod explorer;
 pub mod faults;
 mod forger;
 mod injector;
@@ -16,12 +18,17 @@ mod lasting;
 pub mod model;
 #[cfg(feature = "mutations")]
 pub mod mutants;
+mod neighbour;
 mod network;
 mod operator;
 mod options;
 pub mod overrides;
 mod registers;
+mod reminders;
+mod sessions;
 pub mod shrink;
+mod upkeep;
+mod variation;
 mod verdict;
 mod workload;
 
@@ -34,6 +41,7 @@ use network_roles::gateway::Gateway;
 use r2p2::Instant;
 
 pub use case::Case;
+pub use explorer::Explorer;
 pub use faults::{Fault, FaultId, FaultKind};
 pub use lasting::LastingFault;
 pub use options::{GatewayDraw, Options, RouterDraw};
@@ -44,6 +52,7 @@ pub(crate) use workload::Operation;
 
 use events::ErrorWatch;
 use injector::Injector;
+use neighbour::Neighbour;
 use workload::Workload;
 
 use crate::check::executed::Logs;
@@ -134,11 +143,15 @@ fn run_phases<M: StateMachine>(
     watch: &ErrorWatch,
 ) -> Option<String> {
     let mut injector = Injector::new(options, world);
+    let mut neighbour = Neighbour::start(options);
     let end = world.now() + options.fault_time;
     let goes_on = |world: &World<_>, workload: &Workload<M>| {
         world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
     };
     while world.now() < end && goes_on(world, workload) {
+        if let Some(neighbour) = &mut neighbour {
+            neighbour.act(world);
+        }
         injector.act(options, world);
         workload.act(options, world);
         let next = end.min(injector.next()).min(workload.next(options)).min(world.now() + LOOK_EVERY);
@@ -163,7 +176,14 @@ fn run_phases<M: StateMachine>(
     }
     match waits_for {
         Some(what) => Some(format!("{HEAL_BOUND:?} after the last fault, {what}")),
-        None if goes_on(world, workload) && options.drill => drill::run(options, world, workload, injector.affected()),
+        None if goes_on(world, workload) => {
+            let mut result = upkeep::finish(options, world, workload);
+            if options.drill {
+                result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
+            }
+            workload.check_sessions(options, world);
+            result.err()
+        }
         None => None,
     }
 }
@@ -249,7 +269,7 @@ fn unfinished<M: StateMachine>(
     if leader.consensus().commit() != last {
         return Some(format!("{:?} has committed only {} of {last} entries", leader.me(), leader.consensus().commit()));
     }
-    let status = leader.status(world.local_now(Party::Node(leader.me().node().0)));
+
     // A node that needs entries before the start of the leader's log needs a snapshot, which may
     // not exist yet.
     let first = leader.consensus().log().first();
@@ -271,6 +291,7 @@ fn unfinished<M: StateMachine>(
         }
         if node.applied() != last {
             let log = node.consensus().log();
+            let status = leader.status(world.local_now(Party::Node(leader.me().node().0)));
             let peer = status.peers.iter().find(|peer| peer.node == u32::from(id));
             return Some(format!(
                 "{:?} has applied only {} of {last} entries (committed {}, log {}..={}; its leader {:?}, log from {}, \

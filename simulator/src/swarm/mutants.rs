@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hovercraft_core::mutation::{self, Mutation};
 
-use super::{Report, Verdict, run, seed_of};
+use super::{Explorer, Report, Verdict, run};
 
 /// Result of a search for a mutation.
 #[derive(Clone, Debug)]
@@ -39,9 +39,13 @@ pub fn run_mutated(seed: u64, mutation: Mutation) -> Report {
 /// A run that also fails without the mutation proves nothing and does not count.
 pub fn hunt(mutation: Mutation, swarm: u64, mut go_on: impl FnMut(u64) -> bool) -> Hunt {
     let mut hunt = Hunt { mutation, found: None, runs: 0, time: Duration::ZERO };
-    while hunt.found.is_none() && go_on(hunt.runs) {
-        let seed = seed_of(swarm, hunt.runs);
+    let mut explorer = Explorer::new(swarm, 0);
+    while hunt.found.is_none()
+        && go_on(hunt.runs)
+        && let Some((number, seed)) = explorer.begin()
+    {
         let report = run_mutated(seed, mutation);
+        explorer.end(number, &report);
         hunt.runs += 1;
         hunt.time += report.time;
         let failed = !matches!(report.verdict, Verdict::Clean | Verdict::Undecided(_));

@@ -17,6 +17,7 @@ use rand::{Rng, SeedableRng};
 
 use super::faults::{Fault, FaultKind};
 use crate::World;
+use crate::world::DataCopy;
 
 /// Interval between two attempts of the same command.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(2);
@@ -32,6 +33,8 @@ const LEADS_WITHIN: Duration = Duration::from_millis(100);
 pub(super) struct Operator {
     waiting: VecDeque<Fault>,
     task: Option<Task>,
+    /// The data of [`Task::KeepsCopy`].
+    copy: Option<DataCopy>,
     attempt_at: Instant,
     /// Nodes that never return.
     dead: BTreeSet<u16>,
@@ -41,6 +44,20 @@ pub(super) struct Operator {
 /// The operator's current task.
 #[derive(Clone, Copy, Debug)]
 enum Task {
+    /// Keeps a copy of a node's data, which ends with batch `number`, until the group must recognise it
+    /// as old.
+    KeepsCopy {
+        id: u16,
+        number: u64,
+        epoch: u64,
+    },
+    /// Waits until the group refuses the old copy. The others know of batch `known`, and there had been
+    /// so many restarts in the world.
+    RollsBack {
+        id: u16,
+        known: u64,
+        restarts: u64,
+    },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
     ReusesIdentity {
@@ -77,6 +94,11 @@ impl Operator {
         self.dead.contains(&id)
     }
 
+    /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not restart.
+    pub(super) fn has_rolled_back(&self, id: u16) -> bool {
+        matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
+    }
+
     /// Ends the fault phase. The operator finishes its current task and starts no other.
     pub(super) fn heal(&mut self) {
         self.healed = true;
@@ -101,6 +123,7 @@ impl Operator {
     pub(super) fn can_spare<S: StateMachine>(&self, world: &World<S>, id: u16) -> bool {
         let Some(members) = self.settled(world) else { return false };
         self.can_lose(world, members, Some(id))
+            && clients_find(world, members, |other| other != id && !self.is_dead(other))
     }
 
     /// Continues the current task or starts the next one, if it is time to.
@@ -116,6 +139,18 @@ impl Operator {
             return;
         };
         self.task = match task {
+            Task::KeepsCopy { id, number, epoch } => match known_batch(world, id).filter(|known| *known > number) {
+                Some(known) => self.roll_back(world, id, known, epoch),
+                None => (!self.healed).then_some(task),
+            },
+            Task::RollsBack { id, known, restarts } => {
+                let is_refused = world.node(id).is_none_or(|node| node.old_copy().is_some());
+                // A node that was not heard until it had stored as much again may stay undetected by a member
+                // that restarts or is cut off (protocol.md §7.5).
+                let has_caught_up = world.stored(id).is_some_and(|stored| stored.number >= known);
+                let may_escape = has_caught_up && (world.faults().restarts > restarts || world.leader().is_none());
+                if is_refused || may_escape { self.admits(world, id, true) } else { Some(task) }
+            }
             Task::ReusesIdentity { id, until } => {
                 let over = world.node(id).is_none() || world.now() >= until;
                 if over { self.admits(world, id, true) } else { Some(task) }
@@ -136,7 +171,7 @@ impl Operator {
     }
 
     /// Chooses the details of a task, if there is anything to do.
-    fn begin<S: StateMachine>(&self, world: &mut World<S>, fault: Fault) -> Option<Task> {
+    fn begin<S: StateMachine>(&mut self, world: &mut World<S>, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.settled(world)?.clone();
         let now = world.now();
@@ -174,8 +209,30 @@ impl Operator {
                 }
                 Some(Task::Admits { id: anybody, promote: true })
             }
+            FaultKind::Rollback => {
+                let number = world.stored(anybody)?.number;
+                // A node that is the only voter by its old data elects itself.
+                if number == 0 || world.began_alone(anybody) || members.voters().count() < 3 {
+                    return None;
+                }
+                self.copy = Some(world.copy_data(anybody));
+                Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch })
+            }
             _ => Some(Task::HandsOver { to: anybody, until: now + LEADS_WITHIN }),
         }
+    }
+
+    /// Restarts a node with the kept copy of its data, if the group can do without the node.
+    fn roll_back<S: StateMachine>(&mut self, world: &mut World<S>, id: u16, known: u64, epoch: u64) -> Option<Task> {
+        if self.settled(world)?.epoch != epoch || !self.is_alive(world, world.member(id)?) || !self.can_spare(world, id)
+        {
+            return None;
+        }
+        let copy = self.copy.take()?;
+        world.kill(id);
+        world.put_back_data(id, copy);
+        world.start(id);
+        Some(Task::RollsBack { id, known, restarts: world.faults().restarts })
     }
 
     /// Prepares an empty host for a node, which starts when the group has admitted it.
@@ -205,14 +262,15 @@ impl Operator {
     /// a member afterwards.
     fn can_remove<S: StateMachine>(&self, world: &World<S>, members: &Membership, id: u16) -> bool {
         let without = members.without(NodeId(id)).ok();
-        without.is_some_and(|next| self.can_lose(world, &next, None) && clients_find(world, &next))
-            && self.can_lose(world, members, None)
+        without.is_some_and(|next| {
+            self.can_lose(world, &next, None) && clients_find(world, &next, |other| !self.is_dead(other))
+        }) && self.can_lose(world, members, None)
     }
 
     /// Returns whether this member runs or will run again.
     fn is_alive<S: StateMachine>(&self, world: &World<S>, member: MemberId) -> bool {
         let id = member.node().0;
-        world.member(id) == Some(member) && !world.is_gone(id) && !self.dead.contains(&id)
+        world.member(id) == Some(member) && !world.is_gone(id) && !self.dead.contains(&id) && !self.has_rolled_back(id)
     }
 
     /// Returns whether a majority is alive without this node. That must hold now, and when all
@@ -242,16 +300,24 @@ impl Operator {
     }
 }
 
+/// Returns the last batch of a node of which all other members know, even after a crash.
+fn known_batch<S: StateMachine>(world: &World<S>, id: u16) -> Option<u64> {
+    let member = world.member(id)?;
+    let others = world.members()?.members.keys().filter(|other| **other != member);
+    let known = |other: &MemberId| world.stored(other.node().0)?.peers.iter().find(|peer| peer.member == member);
+    others.map(|other| known(other).map_or(0, |peer| peer.stored)).min()
+}
+
 /// Returns whether every client that needs addresses of nodes knows one that stays. It learns the
 /// others with its next answer.
-fn clients_find<S: StateMachine>(world: &World<S>, members: &Membership) -> bool {
+fn clients_find<S: StateMachine>(world: &World<S>, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
     // A member that leaves is part of the membership until the change is finished.
     let stays = |at: &Address| {
         let mut staying = members.members.values().filter(|member| member.role != MemberRole::Leaving);
         staying.any(|member| member.addresses.requests == *at)
     };
     world.clients().all(|client| match client.group() {
-        Receivers::Multicast(_) => true,
-        Receivers::Unicast(_) => client.nodes().iter().any(|(_, at)| stays(at)),
+        Receivers::Multicast(_) if !client.core().config().needs_cluster || client.core().cluster() != 0 => true,
+        _ => client.nodes().iter().any(|(id, at)| lives(id.0) && stays(at)),
     })
 }

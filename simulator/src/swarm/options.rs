@@ -1,7 +1,7 @@
 //! Options of a run.
 
 use std::collections::BTreeSet;
-use std::fmt;
+
 use std::time::Duration;
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
@@ -12,7 +12,7 @@ use network_roles::router::{Choice, RouterConfig};
 use r2p2::client::Route;
 use r2p2::wire::Policy;
 
-use super::faults::{self, FaultId};
+use super::faults::FaultId;
 use super::lasting::LastingFault;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig};
 use crate::{NetworkConfig, WorldConfig};
@@ -84,6 +84,22 @@ pub struct Options {
     pub replaces: bool,
     /// Whether leadership is transferred without a reason.
     pub transfers: bool,
+    /// Whether the data of durable nodes is replaced by old copies.
+    pub rollbacks: bool,
+    /// Whether the settings of the cluster change, and the configurations of nodes differ.
+    pub settings: bool,
+    /// Whether requests must name their cluster; see [`Options::names_cluster`].
+    pub cluster_ids: bool,
+    /// Whether a second cluster uses the same multicast addresses. Only if requests name their cluster.
+    pub neighbour: bool,
+    /// Whether services are slow at times.
+    pub slow_services: bool,
+    /// Whether hosts have a wrong time of day.
+    pub wrong_dates: bool,
+    /// Time between two turns of a node during the fault phase, if it reads datagrams in batches.
+    pub turn: Option<Duration>,
+    /// Whether the limits for bytes in the window, bursts and pending Appends are small.
+    pub small_buffers: bool,
     /// Speed of the nodes' disks; `None` if the nodes are not durable.
     pub disk: Option<DiskConfig>,
     /// Whether durable nodes crash between any two outputs and restart.
@@ -180,6 +196,14 @@ pub struct Options {
     pub think: Duration,
     /// Share of operations after which a client stays idle until its session expires.
     pub rests: f64,
+    /// Share of operations after which a client ends its session.
+    pub closes: f64,
+    /// Expiry time that clients choose for their sessions, which they then keep alive.
+    pub own_expiry: Option<Duration>,
+    /// Share of writes that set timers or send messages to clients.
+    pub reminders: f64,
+    /// Whether snapshots have several chunks.
+    pub large_states: bool,
 }
 
 /// Drawn settings of a gateway.
@@ -207,9 +231,6 @@ pub struct RouterDraw {
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
 const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
 
-/// Maximum number of faults that are listed one by one.
-const LISTED_MAX: usize = 12;
-
 /// Maximum value of a clock when its process starts.
 const CLOCK_START_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -233,6 +254,7 @@ impl Options {
             self.disk = None;
             self.spares = 0;
             (self.joins, self.leaves, self.replaces, self.transfers) = (false, false, false, false);
+            (self.settings, self.cluster_ids) = (false, false);
         }
     }
 
@@ -258,7 +280,17 @@ impl Options {
 
     /// Returns whether the membership may change.
     pub fn changes_members(&self) -> bool {
-        self.joins || self.leaves || self.replaces
+        self.joins || self.leaves || self.replaces || self.rolls_back()
+    }
+
+    /// Returns whether nodes continue from old copies of their data.
+    pub fn rolls_back(&self) -> bool {
+        self.rollbacks && self.disk.is_some()
+    }
+
+    /// Returns whether requests must name their cluster. Sessionless clients cannot.
+    pub fn names_cluster(&self) -> bool {
+        self.cluster_ids && self.without_sessions() == 0
     }
 
     /// Returns the configuration of this run's world.
@@ -299,6 +331,17 @@ impl Options {
         node.limits.unordered.count_max = self.unordered_max;
         node.limits.fetch.in_flight_max = self.fetches_max;
         node.limits.request_max = self.request_max;
+        node.sessionless_clients = !self.names_cluster();
+        if self.small_buffers {
+            node.limits.window_bytes_max = self.request_max;
+            (node.limits.burst_entries_max, node.limits.in_step_entries_max) = (7, 20);
+            node.limits.held.count_max = 3;
+        }
+        if let Some(turn) = self.turn {
+            (config.network.processing, config.read_at_once) = (turn, 64);
+        }
+        config.client.needs_cluster = self.names_cluster();
+        config.client.session_expiry = self.own_expiry;
         config.sessions.session_expiry = self.session_expiry;
         config.sessions.sessions_max = self.sessions_max;
         config.sessions.seq_window = self.seq_window;
@@ -334,148 +377,5 @@ impl Options {
             config.client.unicast_after = AROUND_GATEWAY_AFTER;
         }
         config
-    }
-}
-
-impl fmt::Display for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let percent = |share: f64| format!("{:.1}%", share * 100.0);
-        writeln!(f, "seed       {}", self.seed)?;
-        writeln!(
-            f,
-            "cluster    {} nodes, mode {}, replier choice {:?}, early commit {}, aggregator for single requests {}, \
-             direct reads {}, tick {:?}, leader transfer after a hang of {:?}",
-            self.nodes,
-            self.mode.name(),
-            self.replier_choice,
-            self.early_commit,
-            self.fold_single,
-            self.direct_reads,
-            self.tick,
-            self.stuck_after
-        )?;
-        writeln!(
-            f,
-            "limits     replier queue B {}, window P {}, batch {}, log {} entries, unordered set {} bodies, order age \
-             {:?}, fetches {}, request {} B",
-            self.replier_queue_max,
-            self.window_entries_max,
-            self.batch_entries_max,
-            self.retained_entries_max,
-            self.unordered_max,
-            self.order_age_max,
-            self.fetches_max,
-            self.request_max
-        )?;
-        writeln!(
-            f,
-            "snapshots  every {} entries, {} chunks in flight, {} entries kept for receivers",
-            self.snapshot_after, self.chunks_max, self.held_entries_max
-        )?;
-        let faults =
-            format!("crashes {}, pauses {}, cuts {}", self.gateway_crashes, self.gateway_pauses, self.gateway_cuts);
-        if let Some(RouterDraw { choice, bound, credit_deadline }) = self.router() {
-            writeln!(
-                f,
-                "router     {choice:?}, at most {bound} requests per worker, credit deadline {credit_deadline:?}; \
-                 {faults}"
-            )?;
-        } else if let Some(GatewayDraw { in_flight_max, credit_deadline, delay_target }) = self.gateway {
-            writeln!(
-                f,
-                "gateway    at most {in_flight_max} requests in flight, credit deadline {credit_deadline:?}, delay \
-                 target {delay_target:?}; {faults}"
-            )?;
-        }
-        let copies = if self.unicast { "; one copy per receiver" } else { "" };
-        writeln!(f, "network    {}{copies}", self.network)?;
-        let receivers: Vec<String> = self.receiver_loss.iter().map(|share| percent(*share)).collect();
-        writeln!(
-            f,
-            "receivers  additional loss {}; slow: {:?}; deaf to clients: {:?}",
-            receivers.join(" "),
-            self.slow,
-            self.deaf
-        )?;
-        writeln!(
-            f,
-            "faults     for {:?}, interval unit {:?}: partitions (splits {}, one-way {}, partial {}), pauses {}, at \
-             most {} kills, forgeries {}, invalid messages {}",
-            self.fault_time,
-            self.fault_every,
-            self.splits,
-            self.one_way,
-            self.partial,
-            self.pauses,
-            self.kills,
-            self.forgeries,
-            percent(self.imposters)
-        )?;
-        writeln!(
-            f,
-            "exits      noticed late by {}, never by {}; connections break {}",
-            percent(self.ends.late),
-            percent(self.ends.never),
-            self.breaks
-        )?;
-        writeln!(
-            f,
-            "members    {} spare hosts; joins {}, leaves {}, replacements {}, leader transfers {}",
-            self.spares, self.joins, self.leaves, self.replaces, self.transfers
-        )?;
-        if self.aggregators() > 0 {
-            writeln!(
-                f,
-                "aggregator crashes {}, pauses {}, cuts {}, second process (twin) {}",
-                self.aggregator_crashes, self.aggregator_pauses, self.aggregator_cuts, self.aggregator_twins
-            )?;
-        }
-        writeln!(
-            f,
-            "clocks     drift up to {} ppm, jumps up to {:?}, standstills up to {:?}",
-            self.drift_ppm_max, self.jump_max, self.stall_max
-        )?;
-        match self.disk {
-            Some(disk) => writeln!(
-                f,
-                "disks      sync {:?} + up to {:?}, crashes {}, blackouts {}, full or failing {}, slow {}",
-                disk.latency, disk.jitter, self.crashes, self.blackouts, self.disk_faults, self.slow_disks
-            )?,
-            None => writeln!(f, "disks      none, all data in memory")?,
-        }
-        writeln!(f, "lasting    {:?}", self.lasting)?;
-        let schedule = faults::schedule(self);
-        if schedule.len() <= LISTED_MAX {
-            let faults: Vec<String> = schedule.iter().map(ToString::to_string).collect();
-            writeln!(f, "schedule   {}", if faults.is_empty() { "nothing".to_owned() } else { faults.join(", ") })?;
-        } else {
-            writeln!(f, "schedule   {} faults", schedule.len())?;
-        }
-        writeln!(
-            f,
-            "sessions   at most {}, expire after {:?}, {} B of cached replies",
-            self.sessions_max, self.session_expiry, self.reply_cache_bytes_max
-        )?;
-        write!(
-            f,
-            "workload   {} clients with sessions, {} without, {} operations each ({} in flight, mean pause {:?}), {} \
-             registers, get:set:cas:add {:?}, cancelled {}, large requests {}, oversized requests {}, long answers \
-             {}, wrong kinds {}, policy {:?}, window of {} seqs, rests until expiry {}",
-            self.clients,
-            self.plain_clients,
-            self.operations,
-            self.pipeline,
-            self.think,
-            self.registers,
-            self.mix,
-            percent(self.cancels),
-            percent(self.large),
-            percent(self.oversized),
-            percent(self.long_replies),
-            percent(self.wrong_kinds),
-            self.policy,
-            self.seq_window,
-            percent(self.rests)
-        )
     }
 }

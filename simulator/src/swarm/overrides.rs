@@ -40,6 +40,18 @@ pub const FEATURES: &[Feature] = &[
     feature("leaves", |o| o.leaves = false),
     feature("replaces", |o| o.replaces = false),
     feature("transfers", |o| o.transfers = false),
+    feature("rollbacks", |o| o.rollbacks = false),
+    feature("settings", |o| o.settings = false),
+    feature("cluster-ids", |o| o.cluster_ids = false),
+    feature("neighbour", |o| o.neighbour = false),
+    feature("slow-services", |o| o.slow_services = false),
+    feature("wrong-dates", |o| o.wrong_dates = false),
+    feature("small-buffers", |o| o.small_buffers = false),
+    feature("large-states", |o| o.large_states = false),
+    feature("batches", |o| o.turn = None),
+    feature("closes", |o| o.closes = 0.0),
+    feature("keep-alives", |o| o.own_expiry = None),
+    feature("reminders", |o| o.reminders = 0.0),
     feature("aggregator", |o| {
         if o.mode == Mode::HovercraftPlusPlus {
             o.mode = Mode::Hovercraft;

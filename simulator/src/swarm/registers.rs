@@ -2,6 +2,7 @@
 //! requests of their clients and their model.
 
 use bytes::Bytes;
+use hovercraft_core::service::{decode, encode};
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::Kind;
 use rand::Rng;
@@ -10,6 +11,7 @@ use rand::seq::IndexedRandom;
 
 use super::model::{RegisterModel, RegisterOp};
 use super::options::Options;
+use super::reminders::Reminders;
 use crate::check::plan::SimulatedClient;
 use crate::check::{Bytewise, Check, check};
 use crate::registers::{Registers, Request, decode_reply, describe_reply, describe_request};
@@ -20,6 +22,12 @@ const UNCHECKED: u64 = 1 << 32;
 
 /// The register that only the drill uses.
 const DRILL: u64 = 1 << 40;
+/// Bit in the tag of a write that sets timers or sends messages.
+const REMINDS: u64 = 1 << 63;
+/// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes.
+const PADS: u64 = 1 << 62;
+/// Enough bytes for a snapshot of five chunks.
+const PADDING: usize = 33_000;
 
 /// Lengths of long answers: around the ends of the first packets, and many packets.
 const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20_000];
@@ -89,10 +97,12 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     } else {
         8
     };
-    tagged(&request, len_min, reply_len, value).into()
+    let reminds = if client.details.random_bool(options.reminders) { REMINDS } else { 0 };
+    let pads = if options.large_states { PADS } else { 0 };
+    tagged(&request, len_min, reply_len, value | reminds | pads).into()
 }
 
-/// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag only
+/// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag
 /// makes it different from all other requests.
 fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<u8> {
     let mut body = request.encode().to_vec();
@@ -113,14 +123,18 @@ fn lengthen(request: &[u8], reply: &mut Reply) {
     // Requests of the drill state no length.
     let wanted = if wanted > REPLY_MAX { 0 } else { wanted };
     let Some(value) = decode_reply(reply.as_bytes()) else { return };
-    let rest: Vec<u8> =
-        (1..wanted.div_ceil(8) as u64).flat_map(|word| value.wrapping_add(word).to_be_bytes()).collect();
-    reply.write(&rest[..wanted.saturating_sub(8).min(rest.len())]);
+    let words: Vec<[u8; 8]> =
+        (1..wanted.div_ceil(8) as u64).map(|word| value.wrapping_add(word).to_be_bytes()).collect();
+    reply.write(&words.as_flattened()[..wanted.saturating_sub(8)]);
 }
 
-/// [`Registers`] that give answers of any length.
+/// [`Registers`] that give answers of any length, set timers and send messages.
 #[derive(Debug, Default)]
-pub struct LongRegisters(Registers);
+pub struct LongRegisters {
+    registers: Registers,
+    reminders: Reminders,
+    is_padded: bool,
+}
 
 impl StateMachine for LongRegisters {
     fn classify(request: &[u8]) -> Class {
@@ -128,25 +142,42 @@ impl StateMachine for LongRegisters {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+        self.reminders.check(context);
+        let tag = request.last_chunk().map_or(0, |tag| u64::from_be_bytes(*tag));
+        self.is_padded |= tag & PADS != 0;
+        if let Some(client) = context.client().filter(|_| tag & REMINDS != 0) {
+            self.reminders.act(client, tag, context);
+        }
+        self.registers.apply(context, request, reply);
         lengthen(request, reply);
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+        self.reminders.check(context);
+        self.registers.query(context, request, reply);
         lengthen(request, reply);
     }
 
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        self.reminders.fire(id, context);
+    }
+
     fn state_hash(&self) -> Option<u64> {
-        self.0.state_hash()
+        self.registers.state_hash()
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        self.0.snapshot()
+        let mut snapshot = Vec::from(encode(&(self.registers.snapshot(), &self.reminders)));
+        snapshot.resize(snapshot.len() + if self.is_padded { PADDING } else { 0 }, 0);
+        snapshot
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        self.0.restore(snapshot)
+        self.is_padded = snapshot.len() > PADDING;
+        let state = &snapshot[..snapshot.len() - if self.is_padded { PADDING } else { 0 }];
+        let registers: Vec<u8>;
+        (registers, self.reminders) = decode(state).map_err(|error| error.to_string())?;
+        self.registers.restore(&registers)
     }
 }
 

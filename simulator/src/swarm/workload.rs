@@ -13,6 +13,7 @@ use rand::rngs::SmallRng;
 
 use super::faults::wait;
 use super::options::Options;
+use super::sessions::Sessions;
 use crate::World;
 use crate::check::executed::Logs;
 use crate::check::observed::Observed;
@@ -52,6 +53,7 @@ pub(super) struct Workload<M> {
     plan: Arc<Plan<M>>,
     /// What the replicas have executed.
     pub(super) logs: Logs,
+    pub(super) sessions: Sessions,
     clients: Vec<ClientWork>,
     /// All operations, in the order of their submission.
     pub(super) operations: Vec<Operation>,
@@ -92,7 +94,15 @@ impl<M: StateMachine> Workload<M> {
                 outstanding: BTreeMap::new(),
             })
             .collect();
-        Self { plan, logs, clients, operations: Vec::new(), answered: 0, invalid_answer: None }
+        Self {
+            plan,
+            logs,
+            sessions: Sessions::default(),
+            clients,
+            operations: Vec::new(),
+            answered: 0,
+            invalid_answer: None,
+        }
     }
 
     /// Returns the number of operations that may have been executed.
@@ -134,12 +144,25 @@ impl<M: StateMachine> Workload<M> {
         }
     }
 
+    /// Checks what has happened in the sessions since the last call.
+    pub(super) fn check_sessions(&mut self, options: &Options, world: &mut World<Observed<M>>) {
+        if let Err(violation) = self.sessions.check(options, world, &self.logs) {
+            world.report(violation);
+        }
+    }
+
     /// Processes completions, then cancels and submits all operations that are due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World<Observed<M>>) {
         let now = world.now();
+        self.check_sessions(options, world);
         for number in 0..self.clients.len() {
             for (at, completion) in world.completions(number) {
                 self.ended(options, number, at, completion);
+                // A further operation waits until the session has ended, so the run does too.
+                let client = &mut self.clients[number];
+                if client.left > 0 && client.state.details.random_bool(options.closes) {
+                    world.close(number);
+                }
             }
             let due: Vec<Ticket> = {
                 let outstanding = &self.clients[number].outstanding;

@@ -20,8 +20,8 @@ pub(super) struct ClientHost {
     pub(super) clock: Clock,
     pub(super) alarm: Alarm,
     pub(super) completions: Vec<(Instant, Completion)>,
-    /// Events that the application has taken.
-    pub(super) events: Vec<(Instant, Event)>,
+    /// Events that the application has taken, each with the session that was open then.
+    pub(super) events: Vec<(Instant, Option<u64>, Event)>,
     /// Whether the application takes no events.
     pub(super) ignores_events: bool,
 }
@@ -65,6 +65,11 @@ impl<S: StateMachine> World<S> {
     /// Takes the messages and other events of the service for a client since the last call, with their
     /// times.
     pub fn events(&mut self, client: usize) -> Vec<(Instant, Event)> {
+        self.events_with_sessions(client).into_iter().map(|(at, _, event)| (at, event)).collect()
+    }
+
+    /// Does the same as [`World::events`], and adds the session that was open at each time.
+    pub(crate) fn events_with_sessions(&mut self, client: usize) -> Vec<(Instant, Option<u64>, Event)> {
         std::mem::take(&mut self.clients[client].events)
     }
 
@@ -137,7 +142,7 @@ impl<S: StateMachine> World<S> {
                     if !client.ignores_events
                         && let Some(event) = client.core.poll_event()
                     {
-                        client.events.push((now, event));
+                        client.events.push((now, client.core.core().session(), event));
                         continue;
                     }
                     self.set_alarm(Party::Client(number), at);

@@ -75,7 +75,10 @@ impl Clock {
             return local;
         }
         let nanos = (i128::from(local.as_nanos()) - self.local).max(0).unsigned_abs();
-        let passed = (nanos * u128::from(EVEN)).div_ceil(self.rate.into());
+        let scaled = nanos * u128::from(EVEN);
+        // Divisions of 128 bits are slow, and needed only after hours.
+        let passed = u64::try_from(scaled)
+            .map_or_else(|_| scaled.div_ceil(self.rate.into()), |scaled| scaled.div_ceil(self.rate).into());
         self.world + Duration::from_nanos(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
@@ -107,7 +110,8 @@ impl Clock {
     }
 
     fn unbound(&self, world: Instant) -> i128 {
-        let passed = world.since(self.world).as_nanos() * u128::from(self.rate) / u128::from(EVEN);
+        let scaled = u128::from(world.as_nanos().saturating_sub(self.world.as_nanos())) * u128::from(self.rate);
+        let passed = u64::try_from(scaled).map_or_else(|_| scaled / u128::from(EVEN), |scaled| (scaled / EVEN).into());
         self.local + passed as i128
     }
 }
@@ -130,7 +134,7 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Returns the time of day on a node's host.
-    pub(super) fn time_of_day(&self, id: u16) -> UnixTime {
+    pub fn time_of_day(&self, id: u16) -> UnixTime {
         let nanos = self.true_time_of_day().as_nanos();
         UnixTime::from_nanos(nanos.saturating_add_signed(self.host(id).time_of_day_error))
     }

@@ -38,7 +38,7 @@ pub(super) struct Disk {
     rng: SmallRng,
     /// Boot id of this storage. Every process that starts on it has the same boot id for its peers.
     pub(super) boot_id: u64,
-    synced: Stored,
+    pub(super) synced: Stored,
     written: VecDeque<Part>,
     /// Batches that wait for the current sync to end.
     queue: VecDeque<Persist>,

@@ -21,8 +21,19 @@ use crate::checkers::{self, Checkers};
 use crate::flight::{Party, internal, message};
 
 impl<S: StateMachine> World<S> {
-    /// Hands a datagram to its receiver.
+    /// Hands a datagram to its receiver, and lets the receiver act.
     pub(super) fn deliver(&mut self, datagram: Datagram) {
+        let to = datagram.to;
+        self.hand_in(datagram, true);
+        if let Party::Node(id) = to
+            && self.node(id).is_some()
+        {
+            self.drive_node(id);
+        }
+    }
+
+    /// Hands a datagram to its receiver. A node acts only when it is driven, all others at once.
+    pub(super) fn hand_in(&mut self, datagram: Datagram, is_first_of_batch: bool) {
         let Datagram { id, to, address, via, from, what, packet, is_corrupt } = datagram;
         self.delivered += 1;
         self.trace = mix(self.trace, self.now.as_nanos());
@@ -52,7 +63,8 @@ impl<S: StateMachine> World<S> {
                 {
                     self.checkers[group].received(NodeId(id), &envelope, &message);
                 }
-                if address.port() == PEER_PORT {
+                // An earlier datagram of the batch may have stopped the node, which then counts nothing.
+                if address.port() == PEER_PORT && is_first_of_batch {
                     self.deceive_node(id, from, &packet);
                 }
                 // A real socket need not deliver the sender's own multicast, so it does not count
@@ -66,7 +78,6 @@ impl<S: StateMachine> World<S> {
                 } else {
                     running.node.handle_client_packet(now, via, from, &packet);
                 }
-                self.drive_node(id);
             }
             Party::Client(number) => {
                 self.clients[number].core.handle_datagram(now, from, &packet);
@@ -74,7 +85,10 @@ impl<S: StateMachine> World<S> {
             }
             Party::Aggregator(number) => self.deliver_to_aggregator(number, from, packet),
             Party::Gateway => self.deliver_to_gateway(from, packet),
-            Party::Raw => self.mailboxes.entry(address).or_default().push(packet),
+            Party::Raw => {
+                self.export(from, address, &packet);
+                self.mailboxes.entry(address).or_default().push(packet);
+            }
         }
     }
 
@@ -121,6 +135,7 @@ impl<S: StateMachine> World<S> {
             End::Waits(timeout) => {
                 if self.host(id).running.is_some() {
                     self.set_alarm(Party::Node(id), timeout);
+                    self.schedule_report(id);
                 }
             }
         }
@@ -140,7 +155,8 @@ impl<S: StateMachine> World<S> {
         };
         let group = self.group_of(id);
         let time_of_day = self.time_of_day(id);
-        let Host { running, disk, archive, crash_after, others, epoch, .. } = &mut self.hosts[usize::from(id - 1)];
+        let Host { running, disk, archive, crash_after, others, epoch, service, .. } =
+            &mut self.hosts[usize::from(id - 1)];
         let Some(running) = running else { return drained };
         running.node.set_time_of_day(now, time_of_day);
         loop {
@@ -172,7 +188,7 @@ impl<S: StateMachine> World<S> {
                 Output::Archive(work) => drained.archive = drained.archive.or(archive.push(Job::Work(work))),
                 Output::Apply(work) => {
                     let entry = match &work {
-                        Work::Apply(committed) => Some((committed.index, committed.entry)),
+                        Work::Apply(committed) => Some((committed.index, committed.entry, committed.body.clone())),
                         Work::Answer { .. }
                         | Work::Epoch(_)
                         | Work::Checkpoint
@@ -194,9 +210,14 @@ impl<S: StateMachine> World<S> {
                     if let Some(checkpoint) = running.applier.take_checkpoint() {
                         running.node.handle_checkpoint(now, checkpoint);
                     }
-                    if let Some((index, entry)) = entry {
-                        let applied =
-                            self.checkers[group].applied(&running.node, index, &entry, effect, &running.applier);
+                    if let Some((index, entry, body)) = entry {
+                        let applied = self.checkers[group].applied(
+                            &running.node,
+                            index,
+                            (&entry, &body),
+                            effect,
+                            &running.applier,
+                        );
                         drained.found = drained.found.and(applied);
                     }
                 }
@@ -218,16 +239,34 @@ impl<S: StateMachine> World<S> {
                     drained.end = End::Stopped(reason);
                     return drained;
                 }
-                Output::Timeout(..) if running.applier.applied() > running.node.applied() => {
-                    running.node.handle_agenda(running.applier.agenda());
-                    running.node.handle_applied(now, running.applier.applied());
+                Output::Timeout(..)
+                    if service.delay.is_zero() && running.applier.applied() > running.node.applied() =>
+                {
+                    running.report_applied(now);
                 }
                 Output::Timeout(deadline, _) => {
                     drained.end = End::Waits(deadline);
                     return drained;
                 }
-                output @ (Output::Peers { .. } | Output::Client { .. }) => drained.sends.push(output),
+                output @ (Output::Peers { .. } | Output::Client { .. }) => {
+                    // The leader may begin a membership change before it has no more outputs.
+                    if let Output::Peers { to: to @ Destination::Aggregator { .. }, packet } = &output
+                        && internal(packet) == "arm"
+                        && let Some((envelope, arm)) = message(packet)
+                    {
+                        drained.found =
+                            drained.found.and(self.checkers[group].sent(&running.node, *to, &envelope, &arm));
+                    }
+                    drained.sends.push(output);
+                }
             }
+        }
+    }
+
+    /// Runs the checkers for the state of a node between two datagrams of a batch.
+    pub(super) fn check_between(&mut self, id: u16) {
+        if let Err(violation) = self.check_node(id, false, &[], &[]) {
+            self.report(violation);
         }
     }
 
@@ -255,7 +294,8 @@ impl<S: StateMachine> World<S> {
         }
         for output in sends {
             let Output::Peers { to, packet } = output else { continue };
-            if !Checkers::inspects(internal(packet)) {
+            let what = internal(packet);
+            if !Checkers::inspects(what) || what == "arm" {
                 continue;
             }
             let Some((envelope, message)) = message(packet) else { continue };
@@ -269,8 +309,11 @@ impl<S: StateMachine> World<S> {
                 checkers::persisted::voted(node.me(), safe, envelope.term, to, &message)?;
                 if let Message::AppendAck(AppendAck { matched, .. }) = message {
                     checkers::persisted::acknowledged(NodeId(id), envelope.term, matched, safe.term)?;
-                    let term = node.consensus().log().term_at(matched);
-                    checkers::persisted::counted(NodeId(id), matched, term, safe_term(disk, matched))?;
+                    // A later datagram of the same batch may have replaced the entry.
+                    if envelope.term == node.consensus().term() {
+                        let term = node.consensus().log().term_at(matched);
+                        checkers::persisted::counted(NodeId(id), matched, term, safe_term(disk, matched))?;
+                    }
                 }
             }
         }

@@ -40,6 +40,10 @@ pub struct Faults {
     pub disks: u64,
     /// Nodes whose data was replaced by a copy.
     pub rollbacks: u64,
+    /// Datagrams of another cluster.
+    pub of_neighbour: u64,
+    /// Hosts that got another address.
+    pub moves: u64,
 }
 
 /// Maximum number of recent events that are kept.

@@ -6,15 +6,17 @@ use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::snapshot::MemoryArchive;
+
+use hovercraft_core::settings::Settings;
 use hovercraft_core::storage::{Storage, Stored};
-use hovercraft_core::{MemberId, Membership, Node, NodeConfig, NodeId, StateMachine, Term};
+use hovercraft_core::{ClusterId, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine, Term};
 use r2p2::Address;
 use rand::Rng;
 
 use super::alarm::Alarm;
 use super::archive::Archive;
 use super::clock::Clock;
+use super::delays::ServiceDelay;
 use super::disk::{Disk, DiskConfig};
 use super::event::progress;
 use super::network::Datagram;
@@ -22,7 +24,7 @@ use super::{EventKind, ScheduledEvent, World, tally};
 use crate::event::DiskFault;
 use crate::flight::Party;
 use crate::network::Sockets;
-use crate::streams::stream;
+use crate::streams::{scramble, stream};
 
 pub(super) struct Host<S: StateMachine> {
     pub(super) id: NodeId,
@@ -30,6 +32,8 @@ pub(super) struct Host<S: StateMachine> {
     pub(super) member: Option<(MemberId, Membership)>,
     /// Whether the state of that identity is lost.
     pub(super) is_gone: bool,
+    /// The cluster that the node was told when it was admitted.
+    pub(super) cluster: ClusterId,
     pub(super) running: Option<Running<S>>,
     pub(super) is_paused: bool,
     /// Whether the node still reads datagrams that have waited during its last pause.
@@ -43,6 +47,7 @@ pub(super) struct Host<S: StateMachine> {
     pub(super) reads_generation: u64,
     /// Processing time for each datagram, if it differs from that of the network's configuration.
     pub(super) processing: Option<Duration>,
+    pub(super) service: ServiceDelay,
     /// Next wake-up of the process.
     pub(super) alarm: Alarm,
     /// Clock of the current process.
@@ -96,16 +101,17 @@ pub struct Packets {
     pub received: u64,
 }
 
-/// A copy of a node's data ([`World::copy_data`]).
-#[derive(Clone, Debug)]
-pub struct DataCopy {
-    stored: Stored,
-    snapshots: MemoryArchive,
-}
-
 pub(super) struct Running<S: StateMachine> {
     pub(super) node: Node,
     pub(super) applier: Applier<S>,
+}
+
+impl<S: StateMachine> Running<S> {
+    /// Tells the node how far the applier has come.
+    pub(super) fn report_applied(&mut self, now: r2p2::Instant) {
+        self.node.handle_agenda(self.applier.agenda());
+        self.node.handle_applied(now, self.applier.applied());
+    }
 }
 
 impl<S: StateMachine> Host<S> {
@@ -115,6 +121,7 @@ impl<S: StateMachine> Host<S> {
             id: NodeId(id),
             member: None,
             is_gone: false,
+            cluster: ClusterId::UNKNOWN,
             running: None,
             is_paused: false,
             was_paused: false,
@@ -122,6 +129,7 @@ impl<S: StateMachine> Host<S> {
             reads: false,
             reads_generation: 0,
             processing: None,
+            service: ServiceDelay::default(),
             alarm: Alarm::default(),
             clock: Clock::default(),
             time_of_day_error: 0,
@@ -287,29 +295,6 @@ impl<S: StateMachine> World<S> {
         self.config.node.durable.then(|| Disk::new(self.config.disk, boot_id))
     }
 
-    /// Returns a copy of a node's data, as a snapshot of its machine has it.
-    ///
-    /// # Panics
-    /// If the node has no disk.
-    pub fn copy_data(&self, id: u16) -> DataCopy {
-        let Host { disk, archive, .. } = self.host(id);
-        DataCopy { stored: disk.as_ref().expect("only durable nodes have data").copy(), snapshots: archive.copy() }
-    }
-
-    /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
-    /// forgotten its later promises.
-    ///
-    /// # Panics
-    /// If the node runs, or has no disk.
-    pub fn put_back_data(&mut self, id: u16, copy: DataCopy) {
-        let host = self.host_mut(id);
-        assert!(host.running.is_none(), "the data of n{id} can be replaced only while the node does not run");
-        host.disk.as_mut().expect("only durable nodes have data").put_back(copy.stored);
-        host.archive.put_back(copy.snapshots);
-        host.is_put_back = true;
-        self.faults.rollbacks += 1;
-    }
-
     /// Handles the end of a sync, unless the process that requested it has ended.
     pub(super) fn synced(&mut self, id: u16, process: u64) {
         let now = self.now;
@@ -391,7 +376,7 @@ impl<S: StateMachine> World<S> {
         let mut settings = self.config.node.settings.clone();
         settings.sessions = self.host(id).sessions.unwrap_or(settings.sessions);
         let config = NodeConfig {
-            settings: settings.clone(),
+            settings: Settings { cluster: self.host(id).cluster, ..settings.clone() },
             me,
             boot_id,
             membership: first.clone(),
@@ -399,6 +384,7 @@ impl<S: StateMachine> World<S> {
             seed,
             service_version,
             feedback_epoch: drawn,
+            cluster_seed: scramble(drawn),
             ..self.config.node.clone()
         };
         let mut clock_rng = stream(self.config.seed, "clock", u64::from(id) << 32 | self.host(id).process);

@@ -66,6 +66,10 @@ impl<S: StateMachine> World<S> {
         }
         let Some(running) = &mut self.hosts[usize::from(id - 1)].running else { return };
         let node = &mut running.node;
+        // A node with an old copy of its data ignores most messages without counting them.
+        if node.old_copy().is_some() {
+            return;
+        }
         let Some(invalid) = for_node(rng, node, (from, matches!(sender, Party::Node(_))), packet, hosts) else {
             return;
         };
@@ -123,7 +127,7 @@ fn for_node(
             | Message::Located(_)
     );
     let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
-    let what = match rng.random_range(0..18) {
+    let what = match rng.random_range(0..19) {
         0 => {
             envelope.term = NUMBER_MAX;
             "a term beyond the limit"
@@ -171,8 +175,7 @@ fn for_node(
         }
         10 if matches!(&message, Message::Bodies(bodies) if bodies.found.len() == 1) => {
             tail = if rng.random_bool(0.5) { Tail::Head } else { Tail::Body };
-            // A body that the node does not need is ignored before it is checked.
-            is_counted = false;
+
             "a damaged request"
         }
         16 if is_node && node.consensus().is_leader() => {
@@ -187,6 +190,10 @@ fn for_node(
             envelope.term = node.consensus().term();
             message = Message::Armed(Armed { request: FAR, arm: 7 });
             "the answer to a request that was not sent"
+        }
+        18 if node.cluster().is_complete() => {
+            envelope.cluster.0 = node.cluster().0 ^ 1 << rng.random_range(0..64);
+            "another cluster id"
         }
         11 | 12 => {
             spoil(rng, &mut message, node)?;
@@ -210,9 +217,12 @@ fn for_node(
             let mut members = node.committed_membership().clone();
             members.members.remove(&node.me());
             members.removed.insert(node.me().node(), node.me().incarnation());
+            if node.cluster().is_complete() && rng.random_bool(0.5) {
+                (at, envelope.cluster.0, members.epoch) = (STRANGER, 0, members.epoch + 100);
+            }
             message = Message::Members(members);
             is_counted = false;
-            "a membership that is not later than the known one"
+            "a membership that is not later than the known one, or of an unknown cluster"
         }
         _ => return None,
     };
@@ -374,5 +384,6 @@ fn refused(node: &Node) -> u64 {
         + counters.snapshot_reports_ignored
         + counters.snapshots_offered
         + counters.bodies_unexpected
+        + counters.peer_messages_ignored_old_copy
         + counters.peer_messages_ignored_other_cluster
 }

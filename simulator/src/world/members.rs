@@ -36,6 +36,8 @@ impl<S: StateMachine> World<S> {
         let told = self.leader().and_then(|leader| self.node(leader)).map(|node| node.committed_membership().clone());
         let Some(told) = told.filter(|told| told.get(me).is_some()) else { return Ok(None) };
         self.faults.admissions += 1;
+        self.host_mut(id).cluster =
+            self.leader().and_then(|leader| self.node(leader)).map(Node::cluster).unwrap_or_default();
         let disk = self.new_disk(id);
         let archive = Archive::new(self.config.disk, id.into());
         let host = self.host_mut(id);

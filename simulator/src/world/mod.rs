@@ -8,6 +8,8 @@ mod archive;
 mod clients;
 mod clock;
 mod config;
+mod copies;
+mod delays;
 mod disk;
 mod drive;
 mod ends;
@@ -17,6 +19,7 @@ mod host;
 mod imposter;
 mod members;
 mod moves;
+mod neighbours;
 mod network;
 mod tally;
 mod traffic;
@@ -62,7 +65,8 @@ use crate::network::Network;
 use crate::recording::Recording;
 use crate::schedule::Schedule;
 use crate::streams::stream;
-pub use host::{DataCopy, Packets};
+pub use copies::DataCopy;
+pub use host::Packets;
 use members::first_membership;
 use network::{Datagram, Rule};
 
@@ -85,6 +89,8 @@ pub struct World<S: StateMachine> {
     gateway: GatewayHost,
     /// Datagrams to addresses outside the world, which tests use as raw clients.
     mailboxes: BTreeMap<Address, Vec<Bytes>>,
+    /// Datagrams for another world, with source and destination; see [`World::pass_to`].
+    outbound: Option<Vec<(Address, Address, Bytes)>>,
     rules: Vec<(u64, Rule)>,
     blocked: BTreeSet<(Party, Party)>,
     next_rule: u64,
@@ -122,6 +128,8 @@ enum ScheduledEvent {
     Synced { id: u16, process: u64 },
     /// The archive has finished a job for this process of the node.
     Archived { id: u16, process: u64 },
+    /// A slow service reports to its node.
+    Applied { id: u16 },
 }
 
 /// Maximum number of events at one instant. Beyond it, some core asks to be woken at once for ever.
@@ -159,6 +167,7 @@ impl<S: StateMachine> World<S> {
             aggregators: Vec::new(),
             gateway: GatewayHost::default(),
             mailboxes: BTreeMap::new(),
+            outbound: None,
             rules: Vec::new(),
             blocked: BTreeSet::new(),
             next_rule: 0,
@@ -383,6 +392,7 @@ impl<S: StateMachine> World<S> {
             }
             ScheduledEvent::Synced { id, process } => self.synced(id, process),
             ScheduledEvent::Archived { id, process } => self.archived(id, process),
+            ScheduledEvent::Applied { id } => self.report_applied(id),
         }
     }
 
@@ -398,7 +408,7 @@ impl<S: StateMachine> World<S> {
         }
     }
 
-    fn report(&mut self, violation: Violation) {
+    pub(crate) fn report(&mut self, violation: Violation) {
         assert!(self.config.collect, "{violation}");
         if self.violation.is_none() {
             self.record_event_with(EventKind::Violated, || violation.to_string());

@@ -11,6 +11,7 @@ impl<S: StateMachine> World<S> {
     /// address, as from the operating system.
     pub fn move_host(&mut self, id: u16) {
         self.host_mut(id).moves += 1;
+        self.faults.moves += 1;
         self.tell_address(id, id);
     }
 

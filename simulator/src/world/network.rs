@@ -10,7 +10,7 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::addresses::{PEER_PORT, after_moves, aggregator_address, request_address};
+use super::addresses::{GROUP, PEER_GROUP, PEER_PORT, after_moves, aggregator_address, request_address};
 use super::{EventKind, ScheduledEvent, World};
 use crate::flight::{Flight, Party, describe, internal};
 use crate::network::{Crossing, Full, NetworkConfig, Socket};
@@ -151,6 +151,8 @@ impl<S: StateMachine> World<S> {
         address_of: fn(u16) -> Address,
         packet: Bytes,
     ) {
+        let is_internal = address_of(1).port() == PEER_PORT;
+        self.export(source, if is_internal { PEER_GROUP } else { GROUP }, &packet);
         let departed = self.depart(from, packet.len());
         let what = describe(self.now, from, Party::Raw, Via::Group, &packet).what;
         for id in 1..=self.config.hosts() {
@@ -162,7 +164,7 @@ impl<S: StateMachine> World<S> {
             let datagram = Datagram { id: 0, to, address, via, from: source, what, packet, is_corrupt: false };
             self.cross(departed, from, datagram);
         }
-        if address_of(1).port() == PEER_PORT {
+        if is_internal {
             for number in 0..self.aggregators() {
                 let (to, address, packet) = (Party::Aggregator(number), aggregator_address(), packet.clone());
                 let via = Via::Group;
@@ -293,15 +295,21 @@ impl<S: StateMachine> World<S> {
         if host.is_paused {
             return;
         }
-        if let Some(datagram) = host.sockets.pop() {
+        for number in 0..self.config.read_at_once {
+            let host = self.host_mut(id);
+            let Some(datagram) = host.sockets.pop() else { break };
             let is_delayed = host.was_paused;
             host.was_paused &= !host.sockets.is_empty();
             if is_delayed {
                 self.note_delayed(id);
             }
-            self.deliver(datagram);
-            self.read_on(id);
+            if number > 0 {
+                self.check_between(id);
+            }
+            self.hand_in(datagram, number == 0);
         }
+        self.drive_node(id);
+        self.read_on(id);
     }
 
     /// Tells a node that the next datagram may have waited in its socket.

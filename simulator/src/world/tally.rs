@@ -79,6 +79,11 @@ pub(super) fn add<S: StateMachine>(totals: &mut CounterTotals, running: &Running
         ("replies_gone", applier.replies_gone),
         ("replies_sent", applier.replies_sent),
         ("drops_sent", applier.drops_sent),
+        ("timers_fired", applier.timers_fired),
+        ("messages_sent", applier.messages_sent),
+        ("messages_repeated", applier.messages_repeated),
+        ("messages_dropped", applier.messages_dropped),
+        ("messages_too_long", applier.messages_too_long),
     ];
     for (name, count) in running.node.counters().iter().chain(more) {
         *totals.entry(name).or_default() += count;

@@ -39,6 +39,20 @@ fn the_replay_command_contains_all_overrides() {
 }
 
 #[test]
+fn a_swarm_continues_from_its_file() {
+    let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
+    let swarm = |more: &str| {
+        let args = ["sim", "swarm", "--runs", "3", "--resume", path.to_str().expect("the path is text")];
+        run(args.into_iter().chain(more.split_whitespace()))
+    };
+    let [first, second, other] = ["--seed 3", "", "--seed 4"].map(swarm);
+    std::fs::remove_file(&path).expect("the swarm has written its file");
+    assert_eq!([first.code, second.code, other.code], [0, 0, 2].map(Some));
+    assert!(second.stdout.starts_with("swarm with seed 3:"), "{}", second.stdout);
+    assert!(second.stdout.contains("6 runs since the first start, 0 failed"), "{}", second.stdout);
+}
+
+#[test]
 fn a_swarm_of_one_mode_reports_its_coverage() {
     let told = json("sim swarm --runs 20 --seed 3 --mode raft");
     assert_eq!((&told["runs"], &told["modes"]["raft"]), (&20.into(), &20.into()));

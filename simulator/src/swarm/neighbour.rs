@@ -1,0 +1,72 @@
+//! A second complete cluster, with the same group number, node ids and multicast addresses. Neither
+//! cluster may notice the other one (protocol.md §3.4).
+
+use std::time::Duration;
+
+use hovercraft_core::StateMachine;
+use r2p2::Instant;
+use r2p2::client::{Kind, Outcome};
+
+use super::options::Options;
+use crate::checkers::Violation;
+use crate::registers::{Request, decode_reply};
+use crate::streams::scramble;
+use crate::{Registers, World, WorldConfig};
+
+/// Interval between two writes of its client. Each must be answered before the next one.
+const WRITE_EVERY: Duration = Duration::from_millis(20);
+/// Its increment, which no client of the other cluster sends.
+const STEP: u64 = 1_000;
+
+/// A cluster of three nodes without any fault. Its client increments a register.
+pub(super) struct Neighbour {
+    world: World<Registers>,
+    /// Its age when the other cluster starts.
+    ahead: Duration,
+    writes: u64,
+    write_at: Instant,
+}
+
+impl Neighbour {
+    /// Starts the cluster, if the run has one.
+    pub(super) fn start(options: &Options) -> Option<Self> {
+        if !options.neighbour || !options.names_cluster() {
+            return None;
+        }
+        let mut config = WorldConfig::new(scramble(options.seed), 3);
+        (config.collect, config.client.needs_cluster, config.node.sessionless_clients) = (true, true, false);
+        let mut world = World::new(config, Registers::default);
+        world.elect();
+        world.run_for(WRITE_EVERY);
+        Some(Self { ahead: world.now().since(Instant::ZERO), writes: 0, write_at: Instant::ZERO, world })
+    }
+
+    /// Catches up with the time of the other cluster, and exchanges datagrams with it.
+    pub(super) fn act<S: StateMachine>(&mut self, other: &mut World<S>) {
+        other.pass_to(&mut self.world);
+        while self.world.step(other.now() + self.ahead) {}
+        self.world.pass_to(other);
+        if other.now() < self.write_at {
+            return;
+        }
+        if let Some(what) = self.disturbance() {
+            other.report(Violation::ClustersMix { what });
+        }
+        (self.writes, self.write_at) = (self.writes + 1, other.now() + WRITE_EVERY);
+        self.world.submit(0, Kind::Write, Request::Add(0, STEP).encode());
+    }
+
+    fn disturbance(&mut self) -> Option<String> {
+        if let Some(violation) = self.world.violation() {
+            return Some(violation.to_string());
+        }
+        if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.stopped(id)) {
+            return Some(format!("a node has stopped: {reason}"));
+        }
+        match self.world.completions(0).pop().map(|(_, completion)| completion.outcome) {
+            None if self.writes == 0 => None,
+            Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * STEP) => None,
+            other => Some(format!("write {} has ended as {other:?}", self.writes)),
+        }
+    }
+}

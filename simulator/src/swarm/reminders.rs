@@ -1,0 +1,68 @@
+//! The part of the swarm's service that sets timers and sends messages to clients.
+//!
+//! It keeps its own list of its timers, and panics if one fires early, late, twice or out of order
+//! (protocol.md §6.13).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hovercraft_core::{ClientId, Context, QueryContext};
+use r2p2::Instant;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde::{Deserialize, Serialize};
+
+/// Number of timer ids. With so few, pending timers are often replaced or cancelled.
+const IDS: u64 = 8;
+/// Timers are due at multiples of so many nanoseconds, so that some are due together.
+const GRID: u64 = 4_000_000;
+/// More messages than nodes keep for a session.
+const FLOOD: u64 = 1_030;
+
+/// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Reminders(BTreeMap<u64, (u64, ClientId)>);
+
+impl Reminders {
+    /// Sets or cancels a timer, or sends messages. The seed of the entry decides.
+    pub(super) fn act(&mut self, client: ClientId, seed: u64, context: &mut Context<'_>) {
+        let mut rng = SmallRng::seed_from_u64(context.seed() ^ seed);
+        let (id, now) = (rng.random_range(0..IDS), context.now().as_nanos());
+        let (count, words) = match rng.random_range(0..1_000) {
+            0..400 => {
+                // The first of these times has passed.
+                let at = (now / GRID + rng.random_range(0..5u64).pow(2)) * GRID;
+                context.set_timer(id, Instant::ZERO + Duration::from_nanos(at)).expect("there are few timers");
+                self.0.insert(id, (at.max(now + 1), client));
+                return;
+            }
+            400..500 => return assert_eq!(context.cancel_timer(id), self.0.remove(&id).is_some(), "timer {id}"),
+            500 => (FLOOD, 1),
+            // Longer than any reply, and longer than a packet.
+            501..510 => (1, 8_200),
+            510..550 => (1, 400),
+            _ => (rng.random_range(1..=3), 1),
+        };
+        for _ in 0..count {
+            context.send_bytes(client, rng.random::<[u8; 8]>().repeat(words));
+        }
+    }
+
+    /// Handles a timer, which may set the next one.
+    pub(super) fn fire(&mut self, id: u64, context: &mut Context<'_>) {
+        assert_eq!(Some(id), self.due(context), "this timer fires, but is not the next one that is due");
+        if let Some((_, client)) = self.0.remove(&id) {
+            self.act(client, id, context);
+        }
+    }
+
+    /// Checks that all timers have fired that are due before a request.
+    pub(super) fn check(&self, context: &QueryContext) {
+        assert_eq!(self.due(context), None, "this timer is due, but has not fired");
+    }
+
+    fn due(&self, context: &QueryContext) -> Option<u64> {
+        let (at, id) = self.0.iter().map(|(id, (at, _))| (*at, *id)).min()?;
+        (at <= context.now().as_nanos()).then_some(id)
+    }
+}

@@ -1,0 +1,144 @@
+//! Compares what the service has done in each session with what its client has seen (protocol.md
+//! §5.10, §5.11). This works for any service.
+//!
+//! - A session is opened once, writes only while it is open, and ends once.
+//! - Its application takes the messages once and in order, and misses only those that exceed a limit.
+//! - It does not expire while its client relies on it. So leases are exclusive.
+//! - Log time and the time of day never decrease.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use bytes::Bytes;
+use hovercraft_core::{Limits, QueryContext, SessionEnd, StateMachine};
+use r2p2::client::Event;
+
+use super::options::Options;
+use crate::check::executed::{Action, Call, Logs, Place, lock};
+use crate::checkers::{Result, Violation};
+use crate::{Party, World};
+
+/// Number of unacknowledged messages that nodes keep for a session.
+const KEPT: usize = 1024;
+/// If all messages together have fewer bytes, nodes have room for them.
+const KEPT_BYTES: usize = 32 << 20;
+/// Maximum drift of clocks for which leases hold, in parts per million.
+const LEASE_DRIFT_MAX: u32 = 1_000;
+
+/// All sessions of a run.
+#[derive(Debug, Default)]
+pub(super) struct Sessions {
+    all: BTreeMap<u64, Session>,
+    /// The last call of the service that was checked.
+    last: Option<(Place, QueryContext)>,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct Session {
+    sent: Vec<Bytes>,
+    /// Number of messages that the application has taken or missed.
+    taken: usize,
+    has_ended: bool,
+}
+
+impl Sessions {
+    /// Checks all calls of the service and all events of clients since the last check.
+    pub(super) fn check<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, logs: &Logs) -> Result {
+        // Behind a router there are no sessions, and many logs.
+        let (None, [log]) = (options.router(), &logs.all()[..]) else { return Ok(()) };
+        let from = self.last.map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
+        for (place, (call, done, _)) in lock(log).calls.range((from, Bound::Unbounded)) {
+            self.called(*place, call)?;
+            if let Action::SessionClosed(client, SessionEnd::Expired) = call.action {
+                check_lease(options, world, client.0)?;
+            }
+            for (client, message) in &done.messages {
+                self.bytes += message.len();
+                self.all.entry(client.0).and_modify(|session| session.sent.push(message.clone()));
+            }
+        }
+        for client in 0..options.clients + options.plain_clients {
+            for (_, session, event) in world.events_with_sessions(client) {
+                self.taken(session.unwrap_or_default(), &event)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the context of the last call of the service.
+    pub(super) fn last_context(&self) -> Option<QueryContext> {
+        self.last.map(|(_, context)| context)
+    }
+
+    /// Returns the number of messages that the service has sent to a session.
+    pub(super) fn sent(&self, id: u64) -> usize {
+        self.all.get(&id).map_or(0, |session| session.sent.len())
+    }
+
+    /// Returns whether a session is open, and its application has taken fewer messages than `count`.
+    pub(super) fn lacks(&self, id: u64, count: usize) -> bool {
+        self.all.get(&id).is_some_and(|session| !session.has_ended && session.taken < count)
+    }
+
+    fn called(&mut self, place: Place, Call { action, context, .. }: &Call) -> Result {
+        let index = context.index();
+        if let Some((_, last)) = self.last.replace((place, *context))
+            && (context.now() < last.now() || last.clock().is_set() && context.wall_clock() < last.wall_clock())
+        {
+            return Err(Violation::TimeDecreases { index });
+        }
+        let (client, ends) = match (action, context.client()) {
+            (Action::SessionOpened(client), _) if self.all.insert(client.0, Session::default()).is_some() => {
+                return Err(Violation::WrongSession { what: format!("{client} is opened again at index {index}") });
+            }
+            (Action::SessionClosed(client, _), _) => (*client, true),
+            (Action::Write(_), Some(client)) => (client, false),
+            _ => return Ok(()),
+        };
+        let Some(session) = self.all.get_mut(&client.0).filter(|session| !session.has_ended) else {
+            return Err(Violation::WrongSession { what: format!("{client} acts at index {index}, but is not open") });
+        };
+        session.has_ended = ends;
+        Ok(())
+    }
+
+    fn taken(&mut self, id: u64, event: &Event) -> Result {
+        let Session { sent, taken, .. } = self.all.entry(id).or_default();
+        let may_miss = |at: usize| {
+            let is_displaced = at + KEPT < sent.len() || self.bytes > KEPT_BYTES;
+            sent.get(at).is_some_and(|message| is_displaced || message.len() > Limits::default().reply_max)
+        };
+        match event {
+            Event::SessionEnded => {}
+            Event::Message { number, body } if *number == *taken as u64 + 1 && sent.get(*taken) == Some(body) => {
+                *taken += 1
+            }
+            Event::Missed { count } if (*taken..*taken + *count as usize).all(may_miss) => *taken += *count as usize,
+            _ => {
+                let (event, sent) = (format!("{event:?}"), sent.len());
+                let what = format!("after {taken} of {sent} messages, the client of session {id} takes {event:.80}");
+                return Err(Violation::WrongMessage { what });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks that no client relies on a session that has expired, if all clocks are as good as documented.
+fn check_lease<S: StateMachine>(options: &Options, world: &World<S>, session: u64) -> Result {
+    let faults = world.faults();
+    let are_clocks_good = options.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
+    // With a wrong policy, a client takes direct reads for ordered ones.
+    if !are_clocks_good || options.policy.is_some() || options.own_expiry > Some(options.session_expiry) {
+        return Ok(());
+    }
+    for (number, client) in world.clients().enumerate().filter(|(_, client)| client.core().session() == Some(session)) {
+        let left = client.session_until().unwrap_or_default().since(world.local_now(Party::Client(number)));
+        if !left.is_zero() {
+            let what = format!("session {session} has expired, but client {number} relies on it for {left:?} more");
+            return Err(Violation::WrongSession { what });
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! Work that a recovered cluster must do without any request: it fires timers, and delivers messages
+//! (protocol.md §5.9, §5.10).
+
+use std::time::Duration;
+
+use hovercraft_core::StateMachine;
+
+use super::options::Options;
+use super::workload::Workload;
+use super::{HEAL_BOUND, LOOK_EVERY};
+use crate::World;
+use crate::check::observed::Observed;
+
+/// A run does not wait for timers that are due later than this.
+const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// Waits for the next timer, and for all messages that were sent so far. The error says what is missing.
+pub(super) fn finish<M: StateMachine>(
+    options: &Options,
+    world: &mut World<Observed<M>>,
+    workload: &mut Workload<M>,
+) -> Result<(), String> {
+    let node = world.leader().unwrap_or(1);
+    let timer = world
+        .applier(node)
+        .and_then(|applier| applier.timers().next().filter(|at| *at <= applier.sessions().time() + TIMER_WAIT_MAX));
+    let open = world.clients().enumerate().filter_map(|(number, client)| Some((number, client.core().session()?)));
+    let owed: Vec<_> = open.map(|(number, id)| (number, id, workload.sessions.sent(id))).collect();
+    let end = world.now() + HEAL_BOUND;
+    while world.violation().is_none() {
+        let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
+        let timer = timer.filter(|at| appliers.all(|applier| applier.sessions().time() < *at));
+        let lacking = owed.iter().find(|&&(number, id, count)| {
+            world.client(number).core().session() == Some(id) && workload.sessions.lacks(id, count)
+        });
+        match (timer, lacking) {
+            (None, None) => break,
+            _ if world.now() < end => world.run_for(LOOK_EVERY),
+            (Some(at), _) => return Err(format!("the timer for {at:?} does not fire in an idle cluster")),
+            (_, Some((number, _, count))) => return Err(format!("client {number} never receives message {count}")),
+        }
+        workload.check_sessions(options, world);
+    }
+    Ok(())
+}

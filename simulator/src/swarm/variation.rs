@@ -1,0 +1,42 @@
+//! Seeds whose runs resemble that of another seed, their *parent*.
+//!
+//! A variation has most options of its parent, and other faults, requests and delays. Its seed contains
+//! that of the parent, so one number still names a run. From the highest bit, it has 12 ones, its number in
+//! 12 bits, and the parent.
+
+use rand::Rng;
+
+use crate::streams::stream;
+
+/// The bits that a parent may have.
+pub(super) const PARENT: u64 = (1 << 40) - 1;
+/// The bits that all variations have.
+const MARK: u64 = 0xfff << 52;
+/// Number of variations of one parent.
+pub(super) const VARIATIONS: u64 = 1 << 12;
+/// Share of the options that a variation draws again.
+const DRAWN_AGAIN: f64 = 0.1;
+
+/// Returns the seed of a variation. `number` is below [`VARIATIONS`].
+pub(super) fn variation(parent: u64, number: u64) -> u64 {
+    MARK | number << 40 | parent
+}
+
+/// Returns the seed from which a run draws the option of this name.
+pub(super) fn seed_for(seed: u64, name: &str) -> u64 {
+    let is_inherited = seed & MARK == MARK && !stream(seed, name, u64::MAX).random_bool(DRAWN_AGAIN);
+    if is_inherited { seed & PARENT } else { seed }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swarm::Options;
+
+    #[test]
+    fn most_variations_inherit_an_option() {
+        let tick = |seed| Options::draw(seed).tick;
+        let inherited = (0..100).filter(|number| tick(variation(7, *number)) == tick(7)).count();
+        assert!((75..100).contains(&inherited), "{inherited}");
+    }
+}
