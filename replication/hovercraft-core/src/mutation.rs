@@ -58,12 +58,9 @@ macro_rules! mutations {
                         | Self::OldLifeAccused
                         | Self::NobodyInherits
                         | Self::FollowersNotExcused
-                        | Self::ReadPlaceOfThePast
                         | Self::ReadPlaceOfAnyTerm
                         | Self::ReadPlaceOfAnyProcess
-                        | Self::OtherClusterHeard
                         | Self::ExecutedSkipped
-                        | Self::SettingsOfConfig
                         | Self::HashesIgnored
                         | Self::RepliesNotCompared
                         | Self::HashesOfAnyVersion
@@ -74,7 +71,6 @@ macro_rules! mutations {
                         | Self::DivergedStays
                         | Self::EveryNodeAcknowledges
                         | Self::CopyIgnored
-                        | Self::NewestSessionEvicted
                         | Self::ReplaysAnswered
                         | Self::NoticesOmitted
                         | Self::DeadLeaderBelieved
@@ -84,15 +80,8 @@ macro_rules! mutations {
                         | Self::StuckLeaderStays
                         | Self::VerifiedOutlivesTerm
                         | Self::ChangeWithoutQuorum
-                        | Self::TimersWaitForRequests
-                        | Self::TimerTooEarly
                         | Self::LogTimeStops
-                        | Self::MessagesNotRepeated
-                        | Self::SnapshotWithoutTimers
-                        | Self::OwnExpiryIgnored
                         | Self::UpdatesNotPassed
-                        | Self::TimeOfLeader
-                        | Self::TimeOfDayGoesBack
                 )
             }
 

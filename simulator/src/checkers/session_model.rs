@@ -98,6 +98,8 @@ impl SessionModel {
                     let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
                     self.sessions.remove(&oldest.unwrap_or_default());
                 }
+                let revoked = hovercraft_core::Settings::parse(body).unwrap_or_default().revoked;
+                self.sessions.retain(|_, session| !revoked.contains(&session.owner));
                 return Ok(());
             }
             (EntryKind::Upkeep, _) => {
@@ -109,11 +111,6 @@ impl SessionModel {
                         self.sessions.remove(&update.client);
                     }
                 }
-                return Ok(());
-            }
-            (EntryKind::Settings, _) => {
-                let revoked = hovercraft_core::Settings::parse(body).unwrap_or_default().revoked;
-                self.sessions.retain(|_, session| !revoked.contains(&session.owner));
                 return Ok(());
             }
             _ => return Ok(()),

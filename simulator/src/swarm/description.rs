@@ -115,6 +115,7 @@ impl fmt::Display for Options {
             None => writeln!(f, "disks      none, all data in memory")?,
         }
         let others = [
+            ("isolations", self.isolations),
             ("rollbacks", self.rolls_back()),
             ("settings", self.settings),
             ("cluster-ids", self.names_cluster()),

@@ -38,6 +38,7 @@ impl Options {
             draw.range("clients", 1..=8),
             if draw.chance("plain", 0.3) { draw.range("plain clients", 1..=2) } else { 0 },
         );
+        let has_gateway = draw.chance("gateway", 0.3);
         let short_sessions = draw.chance("short sessions", 0.2);
         let few_sessions = draw.chance("few sessions", 0.1);
         let mut options = Self {
@@ -50,7 +51,7 @@ impl Options {
             aggregator_pauses: draw.chance("aggregator pauses", 0.5),
             aggregator_cuts: draw.chance("aggregator cuts", 0.5),
             aggregator_twins: draw.chance("aggregator twins", 0.5),
-            gateway: draw.chance("gateway", 0.3).then(|| GatewayDraw {
+            gateway: has_gateway.then(|| GatewayDraw {
                 in_flight_max: *draw.pick("gateway in flight", &[1, 3, 10, 1024]),
                 credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
                 delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
@@ -60,8 +61,8 @@ impl Options {
                 bound: draw.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
             }),
-            forgeries: draw.chance("forgeries", if mode == Mode::Unreplicated { 0.7 } else { 0.2 }),
-            imposters: if draw.chance("imposters", 0.3) { 0.05 } else { 0.0 },
+            forgeries: draw.chance("forgeries", if mode == Mode::Unreplicated || has_gateway { 0.7 } else { 0.2 }),
+            imposters: if draw.chance("imposters", 0.4) { 0.03 } else { 0.0 },
             gateway_crashes: draw.chance("gateway crashes", 0.5),
             gateway_pauses: draw.chance("gateway pauses", 0.3),
             gateway_cuts: draw.chance("gateway cuts", 0.3),
@@ -78,6 +79,7 @@ impl Options {
             splits: draw.chance("splits", 0.3),
             one_way: draw.chance("one-way", 0.3),
             partial: draw.chance("partial", 0.3),
+            isolations: draw.chance("isolations", 0.35),
             kills,
             spares: if members { draw.range("spares", 0..=3) } else { 0 },
             joins: changes("joins"),
@@ -108,7 +110,7 @@ impl Options {
             jump_max: if plain_clients > 0 { Duration::ZERO } else { *draw.pick("jump", &JUMPS) },
             stall_max: if draw.chance("stalls", 0.25) { draw.micros("stall", 1_000..=500_000) } else { Duration::ZERO },
             only: None,
-            lasting: if draw.chance("lasting", 0.25) { *draw.pick("lasting fault", &LASTING) } else { None },
+            lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
             drill: true,
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
@@ -122,7 +124,8 @@ impl Options {
             chunks_max: *draw.pick("chunks", &[1, 3, 64]),
             held_entries_max: *draw.pick("held", &[20, 1_000, 1 << 20]),
             order_age_max: Duration::from_millis(*draw.pick("order age", &[40, 200, 1_000, 1_000, 1_000])),
-            unordered_max: *draw.pick("unordered", &[8, 64, 65_536, 65_536]),
+            unordered_max: *draw
+                .pick("unordered", if plain_clients > 0 { &[8, 8, 8, 65_536] } else { &[8, 64, 65_536, 65_536] }),
             fetches_max: *draw.pick("fetches", &[1, 4, 256, 256]),
             request_max: *draw.pick("request", &[3_000, 8_000, 65_536]),
             session_expiry: if short_sessions { draw.micros("expiry", 20_000..=300_000) } else { LONG },
@@ -176,8 +179,10 @@ const MODES: [Mode; 12] = {
     modes
 };
 
-/// Faults that never end.
-const LASTING: [Option<LastingFault>; 5] = [
+/// Faults that never end, weighted by their probability.
+const LASTING: [Option<LastingFault>; 7] = [
+    Some(LastingFault::Deaf),
+    Some(LastingFault::Deaf),
     Some(LastingFault::NoMulticast),
     Some(LastingFault::OneWayCut),
     Some(LastingFault::Cut),

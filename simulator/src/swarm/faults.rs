@@ -25,6 +25,8 @@ pub enum FaultKind {
     OneWay,
     /// Some pairs of nodes cannot reach each other.
     Partial,
+    /// The leader, perhaps with one follower, is cut off from the other nodes for a whole election.
+    Isolation,
     /// A node is paused for a while.
     Pause,
     /// A node is killed.
@@ -83,10 +85,11 @@ pub enum FaultKind {
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::Split,
         Self::OneWay,
         Self::Partial,
+        Self::Isolation,
         Self::Pause,
         Self::Kill,
         Self::Break,
@@ -122,6 +125,7 @@ impl FaultKind {
             Self::Split => "split",
             Self::OneWay => "oneway",
             Self::Partial => "partial",
+            Self::Isolation => "isolation",
             Self::Pause => "pause",
             Self::Kill => "kill",
             Self::Break => "break",
@@ -160,6 +164,7 @@ impl FaultKind {
             Self::Split => any(options.splits),
             Self::OneWay => any(options.one_way),
             Self::Partial => any(options.partial),
+            Self::Isolation => any(options.isolations),
             Self::Pause => any(options.pauses),
             Self::Kill => options.kills.into(),
             Self::Break => any(options.breaks),
@@ -195,6 +200,7 @@ impl FaultKind {
     fn pace(self) -> (u32, u32) {
         match self {
             Self::Split | Self::OneWay | Self::Partial => (4, 5),
+            Self::Isolation => (6, 1),
             Self::Pause => (6, 6),
             Self::Kill | Self::Jump | Self::Stall | Self::Break => (6, 0),
             Self::Crash => (3, 2),
@@ -282,6 +288,7 @@ pub fn schedule(options: &Options) -> Vec<Fault> {
         for number in 1..=kind.count_max(options) {
             at += wait(&mut rng, options.fault_every * every);
             let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
+            let lasts = if kind == FaultKind::Isolation { lasts + options.tick * 20 } else { lasts };
             let fault = Fault { id: FaultId { kind, number }, at, lasts, seed: rng.random() };
             if at >= options.fault_time {
                 break;

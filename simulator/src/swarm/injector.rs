@@ -118,6 +118,13 @@ impl Injector {
             FaultKind::Split => self.cut(world, fault.id, sides(options, world.hosts(), rng, true)),
             FaultKind::OneWay => self.cut(world, fault.id, sides(options, world.hosts(), rng, false)),
             FaultKind::Partial => self.cut(world, fault.id, pairs(world.hosts(), rng)),
+            FaultKind::Isolation => {
+                self.cut(world, fault.id, around_leader(world, rng));
+                if options.leaves {
+                    // The next leader replaces this membership.
+                    self.operator.enqueue(Fault { id: FaultId { kind: FaultKind::Leave, ..fault.id }, ..fault });
+                }
+            }
             FaultKind::Pause => {
                 if let Some(id) = victim(world, rng).filter(|id| !self.paused.contains_key(id)) {
                     self.paused.insert(id, fault.id);
@@ -398,6 +405,14 @@ fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, 
         }
     }
     pairs
+}
+
+/// Returns the connections between the leader, perhaps with one follower, and all other nodes.
+fn around_leader<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let friend = (world.running().len() >= 5).then(|| rng.random_range(1..=world.hosts()));
+    let inside: Vec<u16> = world.leader().into_iter().chain(friend).collect();
+    let outside = (1..=world.hosts()).filter(|id| !inside.contains(id)).map(Party::Node);
+    outside.flat_map(|a| inside.iter().flat_map(move |&b| [(a, b.into()), (b.into(), a)])).collect()
 }
 
 /// Draws some pairs of nodes, in both directions.

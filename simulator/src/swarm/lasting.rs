@@ -20,7 +20,7 @@ pub enum LastingFault {
     OneWayCut,
     /// Two nodes cannot reach each other.
     Cut,
-    /// A node receives nothing from clients, gateways and routers.
+    /// The leader, or else any node, receives nothing from clients, gateways and routers.
     Deaf,
     /// Each sync of a disk takes 200 ms. Nodes without disks have no such fault.
     SlowDisk,
@@ -43,6 +43,9 @@ pub(super) fn begin<S: StateMachine>(options: &Options, world: &mut World<S>) ->
     }
     let mut nodes = world.running();
     nodes.shuffle(&mut stream(options.seed, "lasting nodes", 0));
+    if kind == LastingFault::Deaf {
+        nodes.sort_by_key(|id| Some(*id) != world.leader());
+    }
     let &[one, other, ..] = &nodes[..] else { return BTreeSet::new() };
     // The members are those of the start. Without `one`, a majority must be connected.
     if (nodes.len() - 1) * 2 <= usize::from(options.nodes) {
@@ -55,6 +58,9 @@ pub(super) fn begin<S: StateMachine>(options: &Options, world: &mut World<S>) ->
             world.block(Party::Node(other), Party::Node(one));
         }
         LastingFault::Deaf => {
+            // Followers must repeat these answers, because the leader hears no retransmission.
+            let (mut first, until) = (0..3, world.now() + Duration::from_millis(50));
+            world.lose_when(move |flight| flight.what == "response" && flight.at < until && first.next().is_some());
             world.lose_when(move |flight| {
                 flight.to == Party::Node(one) && matches!(flight.from, Party::Client(_) | Party::Gateway)
             });

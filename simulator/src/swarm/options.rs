@@ -74,6 +74,8 @@ pub struct Options {
     pub one_way: bool,
     /// Whether some pairs of nodes cannot reach each other.
     pub partial: bool,
+    /// Whether leaders are cut off until they are deposed, while clients and operators still reach them.
+    pub isolations: bool,
     /// Maximum number of nodes killed for good; always less than a majority.
     pub kills: u16,
     /// Whether nodes are added.

@@ -32,6 +32,7 @@ pub const FEATURES: &[Feature] = &[
     feature("splits", |o| o.splits = false),
     feature("one-way", |o| o.one_way = false),
     feature("partial", |o| o.partial = false),
+    feature("isolations", |o| o.isolations = false),
     feature("pauses", |o| o.pauses = false),
     feature("kills", |o| o.kills = 0),
     feature("unreliable-ends", |o| o.ends = ExitDetectionConfig::default()),

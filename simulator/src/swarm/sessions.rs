@@ -76,9 +76,9 @@ impl Sessions {
         self.all.get(&id).map_or(0, |session| session.sent.len())
     }
 
-    /// Returns whether a session is open, and its application has taken fewer messages than `count`.
-    pub(super) fn lacks(&self, id: u64, count: usize) -> bool {
-        self.all.get(&id).is_some_and(|session| !session.has_ended && session.taken < count)
+    /// Returns how many of its first `count` messages an open session still has to take.
+    pub(super) fn lacks(&self, id: u64, count: usize) -> usize {
+        self.all.get(&id).filter(|session| !session.has_ended).map_or(0, |session| count.saturating_sub(session.taken))
     }
 
     fn called(&mut self, place: Place, Call { action, context, .. }: &Call) -> Result {

@@ -26,12 +26,17 @@ pub(super) fn finish<M: StateMachine>(
         .and_then(|applier| applier.timers().next().filter(|at| *at <= applier.sessions().time() + TIMER_WAIT_MAX));
     let open = world.clients().enumerate().filter_map(|(number, client)| Some((number, client.core().session()?)));
     let owed: Vec<_> = open.map(|(number, id)| (number, id, workload.sessions.sent(id))).collect();
-    let end = world.now() + HEAL_BOUND;
+    let (mut end, mut left) = (world.now(), usize::MAX);
     while world.violation().is_none() {
+        // Nodes repeat few messages at a time, so the bound is for the next one.
+        let lacked = owed.iter().map(|&(_, id, count)| workload.sessions.lacks(id, count)).sum();
+        if lacked < left {
+            (end, left) = (world.now() + HEAL_BOUND, lacked);
+        }
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
         let timer = timer.filter(|at| appliers.all(|applier| applier.sessions().time() < *at));
         let lacking = owed.iter().find(|&&(number, id, count)| {
-            world.client(number).core().session() == Some(id) && workload.sessions.lacks(id, count)
+            world.client(number).core().session() == Some(id) && workload.sessions.lacks(id, count) > 0
         });
         match (timer, lacking) {
             (None, None) => break,

@@ -292,7 +292,9 @@ impl<M: StateMachine> Workload<M> {
                 format!("client {number} sent {len} bytes, and received {outcome}")
             });
         }
-        operation.index = completion.entry_index;
+        // Other answers may name an entry that has executed nothing.
+        let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_));
+        operation.index = completion.entry_index.filter(|_| is_executed);
         operation.end = Some((at, completion.outcome));
     }
 }

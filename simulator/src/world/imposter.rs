@@ -18,7 +18,7 @@ use rand::{Rng, RngCore};
 use super::World;
 use super::addresses::{PEER_PORT, peer_address};
 use crate::checkers::Violation;
-use crate::flight::{Party, message};
+use crate::flight::{Party, internal, message};
 use crate::streams::stream;
 
 /// Address of no node.
@@ -26,12 +26,22 @@ const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
 
 /// A number that no message contains.
 const FAR: u64 = NUMBER_MAX - 1;
+/// Number of mistakes that are drawn for one message. Most of them do not apply to its kind.
+const ATTEMPTS: u32 = 6;
 
 /// Source of invalid messages.
 #[derive(Debug)]
 pub(super) struct Imposter {
     share: f64,
     rng: SmallRng,
+}
+
+impl Imposter {
+    /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always have some.
+    fn attempts(&mut self, packet: &Bytes) -> u32 {
+        let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now");
+        if is_rare || self.rng.random_bool(self.share) { ATTEMPTS } else { 0 }
+    }
 }
 
 /// An invalid message.
@@ -45,7 +55,7 @@ struct Invalid {
 }
 
 impl<S: StateMachine> World<S> {
-    /// Sends an invalid message before this share of the messages that nodes and aggregators
+    /// Sends invalid messages before this share of the messages that nodes and aggregators
     /// receive from each other, until [`World::heal`].
     pub fn impersonate(&mut self, share: f64) {
         let rng = stream(self.config.seed, "imposter", 0);
@@ -54,14 +64,17 @@ impl<S: StateMachine> World<S> {
 
     /// Perhaps hands an invalid message to a node that is about to receive `packet`.
     pub(super) fn deceive_node(&mut self, id: u16, from: Address, packet: &Bytes) {
+        for _ in 0..self.imposter.as_mut().map_or(0, |imposter| imposter.attempts(packet)) {
+            self.deceive_node_once(id, from, packet);
+        }
+    }
+
+    fn deceive_node_once(&mut self, id: u16, from: Address, packet: &Bytes) {
         let sender = self.party(from);
         let now = self.local_now(Party::Node(id));
         let hosts = self.config.hosts();
-        let Some(Imposter { share, rng }) = &mut self.imposter else { return };
-        if !rng.random_bool(*share)
-            || from == peer_address(id)
-            || !matches!(sender, Party::Node(_) | Party::Aggregator(_))
-        {
+        let Some(Imposter { rng, .. }) = &mut self.imposter else { return };
+        if from == peer_address(id) || !matches!(sender, Party::Node(_) | Party::Aggregator(_)) {
             return;
         }
         let Some(running) = &mut self.hosts[usize::from(id - 1)].running else { return };
@@ -83,12 +96,16 @@ impl<S: StateMachine> World<S> {
 
     /// Perhaps hands an invalid message to an aggregator that is about to receive `packet`.
     pub(super) fn deceive_aggregator(&mut self, number: u16, from: Address, packet: &Bytes) {
-        let now = self.local_now(Party::Aggregator(number));
-        let Some(Imposter { share, rng }) = &mut self.imposter else { return };
-        let Some(core) = &mut self.aggregators[usize::from(number)].core else { return };
-        if !rng.random_bool(*share) {
-            return;
+        for _ in 0..self.imposter.as_mut().map_or(0, |imposter| imposter.attempts(packet)) {
+            self.deceive_aggregator_once(number, from, packet);
         }
+    }
+
+    fn deceive_aggregator_once(&mut self, number: u16, from: Address, packet: &Bytes) {
+        let now = self.local_now(Party::Aggregator(number));
+        let Some(Imposter { rng, .. }) = &mut self.imposter else { return };
+        let Some(core) = &mut self.aggregators[usize::from(number)].core else { return };
+
         let Some((from, packet, what)) = for_aggregator(rng, from, packet) else { return };
         let accepted = |counters: &network_roles::aggregator::Counters| {
             (counters.acks_counted, counters.acks_early, counters.arms_accepted, counters.appends_accepted)
@@ -334,7 +351,7 @@ fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes>
         Tail::Head => {
             let Message::Bodies(bodies) = message else { return None };
             // Numbers of identities and bodies, the flag for a session, and the rest of the head.
-            let at = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 35;
+            let at = ENVELOPE_LEN + 4 + 16 * bodies.missing.len() + 4 + 1 + 51;
             *body.get_mut(at)? ^= 1;
         }
     }

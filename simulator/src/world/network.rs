@@ -356,11 +356,12 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
     const MAGIC: std::ops::Range<usize> = 0..8;
     const KIND: std::ops::Range<usize> = 16..20;
     const ACK: u8 = 3;
+    const INTERNAL: u8 = 7;
     const ENVELOPE_END: usize = 8 * (8 + hovercraft_core::message::ENVELOPE_LEN);
     if packet.len() < 8 {
         return packet;
     }
-    let fetched = matches!(internal(&packet), "fetch" | "bodies" | "hint");
+    let fetched = packet[2] >> 4 == INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "hint");
     let bit = match rng.random_range(0..3) {
         0 if fetched && packet.len() * 8 > ENVELOPE_END => rng.random_range(ENVELOPE_END..packet.len() * 8),
         1 => rng.random_range(MAGIC),
