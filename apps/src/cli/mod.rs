@@ -1,16 +1,18 @@
-//! The program `hovercraft`: the commands that every program has, with four services, and the commands
-//! `kv`, `lock` and `new`.
+//! The program `hovercraft`: the commands that every program has, with five services, and the commands
+//! `kv`, `lock`, `redis` and `new`.
 
 mod demo;
 mod kv;
 mod lock;
 mod new;
+mod redis;
 mod workloads;
 
 use std::process::ExitCode;
 
 use bytes::Bytes;
 use hovercraft_program::{App, CounterRequests, Program};
+use hovercraft_redis::Redis;
 
 use self::workloads::{KvLoad, SyntheticLoad};
 use crate::counter::Counter;
@@ -46,6 +48,13 @@ pub fn main() -> ExitCode {
                 .about("A lock service, for the command `lock`")
                 .suggest("lock backup -- echo locked"),
         )
+        .app(
+            App::new("redis", Redis::default)
+                .about("Your own redis-server or valkey-server, for Redis clients")
+                .configure(hovercraft_redis::configure)
+                .prepare(Redis::start)
+                .front_end("redis", |port| format!("redis-cli -p {port}")),
+        )
         .app(App::new("counter", Counter::default).about("A single counter: the example in the README"))
         .app(
             App::new("synthetic", Synthetic::default)
@@ -57,6 +66,7 @@ pub fn main() -> ExitCode {
         .command("kv", kv::run)
         .command("new", new::run)
         .command("lock", lock::run)
+        .command("redis", redis::run)
         .run()
 }
 

@@ -19,6 +19,7 @@ mod old_copies;
 mod operating;
 mod pauses;
 mod program;
+mod redis;
 mod replacement;
 mod restarts;
 mod rolling;

@@ -1,0 +1,139 @@
+//! The clocks of the server's main thread. Other threads keep the real ones, because they sleep by them.
+//!
+//! The time of day is that of the log entry. The monotonic clock stands still during a script. Lua
+//! reads it every 100 000 instructions, so the readings measure the script's work alike on all
+//! replicas. When the budget is used up, the clock jumps, and the server kills the script.
+
+use std::cell::Cell;
+use std::ffi::{c_int, c_long};
+use std::io::Write as _;
+use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
+
+use crate::api::{self, Handle};
+use crate::table::{Kind, Spec};
+
+/// Work after which a script is killed unless it has written. A command counts as 1.
+const BUDGET: u64 = 2_000_000;
+/// Work after which a script that has written ends the server.
+const WORK_MAX: u64 = 100 * BUDGET;
+/// Work of 100 000 Lua instructions.
+const READING: u64 = 1000;
+/// Jump of the clock in seconds: more than the server's `busy-reply-threshold`.
+const JUMP: c_long = 6;
+
+const CLOCK_REALTIME: c_int = 0;
+const CLOCK_MONOTONIC: c_int = 1;
+
+/// A `timeval` or a `timespec`: seconds and their fraction.
+type Time = [c_long; 2];
+
+#[derive(Clone, Copy)]
+struct Script {
+    began: Time,
+    work: u64,
+    is_overdue: bool,
+    /// Whether Lua was running at the last reading.
+    is_running: bool,
+}
+
+thread_local! {
+    static MICROS: Cell<Option<u64>> = const { Cell::new(None) };
+    static SCRIPT: Cell<Option<Script>> = const { Cell::new(None) };
+    /// Whether a script has come since the last `MULTI`.
+    static IS_QUEUED: Cell<bool> = const { Cell::new(false) };
+    /// Sum of all jumps in seconds.
+    static AHEAD: Cell<c_long> = const { Cell::new(0) };
+}
+
+/// Sets the time to 1970, so that no key expires while the server loads its data.
+pub(crate) fn take_over() {
+    set(1_000_000);
+}
+
+pub(crate) fn set(micros: u64) {
+    MICROS.set(Some(micros));
+    end_script();
+}
+
+pub(crate) fn end_script() {
+    SCRIPT.set(None);
+}
+
+/// Counts a command as work of the running script. Returns whether it starts a script instead.
+pub(crate) fn count_command(spec: &Spec) -> bool {
+    let runs_lua = match spec.name {
+        "evalsha_ro" | "fcall_ro" | "function|load" | "function|restore" => true,
+        "exec" => IS_QUEUED.get(),
+        _ => spec.kind == Kind::Script,
+    };
+    // The server refuses a script inside a script, which must not renew the budget either.
+    let runs_lua = runs_lua && !api::is_in_script();
+    IS_QUEUED.set(runs_lua || (IS_QUEUED.get() && spec.name != "multi"));
+    let work = |script: Script| Script { work: script.work + 1, ..script };
+    let start = || Script { began: real(CLOCK_MONOTONIC), work: 0, is_overdue: false, is_running: false };
+    SCRIPT.set(if runs_lua { Some(start()) } else { SCRIPT.get().map(work) });
+    runs_lua
+}
+
+/// Takes back the reading that the server makes before it calls the module.
+pub(crate) fn refund_reading() {
+    SCRIPT.set(SCRIPT.get().map(|script| Script { work: script.work.saturating_sub(READING), ..script }));
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn gettimeofday(time: Option<&mut Time>, zone: Option<&mut [c_int; 2]>) -> c_int {
+    if let Some(time) = time {
+        *time = match MICROS.get() {
+            Some(micros) => [micros / 1_000_000, micros % 1_000_000].map(|part| part as c_long),
+            None => {
+                let [seconds, nanos] = real(CLOCK_REALTIME);
+                [seconds, nanos / 1000]
+            }
+        };
+    }
+    if let Some(zone) = zone {
+        *zone = [0, 0];
+    }
+    0
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn clock_gettime(clock: c_int, time: &mut Time) -> c_int {
+    if clock != CLOCK_MONOTONIC {
+        return read_real(clock, time);
+    }
+    let [seconds, nanos] = SCRIPT.get().map_or_else(|| real(clock), count_reading);
+    *time = [seconds + AHEAD.get(), nanos];
+    0
+}
+
+fn count_reading(mut script: Script) -> Time {
+    // No filter runs inside `EXEC`. But each script reads the clock before it starts.
+    if std::mem::replace(&mut script.is_running, api::is_in_script()) && !script.is_running {
+        (script.work, script.is_overdue) = (0, false);
+    }
+    let work = script.work + READING;
+    SCRIPT.set(Some(Script { work, is_overdue: script.is_overdue || work >= BUDGET, ..script }));
+    if work >= BUDGET && !script.is_overdue {
+        AHEAD.set(AHEAD.get() + JUMP);
+        // The server now serves other connections before the script continues.
+        let sent = UnixStream::connect("socket").and_then(|mut to| to.write_all(b"SCRIPT KILL\r\nFUNCTION KILL\r\n"));
+        sent.expect("the server listens on its socket");
+    }
+    assert!(work < WORK_MAX, "a script has written, and does not end");
+    script.began
+}
+
+fn real(clock: c_int) -> Time {
+    let mut time = [0; 2];
+    read_real(clock, &mut time);
+    time
+}
+
+fn read_real(clock: c_int, time: &mut Time) -> c_int {
+    static REAL: OnceLock<extern "C" fn(c_int, Handle) -> c_int> = OnceLock::new();
+    // SAFETY: this is the type of `clock_gettime`.
+    let find = || unsafe { api::symbol(api::BEHIND, c"clock_gettime") }.expect("the C library has a clock");
+    REAL.get_or_init(find)(clock, time.as_mut_ptr().cast())
+}

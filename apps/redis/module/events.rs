@@ -1,0 +1,184 @@
+//! Collects the events of a write: changed keys and published messages.
+//!
+//! A server removes expired keys when it likes, and a read does so on one replica only. So expiry is
+//! no event.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ffi::{CStr, c_char, c_int};
+use std::sync::LazyLock;
+
+use crate::api::{self, Context, Handle, ServerEvent, Value};
+use crate::event::{CHANNEL, Event, PATTERN, SHARD};
+use crate::{clock, random, write};
+
+/// One of so many batches has a digest.
+const SAMPLED: usize = 16;
+/// Maximum number of elements in a sampled value, which bounds the cost of its digest.
+const SAMPLE_LEN_MAX: i64 = 256;
+
+/// Classes of keyspace notifications.
+const KEYSPACE: c_int = 1;
+const KEYEVENT: c_int = 1 << 1;
+const CHANGES: c_int = 0b1111_1100 | 1 << 10;
+const EXPIRED: c_int = 1 << 8;
+const NEW: c_int = 1 << 14;
+
+const EVENT_FLUSH: u64 = 2;
+const EVENT_SWAP: u64 = 11;
+
+/// A key that exists only during one command.
+pub(crate) const SCRATCH: &[u8] = b"\xff\0hovercraft scratch";
+
+type Matches = unsafe extern "C" fn(*const u8, c_int, *const u8, c_int, c_int) -> c_int;
+
+// SAFETY: this is the type of the server's function.
+static MATCHES: LazyLock<Option<Matches>> = LazyLock::new(|| unsafe { api::symbol(api::ANYWHERE, c"stringmatchlen") });
+
+thread_local! {
+    static IS_WRITING: Cell<bool> = const { Cell::new(false) };
+    static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+    /// Number of subscribers by topic and name.
+    static LISTENERS: RefCell<[BTreeMap<Vec<u8>, i64>; 3]> = RefCell::default();
+    /// Name for the next notification, if the module executes one command by means of another.
+    pub(crate) static ALIAS: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
+}
+
+pub(crate) fn subscribe(context: Context) -> Result<(), &'static str> {
+    MATCHES.ok_or("its matching of patterns")?;
+    context.on_keys(CHANGES | NEW, on_key);
+    context.on_event(EVENT_FLUSH, on_flush)?;
+    context.on_event(EVENT_SWAP, on_swap)
+}
+
+pub(crate) fn is_writing() -> bool {
+    IS_WRITING.get()
+}
+
+pub(crate) fn enter(is_writing: bool) {
+    IS_WRITING.set(is_writing);
+    EVENTS.with_borrow_mut(Vec::clear);
+}
+
+pub(crate) fn leave(context: Context) -> Vec<u8> {
+    let mut events = EVENTS.take();
+    if random::below(SAMPLED) == 0
+        && let Some(digest) = sample(context, &events)
+    {
+        // Other versions of the server may execute a command differently.
+        Event::Digest(&[&api::version()[..2], digest.bytes()].concat()).emit(&mut events);
+    }
+    context.select(0);
+    events
+}
+
+fn sample(context: Context, events: &[u8]) -> Option<Value> {
+    let chosen = random::below(Event::parse_all(events).count().max(1));
+    let Event::Changed { db, key } = Event::parse_all(events).nth(chosen)? else { return None };
+    context.select(db);
+    let (length, unit): (&[u8], _) = match context.call(&[b"type", key]).ok()?.bytes() {
+        b"string" => (b"strlen", 64),
+        b"list" => (b"llen", 1),
+        b"set" => (b"scard", 1),
+        b"zset" => (b"zcard", 1),
+        b"hash" => (b"hlen", 1),
+        b"stream" => (b"xlen", 1),
+        _ => return None,
+    };
+    context.call(&[length, key]).ok().filter(|len| *len <= Value::Integer(SAMPLE_LEN_MAX * unit))?;
+    context.call(&[b"debug", b"digest-value", key]).ok()?.items().pop()
+}
+
+fn record(event: Event<'_>) {
+    EVENTS.with_borrow_mut(|events| event.emit(events));
+}
+
+extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
+    // SAFETY: the server passes a C string and a string, which live until this function returns.
+    let (name, key) = unsafe { (CStr::from_ptr(name).to_bytes(), api::string(key)) };
+    clock::refund_reading();
+    if is_writing() && key != SCRATCH {
+        if class != NEW {
+            record(Event::Changed { db: context.db(), key });
+        }
+        notify(context, class, ALIAS.take().unwrap_or(name), key);
+    }
+    0
+}
+
+extern "C" fn on_flush(_: Context, _: ServerEvent, has_ended: u64, _: Handle) {
+    if has_ended == 1 {
+        record(Event::Flushed);
+    }
+}
+
+extern "C" fn on_swap(_: Context, _: ServerEvent, _: u64, data: Handle) {
+    // SAFETY: the data of this event is a version of 64 bits and the numbers of two databases.
+    let [_, _, one, other] = unsafe { *data.cast::<[i32; 4]>() };
+    record(Event::Swapped(one as u8, other as u8));
+}
+
+pub(crate) fn notify_expired(context: Context, key: &[u8]) {
+    notify(context, EXPIRED, b"expired", key);
+}
+
+fn notify(context: Context, class: c_int, name: &[u8], key: &[u8]) {
+    let wanted = api::notified_classes();
+    for (flag, prefix, subject, message) in [(KEYSPACE, "keyspace", key, name), (KEYEVENT, "keyevent", name, key)] {
+        if wanted & class != 0 && wanted & flag != 0 {
+            publish(CHANNEL, &[format!("__{prefix}@{}__:", context.db()).as_bytes(), subject].concat(), message);
+        }
+    }
+}
+
+pub(crate) fn set_listeners(topic: u8, name: &[u8], count: i64) {
+    LISTENERS.with_borrow_mut(|listeners| match count {
+        0 => listeners[usize::from(topic)].remove(name),
+        _ => listeners[usize::from(topic)].insert(name.to_vec(), count),
+    });
+}
+
+/// Publishes a message, and returns the number of its receivers.
+pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
+    LISTENERS.with_borrow(|listeners| {
+        let mut receivers = 0;
+        if let Some(count) = listeners[usize::from(topic)].get(channel) {
+            let message = &write::array(&[if topic == SHARD { b"smessage" } else { b"message" }, channel, payload]);
+            record(Event::Published { topic, name: channel, message });
+            receivers += count;
+        }
+        for (name, count) in &listeners[usize::from(PATTERN)] {
+            if topic == CHANNEL && matches(name, channel) {
+                let message = &write::array(&[b"pmessage", name, channel, payload]);
+                record(Event::Published { topic: PATTERN, name, message });
+                receivers += count;
+            }
+        }
+        receivers
+    })
+}
+
+/// Executes a subcommand of `PUBSUB`.
+pub(crate) fn describe(name: &str, arguments: &[&[u8]]) -> Option<Value> {
+    LISTENERS.with_borrow(|listeners| {
+        let channels = &listeners[usize::from(if name.contains("shard") { SHARD } else { CHANNEL })];
+        if name.ends_with("numpat") {
+            Some(Value::Integer(listeners[usize::from(PATTERN)].len() as i64))
+        } else if name.ends_with("numsub") {
+            let count =
+                |name: &&[u8]| [Value::String(name.to_vec()), Value::Integer(*channels.get(*name).unwrap_or(&0))];
+            Some(Value::Array(arguments.iter().flat_map(count).collect()))
+        } else {
+            let found = channels.keys().filter(|name| arguments.iter().all(|pattern| matches(pattern, name)));
+            (arguments.len() <= 1).then(|| Value::Array(found.cloned().map(Value::String).collect()))
+        }
+    })
+}
+
+fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    let terminated = [pattern, b"\0"].concat();
+    // SAFETY: the function reads both strings, and at most the zero behind the pattern.
+    MATCHES.is_some_and(|matches| unsafe {
+        matches(terminated.as_ptr(), pattern.len() as c_int, text.as_ptr(), text.len() as c_int, 0) != 0
+    })
+}

@@ -1,0 +1,131 @@
+//! A library that makes an unmodified Redis server deterministic.
+//!
+//! The server loads it twice. Through `LD_PRELOAD` it replaces the clocks and the seed of the hash
+//! tables. As a module it adds the commands below, and sees every command, also those of scripts.
+//!
+//! | command | does |
+//! |---|---|
+//! | `hc.enter MICROS SEED WRITES` | sets the time and the random numbers of the next commands |
+//! | `hc.leave` | returns the events since `hc.enter` |
+//! | `hc.listeners TOPIC NAME COUNT` | sets the number of subscribers |
+//! | `hc.expired KEY` | publishes the notification that a key has expired |
+//! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
+//!
+//! The time travels in the stream of commands. So it never changes during a command, and entries with
+//! different times still share a batch. All state belongs to the server's main thread.
+
+mod api;
+mod clock;
+#[path = "../src/event.rs"]
+mod event;
+mod events;
+mod ordered;
+mod process;
+mod random;
+#[path = "../src/table.rs"]
+#[allow(dead_code, reason = "shared with the service")]
+mod table;
+#[path = "../src/resp/write.rs"]
+#[allow(dead_code, reason = "shared with the service")]
+mod write;
+
+use std::ffi::c_int;
+
+use api::{Context, Filter, Handle, Value, parse};
+use table::{Kind, Spec};
+
+/// Entry point that the server calls when it loads the module. Returns 0 for success.
+#[unsafe(export_name = "RedisModule_OnLoad")]
+extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
+    let commands = [
+        (c"hc.enter", c"deny-script"),
+        (c"hc.leave", c"deny-script"),
+        (c"hc.listeners", c"deny-script"),
+        (c"hc.expired", c"deny-script"),
+        (c"hc.save", c"deny-script"),
+        // These precede a command that the module executes. The server checks scripts by their flags.
+        (c"hc.read", c"readonly"),
+        (c"hc.write", c"write"),
+        (c"hc.publish", c"may-replicate"),
+    ];
+    let loaded = context.load().and_then(|()| random::check()).and_then(|()| {
+        context.register(&commands, on_command, on_filter)?;
+        events::subscribe(context)?;
+        process::watch_node(context)
+    });
+    clock::take_over();
+    loaded.inspect_err(|missing| eprintln!("this server does not offer {missing}")).is_err().into()
+}
+
+/// Redirects the commands that the server must not execute as they are.
+extern "C" fn on_filter(filter: Filter) {
+    let spec = Spec::find(filter.argument(0).unwrap_or_default(), filter.argument(1));
+    // The server knows more names than the table: newer commands, and names with a zero byte.
+    if spec.is_none_or(|spec| spec.kind == Kind::Container) && api::is_in_script() {
+        return filter.prepend("hc.read");
+    }
+    let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
+    if clock::count_command(spec) {
+        random::seed_lua();
+    }
+    filter.prepend(match (spec.name, spec.kind) {
+        ("publish" | "spublish", _) => "hc.publish",
+        (name, Kind::Read) if name.starts_with("pubsub") => "hc.read",
+        (_, Kind::Refused(_)) => "hc.read",
+        _ if !events::is_writing() => return,
+        ("spop" | "sort", _) => "hc.write",
+        (_, Kind::Unordered | Kind::Process) => "hc.read",
+        _ => return,
+    });
+}
+
+extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_int) -> c_int {
+    // SAFETY: the server passes so many strings, which live until this function returns.
+    let arguments = unsafe { api::strings(arguments, count) };
+    clock::refund_reading();
+    let reply = execute(context, &arguments);
+    context.reply(&reply.unwrap_or_else(|| Value::error("ERR syntax error")));
+    0
+}
+
+fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
+    match *arguments {
+        [b"hc.enter", micros, seed, writes] => {
+            clock::set(parse(micros)?);
+            random::seed(parse(seed)?);
+            events::enter(writes == b"1");
+        }
+        [b"hc.leave"] => return Some(Value::String(events::leave(context))),
+        [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
+        [b"hc.expired", key] => events::notify_expired(context, key),
+        [b"hc.save", directory] => {
+            let saved = process::save(context, str::from_utf8(directory).ok()?);
+            return Some(saved.map_or_else(|error| Value::error(&format!("ERR {error}")), |()| Value::Null));
+        }
+        _ => return redirected(context, &arguments[1..]),
+    }
+    Some(Value::Null)
+}
+
+/// Executes a command in place of the server.
+fn redirected(context: Context, command: &[&[u8]]) -> Option<Value> {
+    let spec = Spec::find(command.first()?, command.get(1).copied());
+    let Some(spec) = spec.filter(|spec| spec.kind != Kind::Container && spec.accepts(command.len())) else {
+        return Some(Value::error("ERR Unknown Redis command called from script"));
+    };
+    let refuse = |reason: &str| {
+        let name = spec.name;
+        Some(Value::error(&format!(
+            "ERR '{name}' command is not allowed from scripts or transactions that may write: {reason}"
+        )))
+    };
+    match (spec.name, spec.kind) {
+        (_, Kind::Refused(reason)) => refuse(reason),
+        (_, Kind::Process) => refuse("its reply differs between replicas"),
+        (name, _) if name.starts_with("pubsub|") => events::describe(name, &command[2..]),
+        _ if !events::is_writing() => Some(Value::error("ERR Write commands are not allowed from read-only scripts.")),
+        ("publish", _) => Some(Value::Integer(events::publish(event::CHANNEL, command[1], command[2]))),
+        ("spublish", _) => Some(Value::Integer(events::publish(event::SHARD, command[1], command[2]))),
+        (name, _) => Some(ordered::execute(context, name, command).unwrap_or_else(Value::Error)),
+    }
+}

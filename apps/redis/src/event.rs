@@ -1,0 +1,63 @@
+//! Events that the module reports to the service after a write.
+
+/// Kinds of subscriptions, as indices.
+pub(crate) const CHANNEL: u8 = 0;
+pub(crate) const PATTERN: u8 = 1;
+pub(crate) const SHARD: u8 = 2;
+
+/// An effect of a write, which is the same on all replicas.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Event<'a> {
+    Changed {
+        db: u8,
+        key: &'a [u8],
+    },
+    /// One or all databases were emptied.
+    Flushed,
+    Swapped(u8, u8),
+    /// A message, as a RESP array, for the subscribers of `name`.
+    Published {
+        topic: u8,
+        name: &'a [u8],
+        message: &'a [u8],
+    },
+    /// Digest of a changed value.
+    Digest(&'a [u8]),
+}
+
+impl<'a> Event<'a> {
+    /// Appends the event: a tag, two small numbers, and two strings with their lengths.
+    #[allow(dead_code, reason = "only the module writes events")]
+    pub(crate) fn emit(self, to: &mut Vec<u8>) {
+        let (head, strings): (_, [&[u8]; 2]) = match self {
+            Self::Changed { db, key } => ([0, db, 0], [key, b""]),
+            Self::Flushed => ([1, 0, 0], [b"", b""]),
+            Self::Swapped(one, other) => ([2, one, other], [b"", b""]),
+            Self::Published { topic, name, message } => ([3, topic, 0], [name, message]),
+            Self::Digest(digest) => ([4, 0, 0], [digest, b""]),
+        };
+        to.extend_from_slice(&head);
+        for string in strings {
+            to.extend_from_slice(&(string.len() as u32).to_le_bytes());
+            to.extend_from_slice(string);
+        }
+    }
+
+    pub(crate) fn parse_all(mut from: &'a [u8]) -> impl Iterator<Item = Self> {
+        std::iter::from_fn(move || {
+            let &[tag, one, other] = from.split_off(..3)? else { return None };
+            let mut string = || {
+                let len = u32::from_le_bytes(from.split_off(..4)?.try_into().ok()?);
+                from.split_off(..len as usize)
+            };
+            let (first, second) = (string()?, string()?);
+            Some(match tag {
+                0 => Self::Changed { db: one, key: first },
+                1 => Self::Flushed,
+                2 => Self::Swapped(one, other),
+                3 => Self::Published { topic: one, name: first, message: second },
+                _ => Self::Digest(first),
+            })
+        })
+    }
+}

@@ -1,0 +1,198 @@
+//! A session with the cluster, which all connections of one user share.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::service::{decode, encode};
+use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::keys::KeySource;
+use network_roles::gateway::Pace;
+use r2p2::Instant;
+use r2p2_seal::{Secret, is_equal};
+
+use crate::request::{FIRST, Job, LAST, Mode, Notice, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+
+/// Time after which the nodes end the waits and subscriptions of a silent front end.
+const SESSION_EXPIRY: Duration = Duration::from_secs(20);
+/// Time after which a request without an answer has an unknown outcome.
+const GIVE_UP: Duration = Duration::from_secs(60);
+/// Limits on the commands and bytes in flight. The last part may exceed them.
+const COMMANDS_MAX: usize = 16_384;
+const BYTES_MAX: usize = 1 << 20;
+/// Bytes up to which parts share a request.
+const SHARED_LEN_MAX: usize = 32 << 10;
+/// Number of parts in a read. One node executes them all, so small requests spread the load better.
+const READ_PARTS_MAX: usize = 16;
+/// Time after a request for which parts may wait for others, to share the cost of an entry.
+const GATHER_MAX: Duration = Duration::from_millis(1);
+
+/// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn password(key_file: &Path) -> io::Result<String> {
+    let explain = |error| io::Error::other(format!("cannot read the key file {}: {error}", key_file.display()));
+    let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", &std::fs::read(key_file).map_err(explain)?]);
+    Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// A request in flight.
+#[derive(Debug, Default)]
+pub(super) struct Sent {
+    pub(super) is_write: bool,
+    /// The connections, each with the number of replies that it expects.
+    pub(super) parts: Vec<(u64, usize)>,
+    len: usize,
+    /// A long write, and the offset of its next piece.
+    upload: Option<(Bytes, usize)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) user: String,
+    password: Option<String>,
+    pub(super) client: PipelinedClient,
+    options: ClientOptions,
+    /// Parts that wait for room; at most one for each connection.
+    waiting: VecDeque<Part>,
+    in_flight: BTreeMap<Ticket, Sent>,
+    commands: usize,
+    bytes: usize,
+    pace: Pace,
+    last_sent: Instant,
+    /// The pieces of an entry's notices so far. `None` if the first one was missed.
+    pub(super) pieces: Option<Vec<u8>>,
+}
+
+impl Link {
+    pub(super) fn open(
+        user: &str,
+        key_file: Option<&Path>,
+        options: &ClientOptions,
+        delay_target: Duration,
+    ) -> io::Result<Self> {
+        let options = ClientOptions {
+            keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
+            session_expiry: Some(SESSION_EXPIRY),
+            give_up: options.give_up.max(GIVE_UP),
+            // A read without an entry has the time of the last entry, and could return an expired key.
+            direct_reads: false,
+            ..options.clone()
+        };
+        Ok(Self {
+            user: user.to_owned(),
+            password: key_file.map(password).transpose()?,
+            client: PipelinedClient::connect(&options).map_err(io::Error::other)?,
+            options,
+            waiting: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            commands: 0,
+            bytes: 0,
+            pace: Pace::new(delay_target, COMMANDS_MAX),
+            last_sent: Instant::ZERO,
+            pieces: None,
+        })
+    }
+
+    pub(super) fn admits(&self, user: &[u8], password: &[u8]) -> bool {
+        self.user.as_bytes() == user && self.password.as_ref().is_none_or(|own| is_equal(own.as_bytes(), password))
+    }
+
+    pub(super) fn queue(&mut self, part: Part) {
+        self.waiting.push_back(part);
+    }
+
+    /// Tells the service that a connection has ended.
+    pub(super) fn leave(&mut self, connection: u64) {
+        self.queue(Part { connection, mode: Mode::default(), job: Job::Leave });
+    }
+
+    /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
+    pub(super) fn withdraw(&mut self, connection: u64) -> bool {
+        let at = self.waiting.iter().position(|part| part.connection == connection);
+        at.and_then(|at| self.waiting.remove(at)).is_some()
+    }
+
+    /// Time after which the link needs a turn although nothing has arrived.
+    pub(super) fn poll_after(&self) -> Duration {
+        self.client.poll_after().min(if self.waiting.is_empty() { Duration::MAX } else { GATHER_MAX })
+    }
+
+    /// Sends the waiting parts that the cluster can answer in time, the oldest first.
+    pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
+        // Group commit: a few parts wait while more than these are in flight.
+        let parts_in_flight: usize = self.in_flight.values().take(PARTS_MAX).map(|sent| sent.parts.len()).sum();
+        if self.waiting.len() < parts_in_flight.min(PARTS_MAX) && now < self.last_sent + GATHER_MAX {
+            return self.client.flush();
+        }
+        let shared_len_max = SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
+        let mut open: [(Vec<Part>, Sent); 2] = Default::default();
+        while self.commands < self.pace.limit()
+            && self.bytes < BYTES_MAX
+            && self.in_flight.len() + open.iter().filter(|(parts, _)| !parts.is_empty()).count()
+                < self.options.outstanding_max
+            && let Some(part) = self.waiting.pop_front()
+        {
+            let (is_write, len) = (part.writes(), part.job.len());
+            let replies = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
+            let (parts, sent) = &mut open[usize::from(!is_write)];
+            if sent.len + len > shared_len_max || parts.len() == if is_write { PARTS_MAX } else { READ_PARTS_MAX } {
+                self.submit(std::mem::take(parts), std::mem::take(sent))?;
+            }
+            (sent.is_write, sent.len) = (is_write, sent.len + len);
+            sent.parts.push((part.connection, replies));
+            parts.push(part);
+            self.last_sent = now;
+            (self.commands, self.bytes) = (self.commands + replies, self.bytes + len);
+        }
+        open.into_iter().try_for_each(|(parts, sent)| self.submit(parts, sent))?;
+        self.pace.wanted(now, !self.waiting.is_empty());
+        self.client.flush()
+    }
+
+    fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
+        if parts.is_empty() {
+            return Ok(());
+        }
+        self.transmit(encode(&Request { is_write: sent.is_write, parts }), 0, sent)
+    }
+
+    /// Sends a request, or its piece at `offset`.
+    fn transmit(&mut self, mut request: Bytes, offset: usize, mut sent: Sent) -> io::Result<()> {
+        if sent.is_write && request.len() > PIECE_LEN {
+            let end = offset + PIECE_LEN;
+            let piece =
+                Piece { connection: sent.parts[0].0, offset, bytes: request[offset..end.min(request.len())].into() };
+            sent.upload = (end <= request.len()).then_some((request, end));
+            request = encode(&(PIECE, piece));
+        }
+        let ticket = self.client.submit(if sent.is_write { Kind::Write } else { Kind::Read }, &request);
+        self.in_flight.insert(ticket.map_err(io::Error::other)?, sent);
+        Ok(())
+    }
+
+    /// Returns the request that has ended, or sends its next piece.
+    pub(super) fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
+        let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
+        if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
+            return self.transmit(request, offset, sent).map(|()| None);
+        }
+        let commands: usize = sent.parts.iter().map(|(_, replies)| replies).sum();
+        (0..commands).for_each(|_| self.pace.completed(now));
+        (self.commands, self.bytes) = (self.commands - commands, self.bytes - sent.len);
+        Ok(Some(sent))
+    }
+
+    /// Adds a message. Returns the notices of an entry when they are complete.
+    pub(super) fn assemble(&mut self, message: &[u8]) -> Option<Vec<Notice>> {
+        let (flags, piece) = message.split_first()?;
+        if flags & FIRST != 0 {
+            self.pieces = Some(Vec::new());
+        }
+        self.pieces.as_mut()?.extend_from_slice(piece);
+        decode(&self.pieces.take_if(|_| flags & LAST != 0)?).ok()
+    }
+}

@@ -1,0 +1,154 @@
+//! Passes the answers and messages of the cluster to the connections.
+
+use std::io;
+use std::time::Duration;
+
+use hovercraft_core::service::decode;
+use hovercraft_runtime::client::{Event, Outcome};
+
+use super::connection::{Connection, Input, OUTPUT_MAX, Phase};
+use super::link::Sent;
+use super::session::database;
+use super::{FrontEnd, PROBE, PROBE_EVERY};
+use crate::request::{Notice, Response, Route, Watched};
+use crate::resp::{read, write};
+use crate::table::Kind;
+
+const UNKNOWN: &str =
+    "ERR the outcome is unknown: an answer of the cluster is missing; read the state before you repeat a write";
+
+impl FrontEnd {
+    pub(super) fn receive(&mut self, link: usize) -> io::Result<()> {
+        for completion in self.links[link].client.poll()? {
+            if let Some(sent) = self.links[link].complete(completion.ticket, &completion.outcome, self.now)? {
+                self.conclude(link, &sent, completion.outcome);
+            }
+        }
+        while let Some(event) = self.links[link].client.poll_event() {
+            let Event::Message { body, .. } = event else {
+                self.lose_messages(link);
+                continue;
+            };
+            self.links[link].assemble(&body).into_iter().flatten().for_each(|notice| self.handle(link, notice));
+        }
+        Ok(())
+    }
+
+    fn conclude(&mut self, link: usize, sent: &Sent, outcome: Outcome) {
+        let error = match outcome {
+            Outcome::Ok(reply) => match decode::<Response>(&reply) {
+                Ok(response) => return response.notices.into_iter().for_each(|notice| self.handle(link, notice)),
+                Err(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
+            },
+            Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
+            Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
+            outcome if !sent.is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
+                "not executed: the cluster does not answer; check `hovercraft status`".into()
+            }
+            _ => return sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
+        };
+        let error = write::error(format!("ERR {error}"));
+        sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, error.repeat(replies)));
+    }
+
+    /// Closes the connections that may have missed a message. Their clients connect and subscribe again.
+    fn lose_messages(&mut self, link: usize) {
+        tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
+        self.links[link].pieces = None;
+        let waits = |it: &Connection| it.user == Some(link) && (it.phase != Phase::Idle || it.is_subscribed());
+        let ids: Vec<_> = self.connections.values().filter(|it| waits(it)).map(|it| it.id).collect();
+        ids.into_iter().for_each(|id| self.abandon(id));
+    }
+
+    fn abandon(&mut self, id: u64) {
+        self.end_script(id, b"");
+        self.with(id, |_, connection| connection.fail(UNKNOWN));
+    }
+
+    fn handle(&mut self, link: usize, notice: Notice) {
+        let (id, exists) = match notice {
+            Notice::Done { connection, answered, output } => return self.done(connection, answered, output.0),
+            Notice::Published(ids, message) => return ids.into_iter().for_each(|id| self.publish(id, &message)),
+            Notice::Watching(id, index, exist) => {
+                self.with(id, |_, connection| watch(connection, index, exist));
+                return;
+            }
+            Notice::Long(id) => (id, self.with(id, |_, connection| connection.mode.route = Route::Messages)),
+            Notice::Blocked(id) => (id, self.with(id, |_, connection| connection.phase = Phase::Blocked)),
+            Notice::Subscribed(id, counts) => (id, self.with(id, |_, connection| connection.subscriptions = counts)),
+        };
+        // The end of the connection may have overtaken its last command.
+        if !exists {
+            self.links[link].leave(id);
+        }
+    }
+
+    fn publish(&mut self, id: u64, message: &[u8]) {
+        self.with(id, |front_end, connection| {
+            let output = &mut connection.stream.output;
+            if output.len() >= OUTPUT_MAX {
+                front_end.counters.evicted += 1;
+                output.clear();
+                connection.is_closing = true;
+            } else if !connection.is_closing {
+                output.extend_from_slice(&[write::push_tag(connection.mode.resp3)]);
+                output.extend_from_slice(&message[1..]);
+            }
+        });
+    }
+
+    fn done(&mut self, id: u64, answered: usize, output: Vec<u8>) {
+        if id == PROBE {
+            return self.probed(&output);
+        }
+        self.end_script(id, &output);
+        self.with(id, |front_end, connection| front_end.complete(connection, answered, output));
+    }
+
+    /// Ends the part that a connection has in flight.
+    pub(super) fn complete(&self, connection: &mut Connection, answered: usize, mut output: Vec<u8>) {
+        connection.phase = Phase::Idle;
+        let Some(Input::Command(first)) = connection.queue.front() else { return };
+        match first.name {
+            _ if answered == 0 || connection.is_closing => return,
+            _ if connection.mode.route == Route::Messages && output.starts_with(b"-ERR not executed") => {
+                connection.mode.route = Route::Reply;
+                return;
+            }
+            "info" => output = self.amend_info(&output, connection.mode.resp3).unwrap_or(output),
+            "reset" if output.starts_with(b"+") => self.reset(connection),
+            "exec" => {
+                let commands = std::mem::take(&mut connection.transaction).commands.unwrap_or_default();
+                let was_executed =
+                    !read::is_null(&output) && (output.starts_with(b"*") || output.starts_with(b"-ERR executed"));
+                let mut selects = commands.iter().rev().filter(|command| was_executed && command.name == "select");
+                let selected = selects.find_map(|command| database(command.argument(1)).ok());
+                connection.mode.db = selected.unwrap_or(connection.mode.db);
+            }
+            // Confirmations are messages, which `CLIENT REPLY` does not switch off.
+            _ if first.kind == Kind::Subscription => connection.stream.output.extend(output.drain(..)),
+            _ => connection.adapt(answered, output.len()),
+        }
+        connection.answer(answered, &output);
+    }
+
+    fn probed(&mut self, info: &[u8]) {
+        let Some(version) = read::field(info, "redis_version") else {
+            tracing::warn!(reply = %info.trim_ascii().escape_ascii(), "no Redis server has answered; asking again");
+            self.next_probe = self.now + Duration::from_secs(1);
+            return;
+        };
+        self.version = Some(version.to_owned());
+        if let Some(limit) = self.options.memory_max {
+            self.is_out_of_memory = read::field(info, "used_memory").and_then(|used| used.parse().ok()) > Some(limit);
+            self.next_probe = self.now + PROBE_EVERY;
+        }
+    }
+}
+
+fn watch(connection: &mut Connection, index: u64, exist: Vec<bool>) {
+    let Some(Input::Command(command)) = connection.queue.front() else { return };
+    for (key, existed) in command.arguments().skip(1).zip(exist) {
+        connection.transaction.watched.push(Watched { db: connection.mode.db, key: key.into(), index, existed });
+    }
+}

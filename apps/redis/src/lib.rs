@@ -1,0 +1,33 @@
+//! An unmodified Redis as a replicated service, and a front end for its clients (docs/redis.md).
+//!
+//! The [`FrontEnd`] keeps the state of TCP connections and sends their commands to the cluster. On each
+//! node, the service [`Redis`] passes them to a server process of its own. The library in `module/`
+//! runs inside that process and makes it deterministic.
+
+mod event;
+mod front_end;
+mod request;
+mod resp;
+mod server;
+mod service;
+mod table;
+
+use hovercraft_runtime::cluster::{ClusterConfig, LimitsSection, Threads};
+
+pub use front_end::{FrontEnd, Options, password};
+pub use service::Redis;
+
+/// Replaces the defaults of a configuration by those of this service.
+pub fn configure(config: &mut ClusterConfig) {
+    let (limits, default) = (&mut config.limits, LimitsSection::default());
+    if limits.request_max == default.request_max {
+        limits.request_max = request::LEN_MAX.min(limits.window_bytes_max).min(limits.unordered_bytes_max);
+    }
+    if limits.reply_max <= default.reply_max {
+        limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);
+    }
+    // A command can take seconds, and heartbeats must not wait for it.
+    if config.threads == Threads::Auto {
+        config.threads = Threads::Two;
+    }
+}

@@ -1,0 +1,187 @@
+//! Requests of a front end, and the notices with which the service answers.
+//!
+//! A request has parts of several connections, which thus share the cost of a log entry. A connection
+//! has at most one part in flight, and gets exactly one [`Notice::Done`] for it. That notice is in the
+//! reply, or in a message if it comes later, is too long, or must keep its order with other messages.
+//!
+//! The transport sends a request or reply in one burst, and repeats all of it. One that exceeds the
+//! socket buffer of a busy receiver may never arrive. So long writes travel in pieces, and long output
+//! in messages.
+
+use serde::{Deserialize, Serialize};
+
+use crate::resp::{Blob, Command};
+use crate::table::Kind;
+
+/// Maximum length of a request or a reply in bytes.
+pub(crate) const LEN_MAX: usize = 16 << 20;
+/// Maximum number of parts in a request.
+pub(crate) const PARTS_MAX: usize = 64;
+/// Upper bound on the bytes of a request or reply that are neither commands nor their replies.
+pub(crate) const OVERHEAD_MAX: usize = 4096;
+/// Number of databases.
+pub(crate) const DATABASES: u8 = 16;
+
+/// Bytes of output in one reply, unless a read has no other [`Route`].
+pub(crate) const BURST_MAX: usize = 512 << 10;
+/// First byte of a request that has a [`Piece`].
+pub(crate) const PIECE: u8 = 2;
+/// Bytes in each piece. The last one is shorter.
+pub(crate) const PIECE_LEN: usize = 128 << 10;
+
+/// The notices of an entry are cut into messages. The first byte of each has these flags.
+pub(crate) const FIRST: u8 = 1;
+pub(crate) const LAST: u8 = 2;
+
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct Request {
+    /// The first byte of the encoding, so that nodes classify a request without decoding it.
+    pub(crate) is_write: bool,
+    pub(crate) parts: Vec<Part>,
+}
+
+/// A piece of an encoded write with one part. The next one is sent when this one is answered.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct Piece {
+    pub(crate) connection: u64,
+    pub(crate) offset: usize,
+    pub(crate) bytes: Blob,
+}
+
+/// The waiting commands of one connection.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct Part {
+    pub(crate) connection: u64,
+    pub(crate) mode: Mode,
+    pub(crate) job: Job,
+}
+
+/// State of a connection on which its replies depend.
+#[derive(Serialize, Deserialize, Clone, Copy, Default, Debug)]
+pub(crate) struct Mode {
+    pub(crate) db: u8,
+    pub(crate) resp3: bool,
+    pub(crate) route: Route,
+}
+
+/// How the reply to a read travels if it exceeds [`BURST_MAX`].
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Route {
+    /// The service answers with [`Notice::Long`] instead.
+    #[default]
+    Undecided,
+    /// The read is ordered as a write, because only a write can send messages.
+    Messages,
+    /// In the reply, for a user or a command that cannot be a part of a write.
+    Reply,
+}
+
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) enum Job {
+    /// Commands in order. One that [comes alone](comes_alone) has a part of its own.
+    Commands(Vec<Command>),
+    Transaction(Vec<Command>, Vec<Watched>),
+    /// `WATCH` with these keys.
+    Watch(Vec<Blob>),
+    /// `CLIENT UNBLOCK` of another connection.
+    Unblock {
+        connection: u64,
+        with_error: bool,
+    },
+    /// Ends the wait and the subscriptions of the connection.
+    Leave,
+}
+
+/// A key, as `WATCH` found it at a log index.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub(crate) struct Watched {
+    pub(crate) db: u8,
+    pub(crate) key: Blob,
+    pub(crate) index: u64,
+    pub(crate) existed: bool,
+}
+
+#[derive(Serialize, Deserialize, Default, Debug)]
+pub(crate) struct Response {
+    pub(crate) notices: Vec<Notice>,
+    /// Digest of a sample of the written values. It is here because replicas compare their replies.
+    pub(crate) digest: Blob,
+}
+
+/// News for connections, which are named first.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) enum Notice {
+    /// The replies to the first `answered` commands. Further ones had no effect, and are sent again.
+    Done { connection: u64, answered: usize, output: Blob },
+    /// The command waits. This notice is always a message, so `Done` cannot overtake it.
+    Blocked(u64),
+    /// The reply to the first read needs a [`Route`].
+    Long(u64),
+    /// The log index of `WATCH`, and whether each of its keys exists.
+    Watching(u64, u64, Vec<bool>),
+    /// Number of subscriptions of each kind.
+    Subscribed(u64, [usize; 3]),
+    /// A published message, as a RESP array.
+    Published(Vec<u64>, Blob),
+}
+
+/// Whether the service itself has to execute the command.
+pub(crate) fn comes_alone(command: &Command) -> bool {
+    matches!(command.kind, Kind::Blocking | Kind::Subscription | Kind::Setting)
+}
+
+impl Part {
+    pub(crate) fn writes(&self) -> bool {
+        self.job.writes() || (self.mode.route == Route::Messages && !self.job.commands().is_empty())
+    }
+}
+
+impl Job {
+    pub(crate) fn commands(&self) -> &[Command] {
+        match self {
+            Self::Commands(commands) | Self::Transaction(commands, _) => commands,
+            _ => &[],
+        }
+    }
+
+    fn writes(&self) -> bool {
+        match self {
+            Self::Unblock { .. } | Self::Leave => true,
+            Self::Transaction(_, watched) if !watched.is_empty() => true,
+            _ => self.commands().iter().any(Command::writes),
+        }
+    }
+
+    /// Upper bound on the length of the encoding in bytes.
+    pub(crate) fn len(&self) -> usize {
+        let keys = match self {
+            Self::Transaction(_, watched) => watched.iter().map(|watched| watched.key.len() + 16).sum(),
+            Self::Watch(keys) => keys.iter().map(|key| key.len() + 4).sum(),
+            _ => 0,
+        };
+        keys + self.commands().iter().map(|command| command.bytes.len() + 4).sum::<usize>()
+    }
+
+    fn is_valid(&self) -> bool {
+        match self {
+            Self::Commands(commands) if matches!(&commands[..], [only] if comes_alone(only)) => true,
+            Self::Commands(commands) => commands.iter().all(|command| {
+                command.is_transactional() && !matches!(command.kind, Kind::Blocking | Kind::Connection)
+            }),
+            Self::Transaction(commands, watched) => {
+                commands.iter().all(Command::is_transactional) && watched.iter().all(|watched| watched.db < DATABASES)
+            }
+            _ => true,
+        }
+    }
+}
+
+impl Request {
+    /// Decodes and checks a request, which any client of the cluster may have written.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
+        let request: Self = hovercraft_core::service::decode(bytes).ok()?;
+        let is_valid =
+            |part: &Part| part.mode.db < DATABASES && part.job.is_valid() && part.writes() == request.is_write;
+        (request.parts.len() <= PARTS_MAX && request.parts.iter().all(is_valid)).then_some(request)
+    }
+}

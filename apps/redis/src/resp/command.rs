@@ -1,0 +1,144 @@
+//! [`Command`]: a well-formed command.
+
+use std::borrow::Borrow;
+use std::ops::Deref;
+
+use bytes::Bytes;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::parser::Parser;
+use super::{read, write};
+use crate::table::{Kind, Spec, is_keyword};
+
+/// An encoded command whose name and number of arguments are in the table.
+#[derive(Clone, Debug)]
+pub(crate) struct Command {
+    pub(crate) bytes: Bytes,
+    pub(crate) name: &'static str,
+    pub(crate) kind: Kind,
+}
+
+impl Command {
+    /// Looks up an array of strings in the table. The error is the message for the client.
+    pub(crate) fn new(bytes: Bytes) -> Result<Self, String> {
+        let mut command = Self { bytes, name: "", kind: Kind::Read };
+        let show = |word: &[u8]| String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned();
+        let (first, second) = {
+            let mut arguments = command.arguments();
+            (arguments.next().unwrap_or_default(), arguments.next())
+        };
+        let Some(spec @ &Spec { name, kind, .. }) = Spec::find(first, second) else {
+            let rest: String = command.arguments().skip(1).take(8).map(|word| format!("'{}' ", show(word))).collect();
+            return Err(format!("ERR unknown command '{}', with args beginning with: {rest}", show(first)));
+        };
+        if !spec.accepts(command.len()) {
+            return Err(format!("ERR wrong number of arguments for '{name}' command"));
+        }
+        let kind = match (kind, name) {
+            (Kind::Container, _) => {
+                let second = show(second.unwrap_or_default());
+                return Err(format!("ERR unknown subcommand '{second}'. Try {} HELP.", name.to_uppercase()));
+            }
+            (_, "sort") if !command.has(2, "store") => Kind::Unordered,
+            (_, "xread") if !command.has(1, "block") => Kind::Read,
+            (_, "xreadgroup") if !command.has(1, "block") => Kind::Write,
+            (_, "debug|protocol") if command.has(2, "push") => Kind::Refused("it has two replies"),
+            _ => kind,
+        };
+        (command.name, command.kind) = (name, kind);
+        Ok(command)
+    }
+
+    /// Creates a command of this program.
+    pub(crate) fn of(arguments: &[&[u8]]) -> Self {
+        Self::new(write::array(arguments).into()).expect("the command is in the table")
+    }
+
+    /// Number of arguments, including the name.
+    pub(crate) fn len(&self) -> usize {
+        read::header(&self.bytes).map_or(0, |(count, _)| count as usize)
+    }
+
+    /// All arguments, beginning with the name.
+    pub(crate) fn arguments(&self) -> impl Iterator<Item = &[u8]> {
+        let mut rest = read::header(&self.bytes).unwrap_or_default().1;
+        std::iter::from_fn(move || {
+            let argument;
+            (argument, rest) = read::string(rest)?;
+            Some(argument)
+        })
+    }
+
+    /// The argument at this position; empty if there is none.
+    pub(crate) fn argument(&self, at: usize) -> &[u8] {
+        self.arguments().nth(at).unwrap_or_default()
+    }
+
+    /// Whether an argument from position `from` on is this keyword.
+    pub(crate) fn has(&self, from: usize, keyword: &str) -> bool {
+        self.arguments().skip(from).any(|argument| is_keyword(argument, keyword))
+    }
+
+    /// Whether the command can be a part of a transaction.
+    pub(crate) fn is_transactional(&self) -> bool {
+        matches!(self.kind, Kind::Write | Kind::Grow | Kind::Script | Kind::Blocking) || !self.writes()
+    }
+
+    /// Whether a request with this command has to be a write.
+    pub(crate) fn writes(&self) -> bool {
+        !self.kind.is_read() && !matches!(self.name, "select" | "unwatch")
+    }
+}
+
+/// Bytes that serde copies in one piece.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) struct Blob(pub(crate) Vec<u8>);
+
+impl From<&[u8]> for Blob {
+    fn from(bytes: &[u8]) -> Self {
+        Self(bytes.to_vec())
+    }
+}
+
+impl Deref for Blob {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Borrow<[u8]> for Blob {
+    fn borrow(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Blob {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        <&[u8]>::deserialize(from).map(Self::from)
+    }
+}
+
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(&self.bytes)
+    }
+}
+
+impl<'de> Deserialize<'de> for Command {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let Blob(bytes) = Blob::deserialize(from)?;
+        if Parser::default().array(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
+            return Err(D::Error::custom("malformed command"));
+        }
+        Self::new(bytes.into()).map_err(D::Error::custom)
+    }
+}

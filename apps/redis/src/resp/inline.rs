@@ -1,0 +1,37 @@
+//! Inline commands: words in one line, as a person types them.
+
+/// Splits a line into words. Returns `None` if its quotes are unbalanced.
+pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
+    while !rest.is_empty() {
+        let end = rest.iter().position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));
+        let mut word = rest.split_off(..end.unwrap_or(rest.len()))?.to_vec();
+        if let [quote @ (b'"' | b'\''), text @ ..] = rest {
+            rest = quoted(*quote, text, &mut word).filter(|rest| rest.first().is_none_or(u8::is_ascii_whitespace))?;
+        }
+        words.push(word);
+        rest = rest.trim_ascii_start();
+    }
+    Some(words)
+}
+
+/// Appends the text up to the closing quote to `word`, and returns the bytes behind that quote.
+fn quoted<'a>(quote: u8, mut text: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [u8]> {
+    let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
+    loop {
+        let (byte, len) = match (quote, text) {
+            (_, []) => return None,
+            (_, [byte, rest @ ..]) if *byte == quote => return Some(rest),
+            (b'"', &[b'\\', b'x', high, low, ..]) if digit(high).and(digit(low)).is_some() => {
+                (digit(high)? << 4 | digit(low)?, 4)
+            }
+            (b'"', &[b'\\', letter, ..]) => {
+                (b"nrtba".iter().position(|known| *known == letter).map_or(letter, |at| b"\n\r\t\x08\x07"[at]), 2)
+            }
+            (_, [b'\\', b'\'', ..]) => (b'\'', 2),
+            (_, &[byte, ..]) => (byte, 1),
+        };
+        word.push(byte);
+        text = &text[len..];
+    }
+}

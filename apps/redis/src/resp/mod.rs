@@ -1,0 +1,10 @@
+//! RESP, the protocol of Redis. Commands and replies stay encoded on their whole way.
+
+mod command;
+mod inline;
+mod parser;
+pub(crate) mod read;
+pub(crate) mod write;
+
+pub(crate) use command::{Blob, Command};
+pub(crate) use parser::Parser;

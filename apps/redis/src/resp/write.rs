@@ -1,0 +1,48 @@
+//! Encoding of RESP values.
+
+use std::fmt::Display;
+
+pub(crate) const OK: &[u8] = b"+OK\r\n";
+
+pub(crate) fn error(message: impl Display) -> Vec<u8> {
+    format!("-{}\r\n", message.to_string().replace(['\r', '\n'], " ")).into_bytes()
+}
+
+pub(crate) fn integer(value: impl Display) -> Vec<u8> {
+    format!(":{value}\r\n").into_bytes()
+}
+
+pub(crate) fn bulk(string: &[u8]) -> Vec<u8> {
+    [format!("${}\r\n", string.len()).as_bytes(), string, b"\r\n"].concat()
+}
+
+/// Encodes a text for people.
+pub(crate) fn verbatim(text: &str, resp3: bool) -> Vec<u8> {
+    if resp3 { format!("={}\r\ntxt:{text}\r\n", text.len() + 4).into_bytes() } else { bulk(text.as_bytes()) }
+}
+
+pub(crate) fn null(resp3: bool) -> Vec<u8> {
+    if resp3 { "_\r\n" } else { "$-1\r\n" }.into()
+}
+
+pub(crate) fn null_array(resp3: bool) -> Vec<u8> {
+    if resp3 { "_\r\n" } else { "*-1\r\n" }.into()
+}
+
+/// First byte of a message to a subscriber.
+pub(crate) fn push_tag(resp3: bool) -> u8 {
+    if resp3 { b'>' } else { b'*' }
+}
+
+/// Encodes an array of strings, such as a command.
+pub(crate) fn array(strings: &[&[u8]]) -> Vec<u8> {
+    use std::io::Write as _;
+    let mut to = Vec::with_capacity(strings.iter().map(|string| string.len() + 16).sum());
+    _ = write!(to, "*{}\r\n", strings.len());
+    for string in strings {
+        _ = write!(to, "${}\r\n", string.len());
+        to.extend_from_slice(string);
+        to.extend_from_slice(b"\r\n");
+    }
+    to
+}

@@ -1,0 +1,85 @@
+//! An RDB file, which a forked process may still be writing.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+pub(super) const NAME: &str = "dump.rdb";
+
+/// An RDB file in a directory of its own. The writer locks the directory, and the file appears when it
+/// is complete.
+#[derive(Debug)]
+pub(crate) struct Dump {
+    directory: PathBuf,
+    /// The complete file and its length. It has no name any more, so no crash leaves it behind.
+    file: OnceLock<io::Result<(File, u64)>>,
+}
+
+impl Dump {
+    pub(super) fn new(directory: PathBuf) -> Self {
+        Self { directory, file: OnceLock::new() }
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    pub(super) fn fill(&self, from: &mut dyn Read) -> io::Result<()> {
+        io::copy(from, &mut File::create(self.directory.join(NAME))?).map(drop)
+    }
+
+    /// Whether the writer has ended, with or without success.
+    pub(super) fn has_ended(&self) -> bool {
+        !self.lock(libc::LOCK_NB).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Waits for the writer, and returns the length of the file in bytes.
+    pub(super) fn len(&self) -> io::Result<u64> {
+        self.wait().map(|(_, len)| *len)
+    }
+
+    /// Waits for the writer, and copies the file.
+    pub(crate) fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
+        const STEP: usize = 64 << 10;
+        let ((file, len), mut buffer) = (self.wait()?, vec![0; STEP]);
+        (0..*len).step_by(STEP).try_for_each(|at| {
+            let piece = &mut buffer[..(len - at).min(STEP as u64) as usize];
+            file.read_exact_at(piece, at).and_then(|()| to.write_all(piece))
+        })
+    }
+
+    fn wait(&self) -> io::Result<&(File, u64)> {
+        let open = || {
+            self.lock(0)?;
+            let file = File::open(self.directory.join(NAME))?;
+            fs::remove_dir_all(&self.directory)?;
+            file.metadata().map(|metadata| (file, metadata.len()))
+        };
+        self.file.get_or_init(open).as_ref().map_err(|error| {
+            let directory = self.directory.display();
+            let message = format!("Redis wrote no RDB file into {directory}: {error}; free disk space, or set TMPDIR");
+            io::Error::new(io::ErrorKind::StorageFull, message)
+        })
+    }
+
+    fn lock(&self, flags: libc::c_int) -> io::Result<()> {
+        let directory = File::open(&self.directory)?;
+        // SAFETY: the call accesses no memory of this program.
+        while unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_SH | flags) } != 0 {
+            let error = io::Error::last_os_error();
+            if error.kind() != io::ErrorKind::Interrupted {
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Dump {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.directory);
+    }
+}

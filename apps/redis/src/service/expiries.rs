@@ -1,0 +1,50 @@
+//! When keys expire, for keyspace notifications.
+//!
+//! Each server removes an expired key at another moment. A timer gives the notification one place in
+//! the log. The service keeps these times only while such notifications are switched on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::resp::Blob;
+
+/// Id of the timer for the next expiry.
+pub(super) const TIMER: u64 = 0;
+
+/// A database and a key in it.
+pub(super) type Key = (u8, Blob);
+
+/// The first moments at which keys are gone, in microseconds since 1970.
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(super) struct Expiries {
+    by_key: BTreeMap<Key, u64>,
+    by_time: BTreeSet<(u64, Key)>,
+}
+
+impl Expiries {
+    pub(super) fn set(&mut self, key: Key, at: Option<u64>) {
+        if let Some((key, before)) = self.by_key.remove_entry(&key) {
+            self.by_time.remove(&(before, key));
+        }
+        if let Some(at) = at {
+            self.by_key.insert(key.clone(), at);
+            self.by_time.insert((at, key));
+        }
+    }
+
+    pub(super) fn next(&self) -> Option<u64> {
+        self.by_time.first().map(|(at, _)| *at)
+    }
+
+    pub(super) fn take_due(&mut self, now: u64) -> Option<Key> {
+        self.next().filter(|at| *at <= now)?;
+        let (_, key) = self.by_time.pop_first()?;
+        self.by_key.remove(&key);
+        Some(key)
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.by_key.keys()
+    }
+}

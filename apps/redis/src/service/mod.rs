@@ -1,0 +1,190 @@
+//! The service: a Redis server, and the state of clients that a server keeps with their connections.
+//!
+//! A request is *plain* if the service can write all its commands before it has seen a reply. Plain
+//! requests are one batch each, and many are in flight. Other requests take several round trips: they
+//! block, wake a client, check watched keys or change settings. Only those change the state that
+//! decides whether a request is plain. So all replicas decide alike, however far they look ahead.
+
+mod changes;
+mod expiries;
+mod plan;
+mod reply_size;
+mod settings;
+mod state;
+mod subscriptions;
+mod turn;
+mod uploads;
+mod waiters;
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hovercraft_core::service::{
+    Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, decode, encode,
+};
+use hovercraft_runtime::cluster::ClusterConfig;
+
+use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
+use crate::server::{Batch, Dump, Server};
+use plan::Plan;
+use state::State;
+use turn::Turn;
+
+/// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
+const FORMAT: [u8; 8] = *b"redis/1\n";
+
+const MALFORMED: &str = "not executed: this service takes requests only from `hovercraft redis` of the same version";
+const STARTED: &str = "`Redis::start` comes before any other call";
+
+/// A replicated Redis. Call [`start`](Self::start) before a node gets it.
+#[derive(Debug, Default)]
+pub struct Redis {
+    server: Option<RefCell<Server>>,
+    in_flight: RefCell<VecDeque<Plan>>,
+    state: State,
+}
+
+impl Redis {
+    /// Starts the server process: `redis-server` or `valkey-server` from `PATH`.
+    ///
+    /// # Errors
+    /// Why no server runs, and what to install.
+    pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
+        // With a secret seed, no client can construct keys that collide.
+        let keys = config.key_source().load().map_err(|error| error.to_string())?;
+        let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
+        let server = Server::start(r2p2::digest_of(&key, [u64::MAX; 3], b"redis hash tables").0);
+        self.server = Some(server.map_err(|error| error.to_string())?.into());
+        Ok(())
+    }
+
+    fn server(&self) -> &RefCell<Server> {
+        self.server.as_ref().expect(STARTED)
+    }
+
+    fn send(&self, context: &QueryContext, request: &Request) -> Plan {
+        let mut batch = Batch::new(turn::micros(context), context.seed(), request.is_write);
+        let plan = Plan::new(&request.parts, &mut batch);
+        self.server().borrow_mut().send(batch);
+        plan
+    }
+
+    fn turn<'a>(&'a mut self, context: &'a mut Context<'_>) -> Turn<'a> {
+        Turn::new(self.server.as_mut().expect(STARTED).get_mut(), &mut self.state, context.with_events())
+    }
+}
+
+impl StateMachine for Redis {
+    const IN_FLIGHT_MAX: usize = 64;
+
+    fn classify(request: &[u8]) -> Class {
+        if matches!(request, [1 | PIECE, ..]) { Class::Write } else { Class::Read }
+    }
+
+    fn begin(&mut self, context: &QueryContext, _: Class, request: &Bytes) -> bool {
+        let Some(request) = Request::parse(request).filter(|request| self.state.is_plain(request)) else {
+            return false;
+        };
+        let plan = self.send(context, &request);
+        self.in_flight.get_mut().push_back(plan);
+        true
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if let [PIECE, piece @ ..] = &request[..] {
+            return match self.state.uploads.add(context.client(), piece) {
+                Ok(None) => (),
+                Ok(Some(whole)) if whole.first() == Some(&1) => self.apply(context, &whole.0.into(), reply),
+                Ok(Some(_)) => reply.fail(MALFORMED),
+                Err(error) => reply.fail(error),
+            };
+        }
+        if self.in_flight.get_mut().is_empty() {
+            self.begin(context, Class::Write, request);
+        }
+        let plan = self.in_flight.get_mut().pop_front();
+        let mut turn = self.turn(context);
+        turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
+        if let Some(plan) = plan {
+            turn.complete(&plan);
+        } else if let Some(request) = Request::parse(request) {
+            turn.execute(&request.parts);
+        } else {
+            return reply.fail(MALFORMED);
+        }
+        reply.write(&encode(&turn.finish()));
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let begun = self.in_flight.borrow_mut().pop_front();
+        let Some(plan) = begun.or_else(|| Some(self.send(context, &Request::parse(request)?))) else {
+            return reply.fail(MALFORMED);
+        };
+        let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
+        match self.server().borrow_mut().receive(room) {
+            Ok(replies) => reply.write(&encode(&plan.answer_reads(context.index(), &replies, room))),
+            Err(error) => reply.fail(&format!("the Redis server ended twice during this read: {error}")),
+        }
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        let mut turn = self.turn(context);
+        if id == expiries::TIMER {
+            turn.expire()
+        } else {
+            turn.time_out(id)
+        }
+        turn.finish();
+    }
+
+    fn session_closed(&mut self, client: ClientId, _: SessionEnd, context: &mut Context<'_>) {
+        let mut turn = self.turn(context);
+        turn.leave((client, 0)..=(client, u64::MAX));
+        turn.finish();
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.view().write(&mut bytes).expect("the Redis server writes its data");
+        bytes
+    }
+
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+        self.restore_from(&mut snapshot)
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        let dump = self.server().borrow_mut().save(Batch::new(self.state.micros, 0, false));
+        Box::new(View { state: self.state.clone(), dump })
+    }
+
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+        let text = |error: io::Error| error.to_string();
+        let (mut head, mut state) = ([[0; 8]; 2], Vec::new());
+        from.read_exact(head.as_flattened_mut()).map_err(text)?;
+        if head[0] != FORMAT {
+            return Err("the snapshot is of another service, or of a newer program".to_owned());
+        }
+        from.take(u64::from_be_bytes(head[1])).read_to_end(&mut state).map_err(text)?;
+        self.state = decode(&state)?;
+        self.in_flight.get_mut().clear();
+        self.server().borrow_mut().restore(from, self.state.setup()).map_err(text)
+    }
+}
+
+struct View {
+    state: State,
+    dump: io::Result<Arc<Dump>>,
+}
+
+impl SnapshotView for View {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        let state = encode(&self.state);
+        to.write_all([FORMAT, (state.len() as u64).to_be_bytes()].as_flattened())?;
+        to.write_all(&state)?;
+        self.dump?.copy(to)
+    }
+}

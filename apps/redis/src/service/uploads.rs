@@ -1,0 +1,43 @@
+//! Long writes whose last [`Piece`] has not come yet.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use hovercraft_core::service::{ClientId, decode};
+use serde::{Deserialize, Serialize};
+
+use super::waiters::Owner;
+use crate::request::{LEN_MAX, PIECE_LEN, Piece};
+use crate::resp::Blob;
+
+/// Memory for incomplete writes in bytes.
+const BYTES_MAX: usize = 16 * LEN_MAX;
+
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(super) struct Uploads(BTreeMap<Owner, Blob>);
+
+impl Uploads {
+    /// Adds an encoded piece. Returns the request if it is complete.
+    pub(super) fn add(&mut self, client: Option<ClientId>, piece: &[u8]) -> Result<Option<Blob>, &'static str> {
+        const BROKEN: &str = "not executed: a piece of the request is missing; send it again";
+        let Piece { connection, offset, bytes } = decode(piece).map_err(|_| BROKEN)?;
+        let owner = (client.ok_or(BROKEN)?, connection);
+        let mut request = self.0.remove(&owner).filter(|_| offset > 0).unwrap_or_default();
+        if request.len() != offset || offset + bytes.len() > LEN_MAX {
+            return Err(BROKEN);
+        }
+        request.0.extend_from_slice(&bytes);
+        if bytes.len() < PIECE_LEN {
+            return Ok(Some(request));
+        }
+        if self.0.values().chain([&request]).map(|upload| upload.len()).sum::<usize>() > BYTES_MAX {
+            return Err("not executed: too many long commands arrive at once; try later");
+        }
+        self.0.insert(owner, request);
+        Ok(None)
+    }
+
+    pub(super) fn remove(&mut self, owners: &RangeInclusive<Owner>) {
+        self.0.retain(|owner, _| !owners.contains(owner));
+    }
+}

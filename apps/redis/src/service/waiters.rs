@@ -1,0 +1,155 @@
+//! The replicated queue of blocked connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
+
+use hovercraft_core::service::ClientId;
+use serde::{Deserialize, Serialize};
+
+use crate::request::Mode;
+use crate::resp::{Blob, Command, read};
+use crate::table::is_keyword;
+
+/// Memory for waiting commands in bytes. Each counts with its length, and [`COST`] for each key.
+pub(super) const BYTES_MAX: usize = 64 << 20;
+const COST: usize = 256;
+
+/// The session of a front end, and one of its connections.
+pub(super) type Owner = (ClientId, u64);
+
+/// A blocking command that has found nothing.
+#[derive(Serialize, Deserialize, Clone, Debug)]
+pub(super) struct Waiter {
+    pub(super) owner: Owner,
+    pub(super) mode: Mode,
+    pub(super) command: Command,
+    /// Positions of the keys among the arguments.
+    pub(super) keys: Range<usize>,
+}
+
+impl Waiter {
+    /// Takes a command that the server has accepted. Returns its timeout too, which is zero for none.
+    /// `None` if the command does not block.
+    pub(super) fn new(owner: Owner, mode: Mode, command: Command) -> Option<(Self, Duration)> {
+        let arguments: Vec<_> = command.arguments().collect();
+        let last = arguments.len() - 1;
+        let seconds = |at: usize| {
+            let millis = str::from_utf8(arguments[at]).ok()?.parse::<f64>().ok()? * 1000.0;
+            Some(millis.ceil() as i64)
+        };
+        let (keys, millis) = match command.name {
+            "blmove" | "brpoplpush" => (1..2, seconds(last)?),
+            "blmpop" | "bzmpop" => (3..3 + read::number(arguments[2])? as usize, seconds(1)?),
+            "xread" | "xreadgroup" => {
+                let (mut at, mut millis) = (1, None);
+                while !is_keyword(arguments.get(at)?, "streams") {
+                    if is_keyword(arguments[at], "block") {
+                        millis = read::number(arguments.get(at + 1)?);
+                    }
+                    at += 2 + usize::from(is_keyword(arguments[at], "group"))
+                        - usize::from(is_keyword(arguments[at], "noack"));
+                }
+                (at + 1..at + 1 + (last - at) / 2, millis?)
+            }
+            _ => (1..last, seconds(last)?),
+        };
+        // More than 30 years would overflow log time.
+        Some((Self { owner, mode, command, keys }, Duration::from_millis(millis.clamp(0, 1 << 40) as u64)))
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.command.arguments().take(self.keys.end).skip(self.keys.start)
+    }
+
+    /// The reply to `TYPE` for a key that can serve this command.
+    pub(super) fn wanted_type(&self) -> &'static [u8] {
+        match self.command.name.as_bytes() {
+            [b'x', ..] => b"+stream\r\n",
+            [_, b'z', ..] => b"+zset\r\n",
+            _ => b"+list\r\n",
+        }
+    }
+
+    /// Returns the command with only one of its keys.
+    pub(super) fn for_key(&self, key: &[u8]) -> Command {
+        let all: Vec<_> = self.command.arguments().collect();
+        let mut rest = &all[self.keys.end..];
+        if self.command.name.starts_with('x') {
+            rest = &rest[self.keys().position(|own| own == key).unwrap_or(0)..][..1];
+        }
+        let mut arguments = [&all[..self.keys.start], &[key], rest].concat();
+        if self.command.name.ends_with("mpop") {
+            arguments[2] = b"1";
+        }
+        Command::of(&arguments)
+    }
+
+    fn cost(&self) -> usize {
+        self.command.bytes.len() + self.keys.len() * COST
+    }
+}
+
+/// Waiters by id. Ids count from 1 in the order of arrival, and are also those of the timers.
+#[derive(Serialize, Deserialize, Clone, Default, Debug)]
+pub(super) struct Waiters {
+    by_id: BTreeMap<u64, Waiter>,
+    by_owner: BTreeMap<Owner, u64>,
+    /// Databases and ids by key.
+    by_key: BTreeMap<Blob, BTreeSet<(u8, u64)>>,
+    last_id: u64,
+    bytes: usize,
+}
+
+impl Waiters {
+    /// Returns the id, or `None` if there is no room.
+    pub(super) fn insert(&mut self, waiter: Waiter) -> Option<u64> {
+        if self.bytes + waiter.cost() > BYTES_MAX || self.by_owner.contains_key(&waiter.owner) {
+            return None;
+        }
+        self.bytes += waiter.cost();
+        self.last_id += 1;
+        for key in waiter.keys() {
+            self.by_key.entry(key.into()).or_default().insert((waiter.mode.db, self.last_id));
+        }
+        self.by_owner.insert(waiter.owner, self.last_id);
+        self.by_id.insert(self.last_id, waiter);
+        Some(self.last_id)
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<Waiter> {
+        let waiter = self.by_id.remove(&id)?;
+        self.bytes -= waiter.cost();
+        self.by_owner.remove(&waiter.owner);
+        for key in waiter.keys() {
+            if self.by_key.get_mut(key).is_some_and(|ids| ids.remove(&(waiter.mode.db, id)) && ids.is_empty()) {
+                self.by_key.remove(key);
+            }
+        }
+        Some(waiter)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Whether a connection waits for this key in any database.
+    pub(super) fn awaits(&self, key: &[u8]) -> bool {
+        self.by_key.contains_key(key)
+    }
+
+    /// The next waiter for a key behind the one with the id `after`.
+    pub(super) fn next(&self, db: u8, key: &[u8], after: u64) -> Option<(u64, &Waiter)> {
+        let &(_, id) = self.by_key.get(key)?.range((db, after + 1)..=(db, u64::MAX)).next()?;
+        Some((id, &self.by_id[&id]))
+    }
+
+    pub(super) fn of(&self, owners: RangeInclusive<Owner>) -> Vec<u64> {
+        self.by_owner.range(owners).map(|(_, id)| *id).collect()
+    }
+
+    /// All awaited keys with their databases.
+    pub(super) fn keys(&self) -> BTreeSet<(u8, Blob)> {
+        self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(|(db, _)| (*db, key.clone()))).collect()
+    }
+}

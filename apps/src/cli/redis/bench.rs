@@ -1,0 +1,177 @@
+//! `hovercraft redis bench`: compares clusters with plain Redis, on this machine.
+
+use std::error::Error;
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use hovercraft_program::command::{die_with_us, say};
+use measure::chart::{self, Labels, Line};
+use measure::generator::Observer;
+use measure::process::processor_time;
+use measure::tcp::closed_loop;
+use measure::workload::Ycsb;
+use serde_json::Value;
+
+use super::ycsb::{FILL, Load, RECORD_LEN, RECORDS};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// Compare clusters with plain Redis, and with Redis that has two replicas and `WAIT 1`.
+///
+/// The workloads are SET and YCSB A to F. Costs are processor time per operation. A node includes its
+/// Redis server, and the sum includes the front end.
+#[derive(clap::Args, Debug)]
+pub(super) struct Args {
+    /// Sizes of the clusters.
+    #[arg(long, value_name = "N,…", value_delimiter = ',', default_value = "3,5,7")]
+    nodes: Vec<u8>,
+    /// Number of connections, each with one operation in flight.
+    #[arg(long, value_name = "N", default_value = "50")]
+    clients: usize,
+    /// Duration of each measurement.
+    #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
+    duration: u64,
+    /// Draw the results for YCSB-E into this SVG file.
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
+}
+
+pub(super) fn run(args: &Args) -> Result<()> {
+    let directory = std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
+    fs::create_dir(&directory)?;
+    let result = compare(args, &directory);
+    _ = fs::remove_dir_all(&directory);
+    result
+}
+
+fn compare(args: &Args, directory: &Path) -> Result<()> {
+    say("| system | workload | operations/s | busiest node, µs | front end, µs | all, µs |\n|---|---|---|---|---|---|");
+    let (rate, cost) = System::redis(0, directory)?.measure("Redis", args)?;
+    System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
+    let mut lines =
+        ["throughput, all on this machine", "capacity, from the cost at the busiest node", "the paper's result"]
+            .map(|name| Line { name: name.to_owned(), points: vec![(1.0, 1.0)] });
+    lines[2].points.push((7.0, 4.0));
+    for &nodes in &args.nodes {
+        let (own_rate, own_cost) = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
+        lines[0].points.push((nodes.into(), own_rate / rate));
+        lines[1].points.push((nodes.into(), cost / own_cost));
+    }
+    if let Some(path) = &args.chart {
+        let labels = Labels { title: "YCSB-E", x: "nodes", y: "relative to one Redis" };
+        fs::write(path, chart::lines(labels, &lines, None)?)?;
+    }
+    Ok(())
+}
+
+/// Running servers. They are stopped when this is dropped.
+#[derive(Default)]
+struct System {
+    children: Vec<Child>,
+    port: u16,
+    /// The processes of the front end, and then those of each node.
+    groups: Vec<Vec<u32>>,
+    /// Answers and processor time of each group, at the start and at the end of a measurement.
+    readings: Vec<(u64, Vec<Duration>)>,
+}
+
+impl System {
+    fn redis(replicas: usize, directory: &Path) -> Result<Self> {
+        let mut system = Self::default();
+        system.groups.push(Vec::new());
+        for number in 0..=replicas {
+            let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+            let mut command = Command::new("redis-server");
+            command.current_dir(directory).args(["--bind", "127.0.0.1", "--save", "", "--port", &port.to_string()]);
+            if number == 0 {
+                system.port = port;
+                system.spawn(command.args(["--repl-diskless-sync-delay", "0"]), "Ready to accept")?;
+            } else {
+                system.spawn(command.args(["--replicaof", "127.0.0.1", &system.port.to_string()]), "with success")?;
+            }
+            system.groups.push(vec![system.children[number].id()]);
+        }
+        Ok(system)
+    }
+
+    fn cluster(nodes: u8, directory: &Path) -> Result<Self> {
+        let (mut system, mut up) = (Self::default(), Command::new(std::env::current_exe()?));
+        up.args(["up", "--app", "redis", "--json", "--nodes", &nodes.to_string(), "--dir"]).arg(directory.join("up"));
+        let ready: Value = serde_json::from_str(&system.spawn(&mut up, "ready")?)?;
+        system.port = ready["front_end"]["address"].as_str().unwrap_or_default().parse::<SocketAddr>()?.port();
+        for process in [&ready["front_end"]].into_iter().chain(ready["nodes"].as_array().into_iter().flatten()) {
+            let pid = serde_json::from_value(process["pid"].clone())?;
+            system.groups.push([vec![pid], measure::process::children(pid)].concat());
+        }
+        Ok(system)
+    }
+
+    /// Starts a process, and returns its first line that contains `ready`.
+    fn spawn(&mut self, command: &mut Command, ready: &str) -> Result<String> {
+        die_with_us(command);
+        let name = command.get_program().display().to_string();
+        let mut child =
+            command.stdout(Stdio::piped()).spawn().map_err(|error| format!("cannot start {name}: {error}"))?;
+        let lines = BufReader::new(child.stdout.as_mut().expect("the output is piped")).lines();
+        let line = lines.map_while(std::io::Result::ok).find(|line| line.contains(ready));
+        self.children.push(child);
+        Ok(line.ok_or(format!("{name} ended at its start"))?)
+    }
+
+    /// Prints a row for each workload. Returns the rate and the cost at the busiest node for YCSB-E.
+    fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
+        let mut fill = Command::new("redis-cli");
+        fill.args(["-p", &self.port.to_string(), "eval", FILL, "0", &RECORDS.to_string(), &RECORD_LEN.to_string()]);
+        let waits = self.children.len() > 1;
+        self.spawn(&mut fill, "filled")?;
+        let (address, mut scans) = (SocketAddr::from(([127, 0, 0, 1], self.port)).into(), (0.0, 0.0));
+        for ycsb in [Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(Some).into_iter().chain([None]) {
+            let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(ycsb, waits));
+            let report = closed_loop(&[address], args.clients, duration / 4, duration, &[], &mut load, self)?;
+            let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
+                return Err("the run ended before the measurement was complete".into());
+            };
+            let cost = |(end, start): (&Duration, &Duration)| {
+                end.saturating_sub(*start).as_micros() as f64 / (after - before) as f64
+            };
+            let costs: Vec<_> = end.iter().zip(start).map(cost).collect();
+            let (rate, busiest) = (report.answered / args.duration, costs[1..].iter().copied().fold(0.0, f64::max));
+            let workload = ycsb.map_or_else(|| "SET".to_owned(), |ycsb| format!("YCSB-{ycsb:?}"));
+            say(format!(
+                "| {name} | {workload} | {rate} | {busiest:.1} | {:.1} | {:.1} |",
+                costs[0],
+                costs.iter().sum::<f64>()
+            ));
+            if ycsb == Some(Ycsb::E) {
+                scans = (rate as f64, busiest);
+            }
+        }
+        Ok(scans)
+    }
+}
+
+impl Observer for System {
+    fn progress(&mut self, _: f64, _: u64) {}
+
+    fn begins(&mut self, answered: u64) {
+        let used = |group: &Vec<u32>| group.iter().filter_map(|pid| processor_time(*pid).ok()).sum();
+        self.readings.push((answered, self.groups.iter().map(used).collect()));
+    }
+
+    fn ends(&mut self, answered: u64) {
+        self.begins(answered);
+    }
+}
+
+impl Drop for System {
+    fn drop(&mut self) {
+        for child in &mut self.children {
+            _ = child.kill();
+            _ = child.wait();
+        }
+    }
+}

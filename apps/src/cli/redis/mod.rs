@@ -1,0 +1,93 @@
+//! `hovercraft redis`: the front end of the service `redis`.
+
+mod bench;
+mod ycsb;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
+use hovercraft_redis::{FrontEnd, Options, configure, password};
+
+/// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
+///
+/// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and the
+/// failure of a node only delays them. Any number of front ends can run. `hovercraft up --app redis`
+/// starts one. Connections are not encrypted, so run a front end on the machine of its clients.
+#[derive(clap::Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "Examples:\n  \
+        hovercraft redis --listen 127.0.0.1:6379\n  \
+        hovercraft redis --listen 10.0.0.9:6379 --config cluster.toml --user shop=shop.key\n  \
+        hovercraft redis password shop.key"
+)]
+pub(super) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// Address on which to listen. With port 0 the system chooses a port, and the first line of the
+    /// output names it.
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
+    listen: SocketAddr,
+    /// Require AUTH, and give this user the rights of a key from `hovercraft key client`. Can be repeated.
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
+    user: Vec<(String, PathBuf)>,
+    /// Serve all users and machines without a password [default: only this user and root on this machine].
+    #[arg(long, conflicts_with = "user")]
+    any_user: bool,
+    /// Stop reading commands that would be answered later than this [default: `gateway.delay_target_us`, or
+    /// 50000].
+    #[arg(long, value_name = "MICROSECONDS", value_parser = clap::value_parser!(u64).range(1..=3_600_000_000))]
+    delay_target_us: Option<u64>,
+    /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is evicted.
+    #[arg(long, value_name = "BYTES")]
+    max_memory: Option<u64>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(clap::Subcommand, Debug)]
+enum Command {
+    /// Print the password for AUTH that belongs to a key file.
+    Password {
+        /// The key file of a user.
+        file: PathBuf,
+    },
+    Bench(bench::Args),
+}
+
+pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
+    match &args.command {
+        Some(Command::Password { file }) => say(password(file).map_err(Failure::usage)?),
+        Some(Command::Bench(args)) => bench::run(args).map_err(Failure::new)?,
+        None => serve(args)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn serve(args: Args) -> Result<(), Failure> {
+    start_logging();
+    let mut config = args.cluster.load()?;
+    configure(&mut config);
+    let delay_target = args.delay_target_us.or_else(|| config.gateway.as_ref()?.delay_target_us);
+    let signals = StopSignals::listen()?;
+    let options = Options {
+        listen: args.listen,
+        client: config.client_options(),
+        is_private: args.user.is_empty() && !args.any_user,
+        users: args.user,
+        delay_target: Duration::from_micros(delay_target.unwrap_or(50_000)),
+        memory_max: args.max_memory,
+    };
+    let front_end = FrontEnd::bind(options).map_err(Failure::new)?;
+    signals.forward(front_end.stopper().map_err(Failure::new)?)?;
+    say(format_args!("listening on redis://{}", front_end.address()));
+    front_end.run().map_err(|error| Failure::new(format!("the socket to the cluster has failed: {error}")))
+}
+
+fn parse_user(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let (name, file) = text.split_once('=').ok_or("expected a name and a key file, such as shop=shop.key")?;
+    Ok((name.to_owned(), file.into()))
+}

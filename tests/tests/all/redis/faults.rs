@@ -1,0 +1,157 @@
+//! Dying nodes and servers, and replicas that must stay equal.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+
+use r2p2_udp::Clock;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use simulator::history::History;
+use simulator::linearizability::BUDGET_DEFAULT;
+use simulator::linearizability::kv::{self, Op, Ret};
+use system_tests::{Scratch, signal, until};
+
+use super::harness::{Client, Cluster, ask_server, connect, kill_server};
+
+#[test]
+fn histories_under_chaos_are_linearizable_and_have_no_errors() {
+    let Some(mut cluster) = Cluster::start(&["--drop", "2%"]) else { return };
+    let second = cluster.front_end(&["--delay-target-us", "1"]);
+    let (clock, answered) = (Clock::new(), Arc::new(AtomicU64::new(0)));
+    let clients = [0, 1, 2, 3, 4, 5].map(|number| {
+        let mut client = if number % 2 == 0 { cluster.connect() } else { connect(&second) };
+        let answered = Arc::downgrade(&answered);
+        thread::spawn(move || {
+            let (mut history, mut rng) = (History::new(), SmallRng::seed_from_u64(number));
+            while let Some(count) = answered.upgrade().map(|count| count.fetch_add(1, Ordering::Relaxed)) {
+                let began = clock.now();
+                let (op, ret) = operate(&mut client, format!("k{}", count / 1000 + count % 3), &mut rng);
+                let ticket = history.call(number, began, op);
+                history.ret(ticket, clock.now(), ret);
+            }
+            history
+        })
+    });
+    let go_on = || {
+        let goal = answered.load(Ordering::Relaxed) + 200;
+        until("the clients get answers", || answered.load(Ordering::Relaxed) >= goal);
+    };
+    go_on();
+    cluster.up.ids().into_iter().for_each(|id| kill_server(cluster.up.pid(id)));
+    go_on();
+    let paused = cluster.up.pid(cluster.up.leader());
+    for step in [libc::SIGSTOP, libc::SIGCONT] {
+        signal(paused, step);
+        go_on();
+    }
+    let leader = cluster.up.leader();
+    cluster.up.kill(leader);
+    go_on();
+    let restarted = cluster.restart(leader);
+    until("the node has data again", || ask_server(restarted, "EXISTS k1") == "1");
+    go_on();
+    drop(answered);
+    let mut history = History::new();
+    clients.into_iter().for_each(|client| history.append(client.join().unwrap()));
+    let report = kv::check(&history, BUDGET_DEFAULT);
+    assert!(report.verdict.is_linearizable(), "{report:?}");
+    assert_eq!(cluster.count("node.states_diverged"), 0);
+}
+
+/// Reads, writes or increments a key. An increment is a command, a script, or a loop with `WATCH`.
+fn operate(client: &mut Client, key: String, rng: &mut SmallRng) -> (Op, Ret) {
+    let sum = match rng.random_range(0..6) {
+        0 | 1 => {
+            let value = client.call(&format!("GET {key}"));
+            return (Op::get(key), Ret::Value((value != "nil").then(|| value.into())));
+        }
+        2 => {
+            let value = rng.random::<u32>().to_string();
+            client.expect(&format!("SET {key} {value}"), "OK");
+            return (Op::set(key, value), Ret::Stored);
+        }
+        3 => client.call(&format!("INCR {key}")),
+        4 => client.call(&format!(r#"EVAL "return redis.call('incr', KEYS[1])" 1 {key}"#)),
+        _ => loop {
+            let next = client.call(&format!("WATCH {key}\nGET {key}")).replace("nil", "0").parse::<i64>().unwrap() + 1;
+            if client.call(&format!("MULTI\nSET {key} {next}\nEXEC")) != "nil" {
+                break next.to_string();
+            }
+        },
+    };
+    (Op::incr(key, 1), Ret::Number(sum.parse().expect(&sum)))
+}
+
+/// Leaves tables that are too large, so that they get another layout when they are loaded.
+const FILL: &str = "for n = 1, 3000 do \
+    redis.call('sadd', 'big', 'm' .. n) redis.call('sadd', 'set', n) \
+    redis.call('hset', 'hash', n, n) redis.call('zadd', 'zset', n / 10, n) end \
+    for n = 60, 3000 do redis.call('srem', 'set', n) redis.call('hdel', 'hash', n) redis.call('zrem', 'zset', n) end \
+    for n = 900, 3000 do redis.call('srem', 'big', 'm' .. n) end";
+
+/// Stores the reply to a command, so that a difference shows in the data.
+const RECORD: &str = "return redis.call('rpush', 'replies', cjson.encode(redis.call(unpack(ARGV))), math.random())";
+
+const UNORDERED: &str = "SPOP big, SPOP big 70, SPOP set 2, SRANDMEMBER big -3, SMEMBERS set, SUNION set big, \
+    HGETALL hash, HVALS hash, HRANDFIELD hash 3 WITHVALUES, ZRANDMEMBER zset 3 WITHSCORES, SSCAN big 0, ZSCAN zset 0, \
+    SCAN 0, KEYS *, RANDOMKEY, SORT set BY none* ALPHA, TIME, XADD stream * a 1, PEXPIRE set 9000000, PTTL set";
+
+#[test]
+fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
+    let scratch = Scratch::new();
+    let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };
+    let [mut client, mut waiter, mut listener] = [(); 3].map(|()| cluster.connect());
+    client.expect(&format!("CONFIG SET stream-node-max-entries 7\nEVAL \"{FILL}\" 0"), "nil");
+    let script = client.call(&format!("SCRIPT LOAD \"{RECORD}\""));
+    let record_all = |client: &mut Client| {
+        for command in UNORDERED.split(", ").chain(["PUBLISH news 1"]) {
+            let reply = client.call(&format!("EVALSHA {script} 0 {command}"));
+            assert!(reply.parse::<u64>().is_ok(), "{command}: {reply}");
+        }
+    };
+    listener.expect("PSUBSCRIBE n*", "[psubscribe");
+    waiter.send("BLMOVE jobs taken LEFT LEFT 0");
+    until("the client waits", || client.info("blocked_clients") == 1);
+    record_all(&mut client);
+    cluster.up.cluster(&["snapshot"]).good();
+    cluster.up.kill(1);
+    let nodes = [cluster.restart(1), cluster.up.pid(2), cluster.up.pid(3)];
+    record_all(&mut client);
+    client.expect("RPUSH jobs job", "1");
+    assert_eq!([waiter.read(), listener.read()], ["job", "[pmessage n* news 1]"]);
+    let expect_equal = |client: &mut Client| {
+        let round = client.call("INCR round");
+        until("the nodes have caught up", || nodes.iter().all(|node| ask_server(*node, "GET round") == round));
+        for command in ["DEBUG DIGEST", "CONFIG GET stream-node-max-entries"] {
+            // Inside a write, the module would refuse these.
+            let replies = BTreeSet::from(nodes.map(|node| ask_server(node, &format!("hc.enter 1 0 0\n{command}"))));
+            assert!(replies.len() == 1 && !replies.iter().any(|reply| reply.starts_with("ERR")), "{replies:?}");
+        }
+    };
+    expect_equal(&mut client);
+    kill_server(nodes[0]);
+    record_all(&mut client);
+    expect_equal(&mut client);
+    assert_eq!(cluster.count("node.states_diverged"), 0);
+
+    // All nodes take a cursor to mean the same.
+    let pages = nodes.map(|node| ask_server(node, "hc.enter 1 0 0\nSSCAN big 0 COUNT 50"));
+    let first = pages[1].split([' ', '[']).find(|word| word.starts_with('m')).unwrap();
+    assert!(pages.iter().all(|page| page.split([' ', '[', ']']).any(|word| word == first)), "{pages:?}");
+}
+
+#[test]
+fn a_damaged_value_is_found_by_its_digest_and_repaired() {
+    let Some(cluster) = Cluster::start(&[]) else { return };
+    let (mut client, node) = (cluster.connect(), cluster.up.pid(2));
+    client.expect("HSET hash a right", "1");
+    until("the node has the value", || ask_server(node, "HGET hash a") == "right");
+    ask_server(node, "HSET hash a wrong");
+    until("the node is repaired", || {
+        // The replies to this write are equal on all nodes.
+        client.call("HSET hash b 1");
+        ask_server(node, "HGET hash a") == "right"
+    });
+}

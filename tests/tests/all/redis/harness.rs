@@ -1,0 +1,135 @@
+//! A cluster with a front end, and a minimal client.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command, Stdio};
+
+use system_tests::{HANG, Up, program, signal, until};
+
+pub(super) struct Cluster {
+    pub(super) up: Up,
+    /// Further processes, which are killed at the end.
+    others: Vec<Child>,
+}
+
+impl Cluster {
+    /// Returns `None` if Redis is not installed.
+    pub(super) fn start(options: &[&str]) -> Option<Self> {
+        if Command::new("redis-server").arg("--version").output().is_err() {
+            eprintln!("SKIPPED: redis-server is not installed");
+            return None;
+        }
+        Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })
+    }
+
+    pub(super) fn connect(&self) -> Client {
+        connect(self.up.ready["front_end"]["address"].as_str().expect("`up` names the front end"))
+    }
+
+    /// Starts another front end, and returns its address.
+    pub(super) fn front_end(&mut self, options: &[&str]) -> String {
+        let stdout = self.spawn(&[&["redis", "--listen", "127.0.0.1:0"], options].concat()).stdout.take().unwrap();
+        BufReader::new(stdout).lines().next().unwrap().unwrap().replace("listening on redis://", "")
+    }
+
+    /// Starts a node again, and returns its process id.
+    pub(super) fn restart(&mut self, id: u16) -> u32 {
+        self.spawn(&["node", "--app", "redis", "--id", &id.to_string()]).id()
+    }
+
+    fn spawn(&mut self, arguments: &[&str]) -> &mut Child {
+        let mut command = Command::new(program());
+        command.args(arguments).arg("--config").arg(self.up.config_path());
+        self.others.push(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        self.others.last_mut().unwrap()
+    }
+
+    /// Sum of a counter over all nodes.
+    pub(super) fn count(&self, name: &str) -> u64 {
+        let status = self.up.status();
+        self.up.ids().into_iter().map(|id| system_tests::counter(&status, id, name)).sum()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for child in &mut self.others {
+            _ = child.kill();
+            _ = child.wait();
+        }
+    }
+}
+
+pub(super) fn kill_server(node: u32) {
+    measure::process::children(node).into_iter().for_each(|server| _ = signal(server, libc::SIGKILL));
+}
+
+/// Sends a command directly to the server of a node, and returns the reply.
+pub(super) fn ask_server(node: u32, command: &str) -> String {
+    let mut reply = String::new();
+    until("the server of the node answers", || {
+        let servers = measure::process::children(node);
+        let socket = servers.iter().find_map(|server| UnixStream::connect(format!("/proc/{server}/cwd/socket")).ok());
+        reply = socket.map_or(CLOSED.into(), |socket| Client(BufReader::new(socket)).call(command));
+        reply != CLOSED
+    });
+    reply
+}
+
+pub(super) const CLOSED: &str = "(closed)";
+
+pub(super) fn connect(address: &str) -> Client {
+    let stream = TcpStream::connect(address).expect("the front end listens");
+    stream.set_read_timeout(Some(HANG)).and(stream.set_nodelay(true)).unwrap();
+    Client(BufReader::new(stream))
+}
+
+/// A client that sends inline commands. It shows an array as `[a b]`, and null as `nil`.
+pub(super) struct Client<S = TcpStream>(BufReader<S>);
+
+impl<S: Read + Write> Client<S> {
+    pub(super) fn send(&mut self, line: &str) {
+        // The reply shows whether the connection was closed.
+        _ = self.0.get_mut().write_all(format!("{line}\r\n").as_bytes());
+    }
+
+    /// Sends one command for each line, and returns the last reply.
+    pub(super) fn call(&mut self, lines: &str) -> String {
+        self.send(lines);
+        lines.lines().fold(String::new(), |_, _| self.read())
+    }
+
+    #[track_caller]
+    pub(super) fn expect(&mut self, lines: &str, start: &str) {
+        let reply = self.call(lines);
+        assert!(reply.starts_with(start), "{lines:.200}: expected {start}, got {reply:.200}");
+    }
+
+    pub(super) fn read(&mut self) -> String {
+        let mut line = String::new();
+        if let Err(error) = self.0.read_line(&mut line) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "no reply");
+        }
+        let Some((tag, rest)) = line.trim_end().split_at_checked(1) else { return CLOSED.into() };
+        match (tag, rest.parse::<usize>()) {
+            ("$" | "=", Ok(len)) => {
+                let mut string = vec![0; len + 2];
+                self.0.read_exact(&mut string).unwrap();
+                String::from_utf8_lossy(&string[..len]).into_owned()
+            }
+            ("*" | "~" | ">" | "%", Ok(count)) => {
+                let items: Vec<_> = (0..if tag == "%" { 2 * count } else { count }).map(|_| self.read()).collect();
+                format!("[{}]", items.join(" "))
+            }
+            ("$" | "*" | "_", _) => "nil".into(),
+            _ => rest.into(),
+        }
+    }
+
+    /// A number in the reply to `INFO`.
+    pub(super) fn info(&mut self, name: &str) -> u64 {
+        let info = self.call("INFO");
+        info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).expect(&info)
+    }
+}

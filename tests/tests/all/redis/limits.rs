@@ -1,0 +1,78 @@
+//! Bad input, and the limits of the service.
+
+use system_tests::until;
+
+use super::harness::{CLOSED, Cluster, connect};
+
+#[test]
+fn bad_input_gets_the_answers_of_redis() {
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    for (input, error) in [
+        ("*2\r\n$3\r\nGET\r\n$16777216", "invalid bulk length"),
+        ("*2\r\n$3\r\nGET\r\n$01", "invalid bulk length"),
+        ("*9999999999", "invalid multibulk length"),
+        ("GET \"a", "unbalanced quotes"),
+        ("POST / HTTP/1.1\r\nFLUSHALL", "does not speak HTTP"),
+    ] {
+        let mut client = cluster.connect();
+        client.send(input);
+        assert!(client.read().contains(error), "{input}");
+        assert_eq!(client.read(), CLOSED);
+    }
+    let mut client = cluster.connect();
+    client.expect("REPLICAOF a 1", "ERR 'replicaof' is not supported: ");
+    client.expect("CONFIG SET maxmemory 1", "ERR 'config|set' is not supported for 'maxmemory'");
+    client.expect("hc.enter 1 1 1", "ERR unknown command");
+    client.expect(r#"EVAL "return redis.call('info')" 0"#, "ERR 'info' command is not allowed");
+    client.expect("MULTI\nSET a 1\nINFO\nEXEC", "[OK ERR 'info' command is not allowed");
+    client.expect(r#"EVAL 'return redis.call("hc.write", "spop", "a")' 0"#, "ERR Unknown Redis command");
+    let endless = r#"EVAL "while true do redis.pcall('eval', '', 0) for n = 1, 1e5 do end end" 0"#;
+    let reply = client.call(&format!("MULTI\n{endless}\n{endless}\nEXEC"));
+    assert_eq!(reply.matches("Script killed").count(), 2, "{reply}");
+    client.expect("GET a", "1");
+}
+
+#[test]
+fn limits_refuse_a_write_before_it_is_executed() {
+    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let mut client = cluster.connect();
+    client.expect("SETRANGE long 17000000 x\nGETDEL long", "ERR not executed");
+    client.expect("GET long", "ERR the reply is longer");
+    client.expect("STRLEN long", "17000001");
+
+    let mut limited = connect(&cluster.front_end(&["--max-memory", "15000000"]));
+    limited.expect("SET a 1", "OOM");
+    limited.expect("DEL long a", "1");
+    until("there is room again", || limited.call("SET a 1") == "OK");
+
+    // The service remembers 2^18 changes.
+    let change = |count| format!(r#"EVAL "for n = 1, {count} do redis.call('incr', 'b') end" 0"#);
+    client.expect(&format!("WATCH a\n{}\nMULTI\nGET a\nEXEC", change(1 << 18)), "[1]");
+    client.expect(&format!("WATCH a\n{}\nMULTI\nGET a\nEXEC", change((1 << 18) + 1)), "nil");
+}
+
+#[test]
+fn a_slow_reader_is_not_read_until_it_takes_its_replies() {
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let [mut slow, mut other] = [(); 2].map(|()| cluster.connect());
+    slow.expect("SETRANGE long 499999 x", "500000");
+    slow.send(&("GET long\n".repeat(110) + "SET done 1"));
+    until("the replies pile up", || other.info("mem_clients_normal") >= 32 << 20);
+    (0..110).for_each(|_| other.expect("GET done", "nil"));
+    (0..110).for_each(|_| assert_eq!(slow.read().len(), 500_000));
+    assert_eq!(slow.read(), "OK");
+}
+
+#[test]
+fn pops_whose_replies_exceed_an_entry_lose_nothing() {
+    const LEN: usize = 2_200_000;
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let mut client = cluster.connect();
+    client.send(&format!("*3\r\n$3\r\nSET\r\n$1\r\na\r\n${LEN}\r\n{}", "x".repeat(LEN)));
+    assert_eq!(client.read(), "OK");
+    assert!(client.call("GET a") == "x".repeat(LEN));
+    client.expect(r#"EVAL "for n = 1, 16 do redis.call('rpush', 'jobs', redis.call('get', 'a')) end" 0"#, "nil");
+    client.expect("MULTI\nLPOP jobs 16\nEXEC", "ERR not executed");
+    client.send(&"LPOP jobs\n".repeat(16));
+    (0..16).for_each(|_| assert_eq!(client.read().len(), LEN));
+}

@@ -1,0 +1,7 @@
+//! The service `redis` and its front end, with real servers. `apps/redis/check/run` adds Redis's own
+//! test suite and client libraries.
+
+mod clients;
+mod faults;
+mod harness;
+mod limits;
