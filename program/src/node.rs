@@ -73,7 +73,8 @@ impl ServiceArgs {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
-    let mut config = ClusterConfig::load_for_node(&args.config, NAMES_PATIENCE).map_err(Failure::usage)?;
+    let mut config =
+        ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_PATIENCE).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.new = args.new;

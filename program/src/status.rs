@@ -56,8 +56,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let ids: Vec<u16> = config.nodes.iter().map(|entry| entry.id).collect();
     let options = ClientOptions { give_up: args.timeout, ..config.client_options() };
     let answers = local::ask_all(&options, &ids);
-    let nodes: Vec<(u16, Result<StatusReport, String>)> =
-        ids.into_iter().zip(answers).map(|(id, answer)| (id, answer.map_err(|error| error.to_string()))).collect();
+    let nodes: Vec<(u16, Result<StatusReport, String>)> = ids
+        .into_iter()
+        .zip(answers)
+        .map(|(id, answer)| {
+            (answer.as_ref().map_or(id, |report| report.node as u16), answer.map_err(|error| error.to_string()))
+        })
+        .collect();
     let roles: Vec<(&str, Result<RoleStatus, String>)> = roles(&config)
         .map(|(name, address)| (name, client::role_status(&options, address).map_err(|error| error.to_string())))
         .collect();
@@ -204,13 +209,14 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
             Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
             None => "not heard in this term".to_owned(),
         };
+        let copies = if peer.without_multicast { ", gets copies because multicast does not reach it" } else { "" };
         let step = match (peer.needs_snapshot, peer.in_step) {
             (true, _) => "needs a snapshot",
             (false, true) => "keeps up",
             (false, false) => "lags behind",
         };
         format!(
-            "  n{}: matched {}, applied {}, {} replies pending, {step}, {heard}",
+            "  n{}: matched {}, applied {}, {} replies pending, {step}, {heard}{copies}",
             peer.node, peer.matched, peer.applied, peer.owed
         )
     };
@@ -262,6 +268,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
             "matched": peer.matched,
             "applied": peer.applied,
             "in_step": peer.in_step,
+            "without_multicast": peer.without_multicast,
             "needs_snapshot": peer.needs_snapshot,
             "pending_replies": peer.owed,
             "heard_us_ago": peer.heard_us_ago,
@@ -279,6 +286,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "durability": report.durability,
         "role": report.role,
         "term": report.term,
+        "packet_max": report.packet_max,
         "leader": report.leader,
         "first": report.first,
         "last": report.last,

@@ -129,6 +129,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
         Some(25) => "state_hash",
         Some(26) => "locate",
         Some(27) => "located",
+        Some(30 | 31) => "probe",
         _ => "fragment",
     }
 }

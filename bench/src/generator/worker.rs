@@ -71,7 +71,11 @@ impl<'a> Worker<'a> {
         for client in 0..clients {
             let number = (client * options.threads + part) as u64;
             let core = (shared.target)(options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number));
-            builder.socket(options.group.sender_socket(options.ttl)?, SocketOptions::default());
+            let socket = options
+                .keys
+                .as_ref()
+                .map_or_else(|| options.group.sender_socket(options.ttl), |client| client.socket());
+            builder.socket(socket?, SocketOptions::default());
             own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: AHashMap::new() });
         }
         let guard = options.keys.as_ref().map(|keys| keys.guard()).transpose().map_err(ConnectError::from)?.flatten();

@@ -7,6 +7,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+use r2p2::Address;
+
+use crate::route::Route;
+
 /// Network interface in a configuration: `loopback`, one of its IP addresses, or its name.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Interface {
@@ -16,6 +20,8 @@ pub enum Interface {
     Address(IpAddr),
     /// The interface with this name, such as `eth0`.
     Named(String),
+    /// The interface of the route to this host, or loopback while there is no route.
+    Toward(Address),
 }
 
 impl Interface {
@@ -28,8 +34,13 @@ impl Interface {
     }
 
     fn find(&self, mut interfaces: Vec<LocalInterface>) -> Result<LocalInterface, InterfaceError> {
+        if let Self::Toward(host) = self {
+            let routed =
+                Route::to(*host).ok().and_then(|route| Self::Address(route.source).find(interfaces.clone()).ok());
+            return routed.map_or_else(|| Self::Loopback.find(interfaces), Ok);
+        }
         let position = interfaces.iter().position(|interface| match self {
-            Self::Loopback => interface.loopback,
+            Self::Loopback | Self::Toward(_) => interface.loopback,
             // The loopback interface has all addresses of 127.0.0.0/8, although the system lists
             // only some.
             Self::Address(address) => {
@@ -61,6 +72,7 @@ impl fmt::Display for Interface {
             Self::Loopback => f.write_str("loopback"),
             Self::Address(address) => address.fmt(f),
             Self::Named(name) => f.write_str(name),
+            Self::Toward(host) => write!(f, "the interface toward {}", host.ip()),
         }
     }
 }

@@ -26,10 +26,14 @@
 //!
 //! This crate only configures sockets, except that [`Group::probe`] also sends and receives.
 
+mod attachment;
 mod group;
 mod interface;
 mod probe;
+mod route;
 
+pub use attachment::Attachment;
 pub use group::{Group, GroupError, JoinError, SenderError, TTL_DEFAULT};
 pub use interface::{Interface, InterfaceError, LocalInterface, interfaces};
 pub use probe::{PROBE_PATIENCE, ProbeError};
+pub use route::Route;

@@ -168,7 +168,8 @@ fn measure_folding(appends: usize, aggregates: bool) -> f64 {
     let core = Aggregator::new(AggregatorConfig::new(1, vec![group]));
     let role = start(core, Clock::new(), bind(), Vec::new(), options).expect("the role can start");
     let member = |(node, socket)| ArmMember { id: member(node), voter: true, boot_id: 1, address: at(socket) };
-    let arm = Arm { request: 1, epoch: 1, first: 1, members: nodes.iter().enumerate().map(member).collect() };
+    let arm =
+        Arm { request: 1, epoch: 1, first: 1, unicast: false, members: nodes.iter().enumerate().map(member).collect() };
     nodes[0].send_to(&internal(0, kind::ARM, |to| arm.emit(to)), role.address()).expect("loopback accepts datagrams");
     let mut buffer = [0; 2048];
     let len = nodes[0].recv(&mut buffer).expect("the aggregator answers");

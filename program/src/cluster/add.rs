@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, Incarnation, NodeId};
+use hovercraft_runtime::cluster::look_up;
 use r2p2::Address;
 
 use super::contact::{Contact, Options, name, parse_node};
@@ -31,14 +32,14 @@ pub(super) struct Args {
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
     /// Address and port at which it receives requests sent to it alone.
-    #[arg(long, value_name = "ADDRESS", requires = "peers")]
+    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "peers")]
     requests: Option<Address>,
     /// Address and port at which it receives messages from other nodes.
-    #[arg(long, value_name = "ADDRESS", requires = "requests")]
+    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
     peers: Option<Address>,
-    /// Address and port at which it receives requests sent to all nodes; needed with `fan_out =
+    /// Address and port at which it receives requests sent to all nodes, if that differs, with `fan_out =
     /// "unicast"`.
-    #[arg(long, value_name = "ADDRESS", requires = "requests")]
+    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
     group_requests: Option<Address>,
     /// Keep it a learner; do not make it a voter.
     #[arg(long)]

@@ -34,6 +34,9 @@ macro_rules! mutations {
                     Self::SnapshotWithoutVersion
                         | Self::MoveUnproved
                         | Self::MulticastTrusted
+                        | Self::AggregatorNeedsMulticast
+                        | Self::AnswerAtLoggedAddress
+                        | Self::ProbesIgnored
                         | Self::MovesNotRecorded
                         | Self::VersionBeforeAllCan
                         | Self::VersionOfProgram
@@ -122,6 +125,12 @@ mutations! {
         "The leader does not answer the requests whose replier has failed";
     MulticastTrusted "multicast-trusted" "§7.15"
         "A leader sends no copies of its heartbeats to followers that multicast does not reach";
+    AggregatorNeedsMulticast "aggregator-needs-multicast" "§7.15"
+        "A leader never asks an aggregator that multicast does not reach for copies";
+    AnswerAtLoggedAddress "answer-at-logged-address" "§7.16"
+        "A replier answers at the address that the leader has seen, although it has seen another one";
+    ProbesIgnored "probes-ignored" "§7.17"
+        "A node keeps the length of its datagrams, whichever probes are answered";
     // Membership.
     MoveUnproved "move-unproved" "§7.14"
         "A member counts as moved as soon as a datagram of it comes from another address";

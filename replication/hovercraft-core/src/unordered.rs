@@ -126,8 +126,10 @@ impl UnorderedSet {
     /// Notes a later copy of a request in the set. Its client may have given up other operations
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let known = self.waiting.get_mut(&copy.identity).and_then(|waiting| waiting.head.session.as_mut());
-        if let (Some(known), Some(copy)) = (known, copy.session) {
+        let Some(Waiting { head, .. }) = self.waiting.get_mut(&copy.identity) else { return };
+        // The client may have moved.
+        head.client = copy.client;
+        if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {
             known.first_unacked = known.first_unacked.max(copy.first_unacked);
         }
     }

@@ -1,9 +1,10 @@
 //! Opening UDP sockets at configured addresses.
 
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 
 use r2p2::Address;
+use socket2::{Domain, Socket, Type};
 
 /// Reason why no socket can be opened at a configured address.
 #[derive(Debug, thiserror::Error)]
@@ -39,8 +40,19 @@ pub enum BindError {
 
 /// Opens a socket at `address`, the value of the configuration key `field`.
 pub(crate) fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
-    UdpSocket::bind(address).map_err(|source| match source.kind() {
+    open(address).map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
         _ => BindError::Rejected { field, address, source },
     })
+}
+
+/// Opens a socket. At `::` it serves both families, whatever the default of the system is.
+pub(crate) fn open(address: Address) -> io::Result<UdpSocket> {
+    let address = SocketAddr::from(address);
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.bind(&address.into())?;
+    Ok(socket.into())
 }

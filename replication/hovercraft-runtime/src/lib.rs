@@ -14,6 +14,7 @@ pub mod keys;
 pub mod local_user;
 pub mod log_output;
 pub mod metrics;
+mod network;
 pub mod node;
 mod private_dir;
 pub mod roles;

@@ -4,7 +4,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use fan_out::SenderError;
+use fan_out::{Attachment, SenderError};
 use network_roles::Role;
 use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
 use network_roles::gateway::Gateway;
@@ -20,6 +20,7 @@ use crate::entropy;
 use crate::keys::{KeyError, Keys};
 use crate::log_output;
 use crate::metrics::{MetricsError, MetricsServer, Subject, of_part};
+use crate::network::Periodic;
 
 /// Reason why a network role cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -116,7 +117,8 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.request_fan_out().configure_sender(&socket, config.ttl)?;
     let guard = keys(config)?.map(|keys| keys.gateway(section.address, config.sessionless_clients)).transpose()?;
     let options = RoleOptions { guard, ..options(config, 0) };
-    start(config, Gateway::new(gateway, entropy::draw()), socket, Vec::new(), section.metrics, options)
+    let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
+    start(config, Gateway::new(gateway, entropy::draw()), socket, Vec::new(), section.metrics, options)?.keep(attached)
 }
 
 /// Starts the router of `config` on a thread of this process.
@@ -177,12 +179,14 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         groups.push(group);
     }
     let socket = bind("aggregator.address", first.aggregator.address)?;
-    let mut joined = Vec::new();
+    let (mut joined, mut attached) = (Vec::new(), Vec::new());
     // With unicast, the nodes send the aggregator a copy of their messages.
     for config in configs.iter().filter(|config| config.fan_out == FanOut::Auto) {
         let group = config.peer_fan_out();
         group.configure_sender(&socket, config.ttl).map_err(RoleStartError::PeerSender)?;
-        joined.push(group.join(first.aggregator.address)?);
+        let member = group.join(first.aggregator.address)?;
+        attached.extend([Attachment::new(&group, &socket, Some(config.ttl)), Attachment::new(&group, &member, None)]);
+        joined.push(member);
     }
     let forward_after = Duration::from_micros(first.aggregator.forward_after_us);
     let core = Aggregator::new(AggregatorConfig { forward_after, ..AggregatorConfig::new(entropy::draw(), groups) });
@@ -193,7 +197,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let guard = keys(first)?.map(|keys| keys.aggregator(vec![own; joined.len() + 1])).transpose()?;
     let group = if configs.len() == 1 { first.group } else { 0 };
     let options = RoleOptions { group, guard, ..options(first, datagram_max) };
-    start(first, core, socket, joined, first.aggregator.metrics, options)
+    start(first, core, socket, joined, first.aggregator.metrics, options)?.keep(attached)
 }
 
 /// Reads the key of a role, and warns if there is none.
@@ -228,7 +232,7 @@ fn start<R: Role>(
     let running = shell::start(core, Clock::new(), own, joined, options)?;
     let subject = Subject::Role(running.address());
     let metrics = metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
-    Ok(StartedRole { running, metrics })
+    Ok(StartedRole { running, metrics, interfaces: None })
 }
 
 /// A network role that runs on threads of this process. Dropping it stops the role and waits for
@@ -237,9 +241,22 @@ fn start<R: Role>(
 pub struct StartedRole {
     running: RunningRole,
     metrics: Option<MetricsServer>,
+    interfaces: Option<Periodic>,
 }
 
 impl StartedRole {
+    /// Keeps sockets attached to their groups while the role runs.
+    fn keep(mut self, sockets: Vec<std::io::Result<Option<Attachment>>>) -> Result<Self, RoleStartError> {
+        let sockets: Result<Vec<_>, _> = sockets.into_iter().filter_map(Result::transpose).collect();
+        let mut sockets = sockets.map_err(shell::RoleStartError::Thread)?;
+        if !sockets.is_empty() {
+            let thread =
+                Periodic::spawn("interfaces".to_owned(), move || sockets.iter_mut().for_each(Attachment::renew));
+            self.interfaces = Some(thread.map_err(shell::RoleStartError::Thread)?);
+        }
+        Ok(self)
+    }
+
     /// Name of the role.
     pub fn name(&self) -> &'static str {
         self.running.name()

@@ -154,7 +154,7 @@ mod tests {
 
     fn arm() -> Arm {
         let member = |id: MemberId| ArmMember { id, voter: id != M3, boot_id: 1, address: peer_address(id.node().0) };
-        Arm { request: 1, epoch: 1, first: 10, members: [M1, M2, M3].map(member).to_vec() }
+        Arm { request: 1, epoch: 1, first: 10, unicast: false, members: [M1, M2, M3].map(member).to_vec() }
     }
 
     /// Returns a checker with an armed aggregator. Nodes 1 and 2 vote, node 3 does not.

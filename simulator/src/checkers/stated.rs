@@ -18,9 +18,11 @@ pub struct Stated {
 }
 
 /// Statement of a client about an operation, in all copies of its request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Statement {
     from: Address,
+    /// Further sources of its copies, behind NAT.
+    translated: Vec<Address>,
     rid: u16,
     /// Lowest and highest first unacknowledged seq in any copy.
     first_unacked: (u64, u64),
@@ -33,9 +35,12 @@ impl Stated {
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
         if header.kind == MessageType::Request {
             let said = session.first_unacked;
-            let new = || Statement { from, rid: header.rid, first_unacked: (said, said) };
-            let (least, most) =
-                &mut self.operations.get_or_insert_with((session.client, session.seq), new).first_unacked;
+            let new = || Statement { from, translated: Vec::new(), rid: header.rid, first_unacked: (said, said) };
+            let stated = self.operations.get_or_insert_with((session.client, session.seq), new);
+            if from != stated.from && !stated.translated.contains(&from) {
+                stated.translated.push(from);
+            }
+            let (least, most) = &mut stated.first_unacked;
             (*least, *most) = ((*least).min(said), (*most).max(said));
         }
     }
@@ -50,7 +55,8 @@ impl Stated {
         let Some(session) = request.session.filter(|_| entry.is_request()) else { return Ok(()) };
         let Some(stated) = self.operations.get(&(session.client, session.seq)) else { return Ok(()) };
         let (least, most) = stated.first_unacked;
-        let is_same = (request.client, request.rid) == (stated.from, stated.rid)
+        let is_same = (request.client == stated.from || stated.translated.contains(&request.client))
+            && request.rid == stated.rid
             && (least..=most).contains(&session.first_unacked);
         if is_same {
             return Ok(());

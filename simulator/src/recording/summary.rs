@@ -172,6 +172,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             let each = members.map(|of| format!("{} match {} applied {}", of.id.node(), of.matched, of.applied));
             format!("term {term}: commit {} ({})", said.commit, each.collect::<Vec<_>>().join(", "))
         }
+        Message::Probe(padding) | Message::Probed(padding) => format!("{padding} bytes of padding"),
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),

@@ -34,6 +34,9 @@ const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 /// Maximum time for an operation during which the leader dies.
 const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 
+/// Maximum time for the first operation after nodes have moved.
+const FOUND_WITHIN: Duration = Duration::from_secs(5);
+
 /// Number of clients that have an operation in flight when the leader dies.
 const AT_DEATH: usize = 3;
 
@@ -50,7 +53,29 @@ pub(super) fn run<M: StateMachine>(
         return Ok(());
     }
     let mut drill = Drill { options, workload, is_healthy: affected.is_empty() };
+
     drill.all(world)
+}
+
+/// Lets each client write once, with retransmissions. An idle client does not notice that nodes have moved,
+/// and nodes cannot send messages to an idle client that has.
+pub(super) fn meet_again<M: StateMachine>(
+    options: &Options,
+    world: &mut World<Observed<M>>,
+    workload: &mut Workload<M>,
+) -> Result {
+    if !options.moves && !options.nats {
+        return Ok(());
+    }
+    let mut drill = Drill { options, workload, is_healthy: false };
+    world.run_for(ANSWERED_WITHIN);
+    for client in options.without_sessions()..world.clients().count() {
+        let is_sent = drill.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
+        if is_sent && drill.outcome(world, client, FOUND_WITHIN).is_none() {
+            return Err(format!("client {client} gets no answer after addresses have changed"));
+        }
+    }
+    Ok(())
 }
 
 struct Drill<'a, M> {

@@ -7,6 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use hovercraft_core::Mode;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -55,6 +56,12 @@ pub enum FaultKind {
     Replace,
     /// Leadership is transferred.
     Transfer,
+    /// A node gets another address. The name server follows after a while.
+    Move,
+    /// Multicast fails for a while, for one process or for all.
+    NoMulticast,
+    /// A client moves behind another NAT, or behind none.
+    Nat,
     /// All aggregators are killed; one restarts.
     AggCrash,
     /// An aggregator is paused; half of the time another one starts meanwhile.
@@ -85,7 +92,7 @@ pub enum FaultKind {
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 34] = [
         Self::Split,
         Self::OneWay,
         Self::Partial,
@@ -104,6 +111,9 @@ impl FaultKind {
         Self::Leave,
         Self::Replace,
         Self::Transfer,
+        Self::Move,
+        Self::NoMulticast,
+        Self::Nat,
         Self::AggCrash,
         Self::AggPause,
         Self::AggCut,
@@ -140,6 +150,9 @@ impl FaultKind {
             Self::Leave => "leave",
             Self::Replace => "replace",
             Self::Transfer => "transfer",
+            Self::Move => "move",
+            Self::NoMulticast => "nomulticast",
+            Self::Nat => "nat",
             Self::AggCrash => "aggcrash",
             Self::AggPause => "aggpause",
             Self::AggCut => "aggcut",
@@ -179,6 +192,10 @@ impl FaultKind {
             Self::Leave => any(options.leaves),
             Self::Replace => any(options.replaces),
             Self::Transfer => any(options.transfers),
+            // Only a log spreads new addresses, and only clients with a session ask for them.
+            Self::Move => any(options.moves && options.mode != Mode::Unreplicated && options.plain_clients == 0),
+            Self::NoMulticast => any(options.multicast_failures && !options.unicast),
+            Self::Nat => any(options.nats && options.clients > 0 && options.router().is_none()),
             Self::AggCrash => any(options.aggregator_crashes && options.aggregators() > 0),
             Self::AggPause => any(options.aggregator_pauses && options.aggregators() > 0),
             Self::AggCut => any(options.aggregator_cuts && options.aggregators() > 0),
@@ -209,6 +226,9 @@ impl FaultKind {
             Self::SlowDisks => (8, 4),
             Self::Join | Self::Leave | Self::Replace => (3, 0),
             Self::Transfer => (4, 0),
+            Self::Move => (6, 3),
+            Self::NoMulticast => (8, 10),
+            Self::Nat => (4, 0),
             Self::AggCrash => (4, 2),
             Self::AggPause | Self::AggTwin => (4, 4),
             Self::AggCut => (4, 5),

@@ -93,7 +93,7 @@ impl Forger {
         }
         if !heard.requests.is_empty() {
             let here = NodeAddresses { requests: STRANGER, group_requests: STRANGER };
-            forged.push((gateway_address(), write_nodes(0, rng.random_range(0..1 << 20), std::iter::once(here))));
+            forged.push((gateway_address(), write_nodes(0, rng.random_range(0..1 << 20), 0, std::iter::once(here))));
         }
         if let Some((envelope, ack)) = &heard.acknowledged {
             let all = Message::AppendAck(AppendAck { matched: heard.last, ..*ack });

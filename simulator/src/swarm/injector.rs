@@ -16,6 +16,7 @@ use super::forger::Forger;
 use super::lasting;
 use super::operator::Operator;
 use super::options::Options;
+use super::paths::PathFaults;
 use crate::streams::stream;
 use crate::world::{DiskConfig, DiskFault};
 use crate::{NetworkConfig, Party, World};
@@ -41,6 +42,7 @@ pub(super) struct Injector {
     forger: Forger,
     /// Node whose service is slow, or whose archive is full.
     impaired: BTreeMap<FaultId, u16>,
+    paths: PathFaults,
     /// Nodes with a fault that never ends.
     affected: BTreeSet<u16>,
 }
@@ -68,6 +70,7 @@ impl Injector {
             down: BTreeMap::new(),
             forger: Forger::default(),
             impaired: BTreeMap::new(),
+            paths: PathFaults::default(),
             affected: BTreeSet::new(),
         };
         world.impersonate(options.imposters);
@@ -205,6 +208,11 @@ impl Injector {
                 }
             }
             FaultKind::Forgery => self.forger.forge(world, rng),
+            FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
+                if let Some(id) = victim(world, rng) {
+                    self.paths.start(options, world, fault.id, id, rng);
+                }
+            }
             FaultKind::GatewayCrash => world.kill_gateway(),
             FaultKind::GatewayPause => world.pause_gateway(),
             FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
@@ -232,6 +240,7 @@ impl Injector {
     }
 
     fn end_fault<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, id: FaultId) {
+        self.paths.end(world, id);
         if self.cuts.remove(&id).is_some() {
             self.block(world);
         }
@@ -288,6 +297,10 @@ impl Injector {
             }
         }
         world.end_hangs();
+        (0..world.clients().count()).for_each(|client| world.set_nat(client, None));
+        if options.moves {
+            world.publish_addresses();
+        }
         self.affected = lasting::begin(options, world);
     }
 

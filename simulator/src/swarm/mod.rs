@@ -23,6 +23,7 @@ mod network;
 mod operator;
 mod options;
 pub mod overrides;
+mod paths;
 mod registers;
 mod reminders;
 mod sessions;
@@ -177,7 +178,8 @@ fn run_phases<M: StateMachine>(
     match waits_for {
         Some(what) => Some(format!("{HEAL_BOUND:?} after the last fault, {what}")),
         None if goes_on(world, workload) => {
-            let mut result = upkeep::finish(options, world, workload);
+            let mut result =
+                drill::meet_again(options, world, workload).and_then(|()| upkeep::finish(options, world, workload));
             if options.drill {
                 result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
             }

@@ -50,6 +50,12 @@ pub struct Options {
     pub gateway_cuts: bool,
     /// Whether a process outside the group sends forged messages.
     pub forgeries: bool,
+    /// Whether nodes get other addresses.
+    pub moves: bool,
+    /// Whether multicast fails at times.
+    pub multicast_failures: bool,
+    /// Whether clients move behind NATs.
+    pub nats: bool,
     /// Share of the messages between nodes that follow an invalid one from the same address.
     pub imposters: f64,
     /// Whether followers in groups of three commit without a commit notice.
@@ -351,6 +357,7 @@ impl Options {
         config.sessions.cache_bytes_max = self.reply_cache_bytes_max;
         // A client that gave up would hide a missing answer.
         config.client.give_up = Duration::from_secs(3600);
+        config.client.remote = self.nats || self.multicast_failures;
         config.client.direct_reads = self.direct_reads;
         config.client.policy = self.policy.filter(|_| !self.has_frontend());
         if !self.mode.is_spread() {

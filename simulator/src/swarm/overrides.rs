@@ -68,6 +68,9 @@ pub const FEATURES: &[Feature] = &[
         o.set_mode(o.mode);
     }),
     feature("forgeries", |o| o.forgeries = false),
+    feature("moves", |o| o.moves = false),
+    feature("multicast-failures", |o| o.multicast_failures = false),
+    feature("nats", |o| o.nats = false),
     feature("imposters", |o| o.imposters = 0.0),
     feature("gateway-crashes", |o| o.gateway_crashes = false),
     feature("gateway-pauses", |o| o.gateway_pauses = false),

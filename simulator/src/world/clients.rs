@@ -11,6 +11,8 @@ use r2p2::server::Via;
 use super::addresses::{GROUP, client_address, gateway_address, request_address};
 use super::alarm::Alarm;
 use super::clock::Clock;
+use super::nat::{Nat, Translation};
+use super::network::Datagram;
 use super::{EventKind, World};
 use crate::flight::Party;
 use crate::recording::outcome_name;
@@ -24,6 +26,7 @@ pub(super) struct ClientHost {
     pub(super) events: Vec<(Instant, Option<u64>, Event)>,
     /// Whether the application takes no events.
     pub(super) ignores_events: bool,
+    pub(super) translation: Translation,
 }
 
 impl<S: StateMachine> World<S> {
@@ -77,6 +80,32 @@ impl<S: StateMachine> World<S> {
     pub fn ignore_events(&mut self, client: usize, ignores: bool) {
         self.clients[client].ignores_events = ignores;
         self.drive_client(client);
+    }
+
+    /// Puts a client behind a new NAT, or behind none. Either way it moves to another address.
+    pub fn set_nat(&mut self, client: usize, nat: Option<Nat>) {
+        self.clients[client].translation.reset(nat);
+    }
+
+    /// Takes a datagram through the NAT of its sender or receiver. Returns whether it passes.
+    pub(super) fn translate(&mut self, from: Party, datagram: &mut Datagram) -> bool {
+        match (from, datagram.to) {
+            (Party::Client(number), _) => {
+                let is_multicast = datagram.via == Via::Group && !self.config.unicast;
+                let translation = &mut self.clients[number].translation;
+                let Some(public) = translation.outbound(datagram.from, datagram.address, is_multicast) else {
+                    return false;
+                };
+                if std::mem::replace(&mut datagram.from, public) != public {
+                    self.checkers[0].client_sends(public, &datagram.packet);
+                }
+                true
+            }
+            (_, Party::Client(number)) => {
+                self.clients[number].translation.admits(client_address(number), datagram.from, datagram.address)
+            }
+            _ => true,
+        }
     }
 
     /// Makes a client end its session.

@@ -97,6 +97,7 @@ impl<S: StateMachine> World<S> {
         let host = self.host_mut(id);
         if let Some(running) = &mut host.running {
             running.node.handle_timeout(now);
+            running.node.probe_paths(now);
             self.drive_node(id);
         }
     }
@@ -191,6 +192,8 @@ impl<S: StateMachine> World<S> {
                         Work::Apply(committed) => Some((committed.index, committed.entry, committed.body.clone())),
                         Work::Answer { .. }
                         | Work::Epoch(_)
+                        | Work::AnswerAt(..)
+                        | Work::Forwarders(_)
                         | Work::Checkpoint
                         | Work::Snapshot(_)
                         | Work::Install(_)

@@ -108,7 +108,7 @@ impl<S: StateMachine> World<S> {
         if nodes.is_empty() {
             nodes = (1..=self.config.nodes).collect();
         }
-        let nodes = nodes.into_iter().map(request_address);
+        let nodes = nodes.into_iter().map(|id| self.requests_of(id));
         GatewayConfig {
             receivers: if self.config.unicast { nodes.clone().collect() } else { [GROUP].into() },
             nodes: nodes.collect(),
@@ -229,7 +229,7 @@ impl<S: StateMachine> World<S> {
                             let receiver = self.party(address);
                             // A gateway sends to all nodes, a router to one.
                             let to_all = matches!(receiver, Party::Node(_)) && self.config.router.is_none();
-                            let via = if to_all { Via::Group } else { Via::Unicast };
+                            let via = if to_all && self.config.unicast { Via::Group } else { Via::Unicast };
                             self.transmit(me, from, receiver, address, via, packet.clone());
                         }
                     }

@@ -74,7 +74,7 @@ impl<S: StateMachine> World<S> {
         let now = self.local_now(Party::Node(id));
         let hosts = self.config.hosts();
         let Some(Imposter { rng, .. }) = &mut self.imposter else { return };
-        if from == peer_address(id) || !matches!(sender, Party::Node(_) | Party::Aggregator(_)) {
+        if sender == Party::Node(id) || !matches!(sender, Party::Node(_) | Party::Aggregator(_)) {
             return;
         }
         let Some(running) = &mut self.hosts[usize::from(id - 1)].running else { return };
@@ -142,6 +142,8 @@ fn for_node(
             | Message::Members(_)
             | Message::Locate(_)
             | Message::Located(_)
+            | Message::Probe(_)
+            | Message::Probed(_)
     );
     let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
     let what = match rng.random_range(0..19) {
@@ -175,7 +177,8 @@ fn for_node(
         }
         7 if !matches!(message, Message::Members(_)) => {
             let other = peer_address(rng.random_range(1..=hosts));
-            at = if other == from || !is_node { STRANGER } else { other };
+            // A node that has moved may still be welcome at its first address.
+            at = if other == peer_address(sender.node().0) || !is_node { STRANGER } else { other };
             "the address of another node"
         }
         8 => {

@@ -27,7 +27,8 @@ impl<S: StateMachine> World<S> {
     /// See [`CommandError`].
     pub fn admit(&mut self, id: u16, promote: bool) -> Result<Option<MemberId>, CommandError> {
         let last = self.host(id).member.as_ref().map_or(Incarnation(0), |(me, _)| me.incarnation());
-        let admitted = self.command(|node, now| node.admit(now, NodeId(id), addresses(id), promote, last))?;
+        let at = self.addresses_of(id);
+        let admitted = self.command(|node, now| node.admit(now, NodeId(id), at, promote, last))?;
         let Some(me) = admitted else { return Ok(None) };
         if let Err(violation) = self.checkers[0].admitted(me) {
             self.report(violation);

@@ -19,6 +19,7 @@ mod host;
 mod imposter;
 mod members;
 mod moves;
+mod nat;
 mod neighbours;
 mod network;
 mod tally;
@@ -46,6 +47,7 @@ pub use config::WorldConfig;
 pub use disk::DiskConfig;
 pub use ends::ExitDetectionConfig;
 pub use event::Faults;
+pub use nat::Nat;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, KINDS, Traffic};
 
@@ -220,6 +222,7 @@ impl<S: StateMachine> World<S> {
                 completions: Vec::new(),
                 events: Vec::new(),
                 ignores_events: false,
+                translation: Default::default(),
             });
             world.drive_client(number);
         }

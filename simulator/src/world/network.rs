@@ -183,6 +183,7 @@ impl<S: StateMachine> World<S> {
     }
 
     fn cross(&mut self, departed: Option<Instant>, from: Party, mut datagram: Datagram) {
+        let passes_nat = self.translate(from, &mut datagram);
         let corrupt = self.network.config().corrupt;
         let mut how = Sent::default();
         let kind = datagram.what;
@@ -212,7 +213,7 @@ impl<S: StateMachine> World<S> {
         }
         let lost = lost && from != to;
         let has_left = matches!(to, Party::Node(id) if super::addresses::octets(address)[2] != self.host(id).moves);
-        if lost || ruled_out || has_left || self.blocked.contains(&(from, to)) {
+        if lost || ruled_out || has_left || !passes_nat || self.blocked.contains(&(from, to)) {
             self.lost += 1;
             self.traffic.lost(kind);
             if lost {

@@ -5,7 +5,7 @@ use crate::flight::Party;
 /// Names of all kinds of datagrams, as in [`crate::Flight::what`]: messages between clients and
 /// nodes first, then internal messages (protocol.md §4). A datagram that arrives with a flipped bit
 /// counts as garbage, whatever it looks like.
-pub const KINDS: [&str; 35] = [
+pub const KINDS: [&str; 36] = [
     "request",
     "response",
     "event",
@@ -39,6 +39,7 @@ pub const KINDS: [&str; 35] = [
     "state_hash",
     "locate",
     "located",
+    "probe",
     "fragment",
     "garbage",
 ];

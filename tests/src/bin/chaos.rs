@@ -16,7 +16,7 @@ use hovercraft_runtime::cluster::{Durability, FanOut};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use system_tests::chaos::run::{self, Plan};
 use system_tests::chaos::schedule::Kind;
-use system_tests::chaos::setup::{Overrides, Setup};
+use system_tests::chaos::setup::{Network, Overrides, Setup};
 use system_tests::chaos::{SKIPPED, lab};
 use system_tests::{program, signal};
 
@@ -54,6 +54,9 @@ struct Args {
     /// Fan-out: multicast or unicast.
     #[arg(long, value_parser = fan_out)]
     fan_out: Option<FanOut>,
+    /// The network between the hosts.
+    #[arg(long)]
+    network: Option<Network>,
     /// Whether clients use a gateway: true or false.
     #[arg(long)]
     gateway: Option<bool>,
@@ -201,8 +204,8 @@ fn inside(args: Args) -> io::Result<ExitCode> {
         signal_hook::flag::register_conditional_shutdown(number, 130, Arc::clone(&stop))?;
         signal_hook::flag::register(number, Arc::clone(&stop))?;
     }
-    let Args { seed, nodes, mode, fan_out, gateway, durability, clients, in_flight, .. } = args;
-    let setup = Setup::draw(seed, Overrides { nodes, mode, fan_out, gateway, durability, clients, in_flight });
+    let Args { seed, nodes, mode, fan_out, network, gateway, durability, clients, in_flight, .. } = args;
+    let setup = Setup::draw(seed, Overrides { nodes, mode, fan_out, network, gateway, durability, clients, in_flight });
     let always = !args.only.is_empty();
     let wanted = if always { args.only } else { Kind::ALL.to_vec() };
     let is_left = |kind: &Kind| !args.without.contains(kind) && kind.happens_to(&setup);

@@ -50,6 +50,7 @@ impl Chaos {
                 None => Some(FaultResult::Skipped),
             },
             Fault::Slow { target, delay, span } => self.add_delay(target, delay, span)?,
+            Fault::Move { target } => self.move_node(target)?,
             Fault::Transfer { to } => self.transfer(to)?,
             Fault::Replace { target, announced } => self.replace(target, announced)?,
             Fault::Snapshot => self.command(Kind::Snapshot, &["snapshot"], None)?,
@@ -128,6 +129,21 @@ impl Chaos {
             process.kill();
             process.not_before = not_before;
         }
+    }
+
+    fn move_node(&mut self, target: Target) -> io::Result<Option<FaultResult>> {
+        // A delay belongs to the interface.
+        let is_delayed = |id: u16| {
+            self.undo.iter().any(|(_, undo)| matches!(undo, Undo::RemoveDelay(host) if *host == Host::Node(id)))
+        };
+        let Some(id) = self.resolve(target).filter(|id| !is_delayed(*id)) else {
+            return Ok(Some(FaultResult::Skipped));
+        };
+        self.report.leaders.expect(self.clock.now());
+        let ip = self.lab.move_host(Host::Node(id))?;
+        self.note(&format!("n{id} has moved to {ip}"));
+        self.options.nodes.iter_mut().filter(|(node, _)| node.0 == id).for_each(|(_, at)| at.set_ip(ip));
+        Ok(Some(FaultResult::Done))
     }
 
     fn kill_all(&mut self, down: Duration) -> Option<FaultResult> {

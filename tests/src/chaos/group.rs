@@ -61,7 +61,7 @@ impl Group {
     /// If the configuration cannot be written.
     pub fn new(setup: &Setup, config: &ClusterConfig, program: &Path, directory: &Path) -> io::Result<Self> {
         let path = directory.join("cluster.toml");
-        fs::write(&path, config.to_toml())?;
+        fs::write(&path, setup.with_names(config))?;
         let node = |id| Node {
             id,
             process: Process::new(Host::Node(id), directory),

@@ -1,19 +1,24 @@
 //! Network namespaces: one that encloses the whole run, and in it one per host, connected by a
 //! bridge.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use super::links;
-use super::setup::{Host, INTERFACE, OPERATOR, address};
+use super::setup::{Host, INTERFACE, Network, OPERATOR, address};
 
 /// Required tools, with the Debian packages that provide them.
 const TOOLS: [(&str, &str); 4] =
     [("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux"), ("nsenter", "util-linux")];
+
+/// File with the present addresses of the names `HOST.test`. It replaces /etc/hosts.
+pub const HOSTS: &str = "/run/hosts";
 
 /// Short script that succeeds only if the namespaces permit all that a run needs.
 const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link add trial0 type bridge && ip netns add trial \
@@ -77,6 +82,9 @@ impl Delays {
 pub struct Lab {
     /// Mechanism for delays that this kernel provides.
     pub delays: Delays,
+    network: Network,
+    /// Present address of each host.
+    addresses: BTreeMap<Host, Ipv4Addr>,
 }
 
 impl Lab {
@@ -84,22 +92,28 @@ impl Lab {
     ///
     /// # Errors
     /// If a command fails.
-    pub fn new(hosts: &[Host]) -> io::Result<Self> {
+    pub fn new(hosts: &[Host], network: Network) -> io::Result<Self> {
         sh("mount -t tmpfs tmpfs /run && mkdir -p /run/netns && ip link set lo up")?;
         // The operator's clients find the interface by its name.
         sh(&format!(
-            "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/24 dev {INTERFACE} && ip link set {INTERFACE} up"
+            "ip link add {INTERFACE} type bridge mcast_snooping 0 && ip addr add {OPERATOR}/16 dev {INTERFACE} && ip link set {INTERFACE} up"
         ))?;
+        let addresses = hosts.iter().map(|host| (*host, address(*host))).collect();
+        let mut lab = Self { delays: Delays::None, network, addresses };
+        // A bridge takes the lowest hardware address of its ports unless it has one of its own.
+        sh(&format!(
+            "ip link set {INTERFACE} address 02:00:00:00:00:01 && touch {HOSTS} && mount --bind {HOSTS} /etc/hosts"
+        ))?;
+        lab.write_names()?;
         for host in hosts {
-            let (name, at) = (host.name(), address(*host));
-            sh(&format!(
-                "ip netns add {name} && ip link add v-{name} type veth peer name {INTERFACE} netns {name} \
-                 && ip link set v-{name} master {INTERFACE} up && ip -n {name} link set lo up \
-                 && ip -n {name} addr add {at}/24 dev {INTERFACE} && ip -n {name} link set {INTERFACE} up \
-                 && ip -n {name} route add 224.0.0.0/4 dev {INTERFACE}"
-            ))?;
+            add_namespace(&host.name())?;
+            if (network, *host) == (Network::Nat, Host::Clients) {
+                // Behind a symmetric NAT, answers to requests through a gateway cannot arrive.
+                lab.add_nat(if hosts.contains(&Host::Gateway) { "" } else { "fully-random" })?;
+            } else {
+                lab.plug(&host.name(), address(*host))?;
+            }
         }
-        let mut lab = Self { delays: Delays::None };
         for delays in [Delays::Netem, Delays::Slow] {
             lab.delays = delays;
             if lab.add_delay(hosts[0], Duration::from_millis(1)).is_ok() {
@@ -109,6 +123,62 @@ impl Lab {
         }
         lab.delays = Delays::None;
         Ok(lab)
+    }
+
+    /// Connects a namespace to the bridge. It also gets the IPv6 address fd77::N, where N is the last byte of `at`.
+    fn plug(&self, name: &str, at: Ipv4Addr) -> io::Result<()> {
+        let number = at.octets()[3];
+        sh(&match self.network {
+            Network::Vxlan => format!(
+                "ip link add u-{name} up type veth peer name under netns {name} \
+                 && ip addr add 10.78.{number}.1/24 dev u-{name} \
+                 && ip -n {name} addr add 10.78.{number}.2/24 dev under && ip -n {name} link set under up \
+                 && ip link add v-{name} type vxlan id {number} dstport 4789 remote 10.78.{number}.2 dev u-{name} \
+                 && ip -n {name} link add {INTERFACE} type vxlan id {number} dstport 4789 remote 10.78.{number}.1 dev under"
+            ),
+            _ => format!("ip link add v-{name} type veth peer name {INTERFACE} netns {name}"),
+        })?;
+        let flood = if self.network == Network::NoMulticast { "off" } else { "on" };
+        sh(&format!(
+            "ip link set v-{name} master {INTERFACE} up && bridge link set dev v-{name} mcast_flood {flood} \
+             && ip -n {name} addr add {at}/16 dev {INTERFACE} && ip -n {name} link set {INTERFACE} up \
+             && (ip -n {name} addr add fd77::{number}/64 dev {INTERFACE} nodad || true)"
+        ))
+    }
+
+    /// Puts the clients behind a router that has their address.
+    fn add_nat(&self, flags: &str) -> io::Result<()> {
+        add_namespace("nat")?;
+        self.plug("nat", address(Host::Clients))?;
+        sh(&format!(
+            "ip -n nat link add inside up type veth peer name {INTERFACE} netns clients \
+             && ip -n nat addr add 192.168.77.1/24 dev inside && ip -n clients addr add 192.168.77.2/24 dev {INTERFACE} \
+             && ip -n clients link set {INTERFACE} up && ip -n clients route add default via 192.168.77.1 \
+             && ip netns exec nat sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward' \
+             && ip netns exec nat nft 'add table ip nat; \
+                add chain ip nat own {{ type filter hook input priority 0; policy drop; }}; \
+                add chain ip nat out {{ type nat hook postrouting priority 100; }}; add rule ip nat out masquerade {flags}'"
+        ))
+    }
+
+    /// Deletes the interface of a host, and creates one with another address. Returns that address.
+    ///
+    /// # Errors
+    /// If a command fails.
+    pub fn move_host(&mut self, host: Host) -> io::Result<Ipv4Addr> {
+        let (name, [a, b, moves, d]) = (host.name(), self.addresses[&host].octets());
+        let at = Ipv4Addr::new(a, b, moves.wrapping_add(1), d);
+        sh(&format!("ip link del {}-{name}", if self.network == Network::Vxlan { "u" } else { "v" }))?;
+        self.plug(&name, at)?;
+        self.addresses.insert(host, at);
+        self.write_names()?;
+        Ok(at)
+    }
+
+    /// Overwrites the file with as many bytes, so that no reader finds it empty.
+    fn write_names(&self) -> io::Result<()> {
+        let lines = self.addresses.iter().map(|(host, at)| format!("{at:<15} {}.test\n", host.name()));
+        File::options().write(true).open(HOSTS)?.write_all(lines.collect::<String>().as_bytes())
     }
 
     /// Returns the command prefix that runs a program on this host.
@@ -176,7 +246,15 @@ fn path(host: Host) -> String {
     format!("/run/netns/{}", host.name())
 }
 
-fn sh(script: &str) -> io::Result<()> {
+fn add_namespace(name: &str) -> io::Result<()> {
+    sh(&format!("ip netns add {name} && ip -n {name} link set lo up"))
+}
+
+/// Runs a shell script.
+///
+/// # Errors
+/// The script and its error output.
+pub fn sh(script: &str) -> io::Result<()> {
     let mut command = Command::new("sh");
     command.args(["-c", script]);
     finish(command, b"").map_err(|error| io::Error::other(format!("{script}: {error}")))

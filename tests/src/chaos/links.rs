@@ -1,7 +1,8 @@
 //! Datagram loss between hosts, as nftables rules.
 //!
 //! Every rule drops datagrams that *arrive* at a host, selected by their sender. So both directions
-//! of a link are independent, and so are multicast and unicast.
+//! of a link are independent, and so are multicast and unicast. The third byte of an address is ignored,
+//! so a rule follows a host that moves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -80,7 +81,7 @@ impl Links {
                 let (is, counter) = if *cast == Cast::Multicast { ("", "multicast") } else { (" !=", "unicast") };
                 _ = write!(
                     script,
-                    "add rule ip chaos arriving ip saddr {} ip daddr{is} 224.0.0.0/4",
+                    "add rule ip chaos arriving ip saddr & 255.255.0.255 == {} ip daddr{is} 224.0.0.0/4",
                     address(rule.from)
                 );
                 if rule.percent < 100 {
@@ -148,10 +149,13 @@ mod tests {
                 .map(str::to_owned)
                 .collect()
         };
-        assert_eq!(rules(Host::Node(2)), ["ip saddr 10.77.0.1 ip daddr 224.0.0.0/4 counter name multicast drop"]);
-        let seven = "ip saddr 10.77.0.100 ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop";
+        assert_eq!(
+            rules(Host::Node(2)),
+            ["ip saddr & 255.255.0.255 == 10.77.0.1 ip daddr 224.0.0.0/4 counter name multicast drop"]
+        );
+        let seven = "ip saddr & 255.255.0.255 == 10.77.0.100 ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop";
         assert_eq!(rules(Host::Node(3)), [seven]);
-        let all = ["", " !="].map(|is| format!("ip saddr 10.77.0.2 ip daddr{is} 224.0.0.0/4"));
+        let all = ["", " !="].map(|is| format!("ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr{is} 224.0.0.0/4"));
         assert!(rules(Host::Clients).iter().zip(all).all(|(rule, begin)| rule.starts_with(&begin)));
         assert_eq!(rules(Host::Clients).len(), 2);
         assert_eq!(rules(Host::Node(1)), [""; 0]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{ClientOptions, Operator};
+use hovercraft_runtime::cluster::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use r2p2::Instant;
 use r2p2_udp::Clock;
@@ -100,10 +101,10 @@ pub(super) struct Chaos {
 impl Chaos {
     fn begin(plan: Plan) -> io::Result<Self> {
         let clock = Clock::new();
-        let lab = Lab::new(&plan.setup.hosts())?;
+        let lab = Lab::new(&plan.setup.hosts(), plan.setup.network)?;
         let config = plan.setup.config(&plan.directory);
         create_cluster(&plan.directory.join(KEY_NAME)).map_err(io::Error::other)?;
-        let options = config.client_options();
+        let options = ClusterConfig::parse(&plan.setup.with_names(&config)).map_err(io::Error::other)?.client_options();
         let mut report = Report::new(plan.setup.clone());
         report.delays = lab.delays.name();
         let mut chaos = Self {

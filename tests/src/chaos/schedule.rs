@@ -31,6 +31,7 @@ pub enum Kind {
     Loss,
     Partition,
     Slow,
+    Move,
     Transfer,
     Replace,
     Snapshot,
@@ -40,7 +41,7 @@ pub enum Kind {
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 15] = [
         Self::Kill,
         Self::KillAll,
         Self::Restart,
@@ -50,6 +51,7 @@ impl Kind {
         Self::Loss,
         Self::Partition,
         Self::Slow,
+        Self::Move,
         Self::Transfer,
         Self::Replace,
         Self::Snapshot,
@@ -69,6 +71,7 @@ impl Kind {
             Self::Loss => "loss",
             Self::Partition => "partition",
             Self::Slow => "slow",
+            Self::Move => "move",
             Self::Transfer => "transfer",
             Self::Replace => "replace",
             Self::Snapshot => "snapshot",
@@ -99,7 +102,7 @@ impl Kind {
     fn every_ms(self) -> (u64, u64) {
         match self {
             Self::KillAll | Self::Replace => (6_000, 12_000),
-            Self::Wipe | Self::Restart | Self::Hog => (3_000, 8_000),
+            Self::Wipe | Self::Restart | Self::Move | Self::Hog => (3_000, 8_000),
             Self::Kill | Self::Pause | Self::Loss | Self::Partition | Self::Slow | Self::Aggregator | Self::Gateway => {
                 (800, 4_000)
             }
@@ -206,6 +209,11 @@ pub enum Fault {
         /// Duration.
         span: Duration,
     },
+    /// A running node gets a new interface with another address, and its name follows.
+    Move {
+        /// Affected node.
+        target: Target,
+    },
     /// Leader transfer.
     Transfer {
         /// The new leader; `None` leaves the choice to the cluster.
@@ -265,7 +273,9 @@ impl Fault {
             Self::Kill { down, .. } | Self::KillAll { down } | Self::Wipe { down, .. } => Some(down),
             Self::Pause { span, .. } => Some(span).filter(|span| *span > PAUSE_SURVIVED),
             Self::Cut { span, .. } => Some(span),
-            Self::Restart { .. } | Self::Transfer { .. } | Self::Replace { .. } => Some(Duration::ZERO),
+            Self::Restart { .. } | Self::Move { .. } | Self::Transfer { .. } | Self::Replace { .. } => {
+                Some(Duration::ZERO)
+            }
             Self::Hog { .. } | Self::Slow { .. } | Self::Snapshot | Self::Role { .. } => None,
         }
     }
@@ -313,6 +323,7 @@ fn draw(kind: Kind, rng: &mut SmallRng) -> Fault {
     match kind {
         Kind::Kill => Fault::Kill { target: target(rng), down: between(rng, 50, 3_000) },
         Kind::KillAll => Fault::KillAll { down: between(rng, 50, 1_500) },
+        Kind::Move => Fault::Move { target: target(rng) },
         Kind::Restart => Fault::Restart { target: target(rng) },
         Kind::Wipe => Fault::Wipe { target: target(rng), down: between(rng, 50, 2_000) },
         // Half of the pauses are short: about one election timeout at most.

@@ -22,6 +22,19 @@ const PORT: u16 = 7400;
 /// Name of the interface in every namespace, and of the bridge where the operator is.
 pub const INTERFACE: &str = "eth0";
 
+/// The network between the hosts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Network {
+    /// A bridge that carries multicast.
+    Bridge,
+    /// A bridge that drops multicast.
+    NoMulticast,
+    /// A bridge, and the clients in another network behind a router with NAT.
+    Nat,
+    /// VXLAN tunnels to a bridge, with an MTU of 1450 bytes.
+    Vxlan,
+}
+
 /// A cluster and its load.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Setup {
@@ -33,6 +46,8 @@ pub struct Setup {
     pub mode: Mode,
     /// IP multicast, or one copy per receiver.
     pub fan_out: FanOut,
+    /// The network between the hosts.
+    pub network: Network,
     /// Whether clients use a gateway.
     pub gateway: bool,
     /// Durability of acknowledged writes, which also limits how many nodes may be killed.
@@ -59,6 +74,7 @@ pub struct Overrides {
     pub nodes: Option<u16>,
     pub mode: Option<Mode>,
     pub fan_out: Option<FanOut>,
+    pub network: Option<Network>,
     pub gateway: Option<bool>,
     pub durability: Option<Durability>,
     pub clients: Option<u64>,
@@ -77,6 +93,10 @@ impl Setup {
                 [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::HovercraftPlusPlus, Mode::Raft][one_of("mode", 4)],
             ),
             fan_out: overrides.fan_out.unwrap_or([FanOut::Auto, FanOut::Unicast][one_of("fan-out", 2)]),
+            network: overrides.network.unwrap_or(
+                [Network::Bridge, Network::Bridge, Network::NoMulticast, Network::Nat, Network::Vxlan]
+                    [one_of("network", 5)],
+            ),
             gateway: overrides.gateway.unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
             durability: overrides
                 .durability
@@ -144,10 +164,18 @@ impl Setup {
         config
     }
 
+    /// The text of a configuration, with the names of the nodes in place of their first addresses.
+    pub fn with_names(&self, config: &ClusterConfig) -> String {
+        let name = |text: String, host| {
+            text.replace(&format!("\"{}:", address(host)), &format!("\"{}.test:", Host::name(host)))
+        };
+        self.ids().map(Host::Node).fold(config.to_toml(), name)
+    }
+
     fn entry(&self, id: u16) -> NodeEntry {
         let at = |port| Address::new(address(Host::Node(id)), port);
         NodeEntry {
-            listen: None,
+            listen: Some(Address::v4(Ipv4Addr::UNSPECIFIED, 0)),
             id,
             incarnation: 1,
             join: self.is_spare(id),
@@ -169,13 +197,14 @@ impl std::fmt::Display for Setup {
         };
         write!(
             f,
-            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, durability {}, log of {} entries, \
+            "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network {:?}, durability {}, log of {} entries, \
              snapshots every {} entries; {} clients with {} operations in flight each{}",
             self.seed,
             self.nodes,
             if self.two_threads { "two threads" } else { "one thread" },
             self.mode.name(),
             if self.gateway { " through a gateway" } else { "" },
+            self.network,
             self.durability.name(),
             self.log_entries,
             self.snapshot_entries,
@@ -211,7 +240,7 @@ impl Host {
     }
 }
 
-/// IP address of a host.
+/// First IP address of a host. A host that moves changes the third byte.
 pub fn address(host: Host) -> Ipv4Addr {
     match host {
         Host::Node(id) => Ipv4Addr::new(10, 77, 0, u8::try_from(id).expect("node ids are below 256")),

@@ -12,13 +12,13 @@ use system_tests::{Scratch, program, signal, until};
 #[test]
 fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
     let cluster = ["--durability", "memory", "--fan-out", "multicast", "--mode", "hovercraft++", "--gateway", "true"];
-    let faults = ["--seed", "2", "--only", "kill,pause,loss,aggregator,gateway"];
+    let faults = ["--seed", "2", "--network", "vxlan", "--only", "kill,pause,loss,move,aggregator,gateway"];
     short_run(&[&faults[..], &cluster[..]].concat());
 }
 
 #[test]
 fn short_run_on_disk_with_unicast() {
-    short_run(&["--seed", "3", "--durability", "os", "--fan-out", "unicast", "--mode", "raft"]);
+    short_run(&["--seed", "3", "--network", "nat", "--durability", "os", "--fan-out", "unicast", "--mode", "raft"]);
 }
 
 fn short_run(arguments: &[&str]) {

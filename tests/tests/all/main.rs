@@ -15,6 +15,7 @@ mod locks;
 mod members;
 mod metrics;
 mod mutated_files;
+mod networks;
 mod old_copies;
 mod operating;
 mod pauses;

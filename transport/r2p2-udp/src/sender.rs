@@ -1,6 +1,7 @@
 //! Transmission, from the datapath's own thread and from others.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,6 +36,17 @@ impl Sender {
         let result = transmit_all(batch, &mut Kernel { sender: self, give_up: None });
         batch.clear();
         result
+    }
+
+    /// Sets the source of all datagrams of a socket that is bound to all addresses. It must be an address of
+    /// this host. With `None` the routes choose.
+    ///
+    /// # Panics
+    /// If the socket does not belong to the datapath.
+    pub fn set_source(&self, socket: SocketId, source: Option<IpAddr>) {
+        if let Ok(mut present) = self.sockets[socket.0].source.lock() {
+            *present = source;
+        }
     }
 
     /// Returns the counters of one socket.
@@ -215,7 +227,9 @@ impl Backend for Kernel<'_> {
     }
 
     fn send(&mut self, socket: SocketId, runs: &Runs<'_>) -> io::Result<usize> {
-        sys::send(self.sender.sockets[socket.0].fd(), runs)
+        let socket = &self.sender.sockets[socket.0];
+        let source = socket.source.lock().ok().and_then(|source| *source);
+        sys::send(socket.fd(), runs, source)
     }
 
     fn wait_writable(&mut self, socket: SocketId) -> bool {

@@ -1,7 +1,7 @@
 //! One socket of a datapath, with its options, counters and buffers.
 
 use std::io;
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -110,6 +110,8 @@ pub(super) struct Socket {
     coalesces: bool,
     /// Datagrams that the system refuses to send.
     pub refusals: Mutex<Recurring>,
+    /// Source of sent datagrams, if the routes must not choose it.
+    pub source: Mutex<Option<IpAddr>>,
 }
 
 impl Socket {
@@ -131,7 +133,17 @@ impl Socket {
         let coalesces = runs && sys::receive_runs(socket.as_fd()).is_ok();
         let segment_max = AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 });
         let (counters, refusals) = (Counters::default(), Mutex::default());
-        Ok(Self { socket, local, datagram_max, buffers, counters, segment_max, coalesces, refusals })
+        Ok(Self {
+            socket,
+            local,
+            datagram_max,
+            buffers,
+            counters,
+            segment_max,
+            coalesces,
+            refusals,
+            source: Mutex::default(),
+        })
     }
 
     pub(super) fn segment_max(&self) -> usize {

@@ -96,11 +96,12 @@ pub(super) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 }
 
 /// Sends runs in order without blocking, and returns how many the kernel accepted. Fails if it did
-/// not accept the first.
-pub(super) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>) -> io::Result<usize> {
+/// not accept the first. `source` replaces the choice of the routes, for receivers of its family.
+pub(super) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; WINDOW];
+    let mut sourced = [const { MaybeUninit::<Sourced>::uninit() }; WINDOW];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; WINDOW];
     let mut count = 0;
     let mut unused = &mut parts[..];
@@ -114,7 +115,14 @@ pub(super) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>) -> io::Result<usize> {
         let first = run.first();
         let name = names[i].write(address_to_kernel(first.to));
         let control = (run.len() > 1).then(|| &mut *controls[i].write(Control::cut_every(first.packet.len())));
-        messages[i].write(message(name, own.as_mut_ptr().cast(), run.len(), control));
+        let message = messages[i].write(message(name, own.as_mut_ptr().cast(), run.len(), control));
+        if let Some(source) = source.filter(|source| source.is_ipv4() == first.to.ip().is_ipv4()) {
+            // A length of 0 asks for no cuts.
+            let cut = Control::cut_every(if run.len() > 1 { first.packet.len() } else { 0 });
+            let both = sourced[i].write(Sourced::new(cut, source));
+            message.msg_hdr.msg_controllen = size_of::<Sourced>() as _;
+            message.msg_hdr.msg_control = std::ptr::from_mut(both).cast();
+        }
         count = i + 1;
     }
     if count == 0 {
@@ -352,20 +360,20 @@ fn set_int(fd: BorrowedFd<'_>, level: c_int, option: c_int, value: c_int) -> io:
     Ok(())
 }
 
-/// Control message with the length of the datagrams in a run. No other kind is used.
+/// Control message with the length of the datagrams in a run.
 #[repr(C)]
 struct Control {
     header: cmsghdr,
     /// The value follows the header directly, whose size is a multiple of every integer's
-    /// alignment. It has eight bytes because the kernel rounds up to eight.
-    value: [u8; 8],
+    /// alignment. It has one word because the kernel rounds up to that.
+    value: [u8; size_of::<usize>()],
 }
 
 impl Control {
     fn new() -> Self {
         // SAFETY: zeros are valid values for the integers in the header. It has private padding on
         // some targets, so it cannot be written as a literal.
-        Self { header: unsafe { MaybeUninit::zeroed().assume_init() }, value: [0; 8] }
+        Self { header: unsafe { MaybeUninit::zeroed().assume_init() }, value: Default::default() }
     }
 
     /// Returns a request to split a buffer into datagrams of `segment` bytes.
@@ -385,6 +393,35 @@ impl Control {
         let says = len >= size_of::<cmsghdr>() + size_of::<c_int>()
             && (header.cmsg_level, header.cmsg_type) == (libc::SOL_UDP, libc::UDP_GRO);
         NonZeroUsize::new(usize::try_from(c_int::from_ne_bytes([*a, *b, *c, *d])).ok()?).filter(|_| says)
+    }
+}
+
+/// A [`Control`], followed by a control message with the source address. The unused rest is shorter than a
+/// header, so the kernel ignores it.
+#[repr(C)]
+struct Sourced {
+    cut: Control,
+    header: cmsghdr,
+    value: [u8; 20],
+}
+
+impl Sourced {
+    fn new(cut: Control, source: IpAddr) -> Self {
+        let (mut header, mut value) = (Control::new().header, [0; 20]);
+        let len = match source {
+            IpAddr::V4(ip) => {
+                (header.cmsg_level, header.cmsg_type) = (libc::IPPROTO_IP, libc::IP_PKTINFO);
+                value[offset_of!(libc::in_pktinfo, ipi_spec_dst)..][..4].copy_from_slice(&ip.octets());
+                size_of::<libc::in_pktinfo>()
+            }
+            IpAddr::V6(ip) => {
+                (header.cmsg_level, header.cmsg_type) = (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO);
+                value[..16].copy_from_slice(&ip.octets());
+                size_of::<libc::in6_pktinfo>()
+            }
+        };
+        header.cmsg_len = (size_of::<cmsghdr>() + len) as _;
+        Self { cut, header, value }
     }
 }
 

@@ -66,7 +66,7 @@ impl Arming {
     /// there is one.
     pub(super) fn new(id: u64, envelope: &Envelope, arm: &Arm, multicast: Option<Address>) -> Self {
         let each = |members: &mut dyn Iterator<Item = &ArmMember>| To::Each(members.map(|of| of.address).collect());
-        let (to, others) = match multicast {
+        let (to, others) = match multicast.filter(|_| !arm.unicast) {
             Some(address) => (To::One(address), None),
             None => {
                 let others = each(&mut arm.members.iter().filter(|member| member.id != envelope.from));

@@ -73,6 +73,8 @@ r2p2::counters! {
 
     /// Groups whose leader uses this aggregator.
     armed_groups,
+    /// Armed groups whose members get copies instead of multicast.
+    groups_without_multicast,
 }
 
 impl Counters {

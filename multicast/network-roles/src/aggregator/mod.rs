@@ -360,7 +360,11 @@ impl Role for Aggregator {
     }
 
     fn gauges(&self) -> Vec<(String, u64)> {
-        let gauges = Gauges { armed_groups: self.armed.iter().flatten().count() as u64 };
+        let gauges = Gauges {
+            armed_groups: self.armed.iter().flatten().count() as u64,
+            groups_without_multicast: self.armed.iter().flatten().filter(|arming| arming.others.is_some()).count()
+                as u64,
+        };
         gauges.iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
 }

@@ -416,7 +416,7 @@ impl Harness {
     fn send_arm(&mut self, leader: u16, term: u64, request: u64, change: impl FnOnce(&mut Vec<ArmMember>)) {
         let mut members = (1..=self.nodes).map(armed_member).collect();
         change(&mut members);
-        let arm = Arm { request, epoch: EPOCH, first: FIRST, members };
+        let arm = Arm { request, epoch: EPOCH, first: FIRST, unicast: false, members };
         self.receive(address(leader), &Envelope { term, ..envelope(leader) }, kind::ARM, |to| arm.emit(to));
     }
 

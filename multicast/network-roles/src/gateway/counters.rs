@@ -56,4 +56,6 @@ r2p2::counters! {
     remembered_operations,
     /// Epoch of the membership that the gateway knows.
     membership_epoch,
+    /// Nodes that get copies, because multicast does not reach them.
+    nodes_without_multicast,
 }

@@ -5,15 +5,18 @@
 //! ignored, because a node that lags behind reports members that have left. It is accepted only if
 //! the later epoch was not confirmed for [`SILENCE`]: then the group has ended, and a new one uses
 //! its addresses. A report of another cluster counts like one with an earlier epoch.
+//!
+//! After the same silence a node at an unknown address is heard too, because all nodes may have moved.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use r2p2::wire::Nodes;
+use r2p2::wire::{NodeAddresses, Nodes};
 use r2p2::{Address, Instant};
 
 use super::GatewayConfig;
+use super::reach::Reach;
 
 /// Limit on the known addresses beyond those of the configuration. Beyond it the address reported
 /// first is forgotten.
@@ -30,6 +33,12 @@ pub(super) struct Directory {
     learnt: VecDeque<Address>,
     /// Destinations of requests to all nodes.
     receivers: Arc<[Address]>,
+    /// The multicast address among them.
+    multicast: Option<Address>,
+    /// The members of the latest report.
+    members: Vec<NodeAddresses>,
+    /// How multicast reaches each of them.
+    reach: BTreeMap<Address, Reach>,
     /// Id of the cluster; 0 while it is not known.
     cluster: u64,
     epoch: u64,
@@ -57,6 +66,9 @@ impl Directory {
             configured: config.nodes.clone(),
             learnt: VecDeque::new(),
             receivers: config.receivers.clone(),
+            multicast: config.receivers.iter().copied().find(|at| at.ip().is_multicast()),
+            members: Vec::new(),
+            reach: BTreeMap::new(),
             cluster: 0,
             epoch: 0,
             confirmed: Instant::ZERO,
@@ -81,6 +93,42 @@ impl Directory {
         self.configured.contains(&address) || self.learnt.contains(&address)
     }
 
+    /// Returns whether to believe a report from an unknown address.
+    pub(super) fn has_moved(&self, now: Instant, from: Address, nodes: &Nodes) -> bool {
+        now.since(self.confirmed) >= SILENCE
+            && nodes.cluster != 0
+            && self.serves(nodes.cluster)
+            && nodes.nodes.iter().any(|node| node.requests == from)
+    }
+
+    /// Compares the packets that a node has received by multicast with those that were sent.
+    pub(super) fn compare(&mut self, node: Address, received: u64, sent: u64) {
+        if self.multicast.is_none() || !self.members.iter().any(|member| member.requests == node) {
+            return;
+        }
+        let reach = self.reach.entry(node).or_default();
+        if reach.report(received, sent) {
+            if reach.needs_copies {
+                tracing::warn!(%node, "multicast of the gateway does not reach a node, which gets copies instead");
+            } else {
+                tracing::info!(%node, "multicast of the gateway reaches a node again");
+            }
+            self.choose_receivers();
+        }
+    }
+
+    /// Returns the nodes that get copies, because multicast does not reach them.
+    pub(super) fn unreached(&self) -> impl Iterator<Item = Address> {
+        self.reach.iter().filter(|(_, reach)| reach.needs_copies).map(|(at, _)| *at)
+    }
+
+    fn choose_receivers(&mut self) {
+        self.receivers = match self.multicast {
+            Some(group) => std::iter::once(group).chain(self.unreached()).collect(),
+            None => self.members.iter().map(|node| node.group_requests).collect(),
+        };
+    }
+
     /// Processes a report of the members from a known address.
     pub(super) fn update(&mut self, now: Instant, nodes: &Nodes) -> Update {
         let is_other = self.cluster != 0 && nodes.cluster != 0 && nodes.cluster != self.cluster;
@@ -91,7 +139,7 @@ impl Directory {
         if nodes.cluster != 0 {
             self.cluster = nodes.cluster;
         }
-        if nodes.epoch == self.epoch && !is_other {
+        if nodes.epoch == self.epoch && !is_other && nodes.nodes == self.members {
             return Update::Unchanged;
         }
         self.epoch = nodes.epoch;
@@ -99,10 +147,9 @@ impl Directory {
             self.learnt.retain(|known| *known != node);
             self.learnt.push_back(node);
         }
-        // A multicast address does not depend on the members.
-        if !self.receivers.iter().all(|receiver| receiver.ip().is_multicast()) {
-            self.receivers = nodes.nodes.iter().map(|node| node.group_requests).collect();
-        }
+        self.members.clone_from(&nodes.nodes);
+        self.reach.retain(|at, _| nodes.nodes.iter().any(|node| node.requests == *at));
+        self.choose_receivers();
         let excess = self.learnt.len().saturating_sub(LEARNT_MAX);
         Update::Changed { forgotten: self.learnt.drain(..excess).collect() }
     }
@@ -112,8 +159,6 @@ impl Directory {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use r2p2::wire::NodeAddresses;
-
     use super::*;
 
     fn at(node: u8, port: u16) -> Address {
@@ -122,7 +167,7 @@ mod tests {
 
     fn named(epoch: u64, nodes: impl IntoIterator<Item = u8>) -> Nodes {
         let node = |node| NodeAddresses { requests: at(node, 1), group_requests: at(node, 2) };
-        Nodes { cluster: 0, epoch, nodes: nodes.into_iter().map(node).collect() }
+        Nodes { cluster: 0, epoch, shared: 0, nodes: nodes.into_iter().map(node).collect() }
     }
 
     fn directory(receivers: &[Address]) -> Directory {

@@ -37,6 +37,7 @@ mod config;
 mod counters;
 mod directory;
 mod pace;
+mod reach;
 
 #[cfg(test)]
 mod tests;
@@ -214,6 +215,7 @@ impl Role for Gateway {
             in_flight_requests_limit: self.limit() as u64,
             remembered_operations: self.admitted.len() as u64,
             membership_epoch: self.epoch(),
+            nodes_without_multicast: self.directory.unreached().count() as u64,
         };
         gauges.iter().map(|(name, value)| (name.to_owned(), value)).collect()
     }
@@ -308,13 +310,18 @@ impl Gateway {
     }
 
     fn handle_feedback(&mut self, now: Instant, from: Address, packet: &Packet<&[u8]>) {
-        if !self.directory.is_node(from) && !mutated!(GatewayBelievesStrangers) {
+        let nodes = Nodes::of(packet);
+        let has_moved = matches!(&nodes, Ok(Some(nodes)) if self.directory.has_moved(now, from, nodes));
+        if !self.directory.is_node(from) && !has_moved && !mutated!(GatewayBelievesStrangers) {
             self.counters.feedback_ignored_unknown_sender += 1;
             return;
         }
-        match Nodes::of(packet) {
+        match nodes {
             Ok(None) => {}
-            Ok(Some(nodes)) => return self.update_nodes(now, &nodes),
+            Ok(Some(nodes)) => {
+                self.update_nodes(now, &nodes);
+                return self.directory.compare(from, nodes.shared, self.counters.packets_forwarded);
+            }
             Err(error) => return self.reject(error),
         }
         let Self { shares, credits, admitted, pace, .. } = self;

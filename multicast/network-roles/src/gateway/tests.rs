@@ -285,7 +285,7 @@ fn the_gateway_follows_changes_of_the_members() {
     let mut gateway = Gateway::new(GatewayConfig { receivers: [NODE, OTHER_NODE].into(), ..config() }, 1);
     let named = |epoch, nodes: &[Address]| {
         let node = |at: &Address| NodeAddresses { requests: *at, group_requests: *at };
-        write_nodes(0, epoch, nodes.iter().map(node))
+        write_nodes(0, epoch, 0, nodes.iter().map(node))
     };
     let receivers = |gateway: &mut Gateway, rid| {
         gateway.handle_packet(at(0), client(1), &request(rid, session(1, rid.into()), 10)[0]);

@@ -19,6 +19,8 @@ pub struct Arm {
     pub epoch: u64,
     /// Index of the first entry of the term. The aggregator never announces a lower index.
     pub first: LogIndex,
+    /// Whether the aggregator must send copies, because multicast does not work.
+    pub unicast: bool,
     /// All members, including the leader.
     pub members: Vec<ArmMember>,
 }
@@ -86,6 +88,7 @@ impl Arm {
         for number in [self.request, self.epoch, self.first] {
             to.u64(number);
         }
+        to.u8(self.unicast.into());
         to.u32(self.members.len() as u32);
         for member in &self.members {
             to.u16(member.id.node().0);
@@ -106,6 +109,7 @@ impl Arm {
         if first == 0 {
             return Err(MessageError::BadValue("first index of the term"));
         }
+        let unicast = from.bool()?;
         let count = count(from, ARM_MEMBER_LEN)?;
         let mut members: Vec<ArmMember> = Vec::with_capacity(count);
         for _ in 0..count {
@@ -126,7 +130,7 @@ impl Arm {
             }
             members.push(ArmMember { id, voter, boot_id, address });
         }
-        Ok(Self { request, epoch, first, members })
+        Ok(Self { request, epoch, first, unicast, members })
     }
 }
 

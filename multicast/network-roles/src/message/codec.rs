@@ -167,6 +167,15 @@ impl<'a> Reader<'a> {
         Ok(u128::from_be_bytes(self.array()?))
     }
 
+    /// Reads a length of two bytes and as many zeros. Returns the length.
+    ///
+    /// # Errors
+    /// [`MessageError::BadValue`] for other bytes. See also [`slice`](Self::slice).
+    pub fn padding(&mut self) -> Result<u16, MessageError> {
+        let len = self.u16()?;
+        self.slice(len.into())?.iter().all(|byte| *byte == 0).then_some(len).ok_or(MessageError::BadValue("padding"))
+    }
+
     /// Reads a term or an index, which must be less than [`NUMBER_MAX`].
     ///
     /// # Errors

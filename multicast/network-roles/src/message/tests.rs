@@ -54,7 +54,7 @@ fn an_acknowledgement_with_an_arm_id_has_no_other_purpose() {
 fn member_count_at_the_limit_and_one_past_it() {
     for (count, good) in [(MEMBERS_MAX, true), (MEMBERS_MAX + 1, false)] {
         let members = (1..=count as u16).map(|node| ArmMember { id: member(node), ..any_of(node) }).collect();
-        let arm = Arm { request: 1, epoch: 1, first: 1, members };
+        let arm = Arm { request: 1, epoch: 1, first: 1, unicast: false, members };
         let bytes = emit(kind::ARM, |to| arm.emit(to));
         assert_eq!(Seen::parse(&bytes).is_ok(), good, "{count}");
         let members =
@@ -68,14 +68,14 @@ fn member_count_at_the_limit_and_one_past_it() {
 
 #[test]
 fn an_arm_lists_each_member_once() {
-    let arm = Arm { request: 1, epoch: 1, first: 1, members: vec![any_of(1), any_of(2), any_of(1)] };
+    let arm = Arm { request: 1, epoch: 1, first: 1, unicast: false, members: vec![any_of(1), any_of(2), any_of(1)] };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
     assert_eq!(Seen::parse(&bytes), Err(MessageError::BadValue("member list")));
 }
 
 #[test]
 fn index_0_and_arm_id_0_are_invalid() {
-    let arm = Arm { request: 1, epoch: 1, first: 0, members: vec![any_of(1)] };
+    let arm = Arm { request: 1, epoch: 1, first: 0, unicast: false, members: vec![any_of(1)] };
     let bytes = emit(kind::ARM, |to| arm.emit(to));
     assert_eq!(Seen::parse(&bytes), Err(MessageError::BadValue("first index of the term")));
     let mut to = Writer::with_capacity(0);
@@ -235,7 +235,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
             boot_id,
             address: Address::v4(Ipv4Addr::from_bits(ip), port),
         });
-        Seen::Arm(Arm { request, epoch, first, members: members.collect() })
+        Seen::Arm(Arm { request, epoch, first, unicast: false, members: members.collect() })
     });
     prop_oneof![append, ack, arm, Just(Seen::Other)]
 }

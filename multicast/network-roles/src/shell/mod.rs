@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use r2p2::server::write_response;
-use r2p2::wire::{Extensions, HEADER_LEN, Header, MessageType, PAYLOAD_MAX, Packet};
+use r2p2::wire::{BASE_PACKET_MAX, Extensions, HEADER_LEN, Header, MessageType, Packet, SEAL_LEN};
 use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
@@ -344,7 +344,7 @@ impl<R: Role> Shell<R> {
         let extensions = Extensions { admin: true, ..Extensions::default() };
         for (to, rid) in self.questions.drain(..) {
             let outgoing = &mut self.outgoing;
-            let written = write_response(rid, extensions, &report, HEADER_LEN + PAYLOAD_MAX, &mut |packet| {
+            let written = write_response(rid, extensions, &report, BASE_PACKET_MAX - SEAL_LEN, &mut |packet| {
                 outgoing.push(OWN, to, packet);
             });
             debug_assert!(written.is_ok(), "a report fits into the packets of one message");

@@ -61,6 +61,8 @@ pub struct Applier<S> {
     /// Feedback for the forwarders.
     feedback: Outbox,
     forwarders: Vec<Address>,
+    /// The latest [`Work::AnswerAt`].
+    answer_at: (LogIndex, Address),
     /// Reused for every reply, so that its memory is allocated once.
     reply: Reply,
     /// The pending timers, which are replicated, and the messages of the present entry.
@@ -109,6 +111,7 @@ impl<S: StateMachine> Applier<S> {
             settings_hash: 0,
             me: config.me,
             packet_max: config.packet_max,
+            answer_at: (0, Address::NONE),
             epoch: config.epoch,
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders,
@@ -155,6 +158,18 @@ impl<S: StateMachine> Applier<S> {
             Work::Skip(index) => {
                 self.skip = index;
                 Ok(Effect::Settings)
+            }
+            Work::AnswerAt(index, address) => {
+                self.answer_at = (index, address);
+                Ok(Effect::Settings)
+            }
+            Work::Forwarders(forwarders) => {
+                self.forwarders = forwarders;
+                Ok(Effect::Settings)
+            }
+            Work::Apply(committed) if committed.index == self.answer_at.0 => {
+                let (stated, seen) = (committed.entry.request.client, self.answer_at.1);
+                self.apply(&committed, &mut |to, packet| send(if to == stated { seen } else { to }, packet))
             }
             Work::Apply(committed) => self.apply(&committed, send),
             Work::Answer { request } => Ok(self.answer_again(&request, send)),

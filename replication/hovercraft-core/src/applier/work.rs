@@ -1,6 +1,7 @@
 //! Work that the node core hands to the applier.
 
 use bytes::Bytes;
+use r2p2::Address;
 use r2p2::Instant;
 
 use crate::entry::{Entry, RequestHead};
@@ -50,6 +51,11 @@ pub enum Work {
     /// epoch. It follows the installation of a snapshot, whose membership the applier does not
     /// read. Log entries need no such call.
     Epoch(u64),
+    /// Answer the entry with this index at this address, and not at the one that the entry states
+    /// (protocol.md §7.16).
+    AnswerAt(LogIndex, Address),
+    /// Send FEEDBACK to these gateways and routers from now on.
+    Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_checkpoint`](super::Applier::take_checkpoint).
     Checkpoint,
     /// Repeat unacknowledged messages to clients. Only the leader does so.

@@ -74,6 +74,32 @@ impl Directory {
         true
     }
 
+    /// Replaces the addresses of the configuration. Returns whether they have changed.
+    pub(super) fn set_seeds(&mut self, seeds: Vec<Address>) -> bool {
+        if seeds.is_empty() || seeds == self.seeds {
+            return false;
+        }
+        // The members stay known, whatever a name server states.
+        for member in self.addresses() {
+            if !self.learnt.contains(&member) {
+                self.learnt.push_back(member);
+            }
+        }
+        self.learnt.retain(|known| !seeds.contains(known));
+        self.seeds = seeds;
+        true
+    }
+
+    pub(super) fn seeds(&self) -> &[Address] {
+        &self.seeds
+    }
+
+    pub(super) fn set_frontend(&mut self, frontend: Address) {
+        if self.group_stays {
+            self.group = Receivers::Unicast(vec![frontend]);
+        }
+    }
+
     /// Accepts any next membership, because it is that of another cluster.
     pub(super) fn forget_epoch(&mut self) {
         self.epoch = 0;

@@ -11,12 +11,13 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, Kind, SubmitError, Target, Ticket,
+    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, Kind, Probing, SubmitError, Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
 use super::directory::{Directory, Receivers};
 use super::search::{Search, SearchCounters};
+use crate::admin::AdminCommand;
 use crate::id::NodeId;
 
 /// A client endpoint that follows the members of its group. Use it like [`r2p2::client::Client`].
@@ -79,7 +80,9 @@ impl Endpoint {
         let directory = Directory::new(epoch, nodes, group, group_stays);
         // A gateway must see all requests, so direct reads are disabled behind one.
         let direct_reads = config.direct_reads && !group_stays;
-        let config = ClientConfig { nodes: directory.addresses(), direct_reads, ..config };
+        let multicast = matches!(directory.group(), Receivers::Multicast(_));
+        let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), multicast });
+        let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, ..config };
         let search = Search::new(config.sessions);
         Self { core: Client::new(config, seed), directory, search }
     }
@@ -98,6 +101,24 @@ impl Endpoint {
     /// See [`Client::submit_admin`].
     pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(now, node, body)
+    }
+
+    /// Handles the addresses that a name server states now for the nodes. The client asks them for the
+    /// members when no node answers.
+    pub fn set_seeds(&mut self, seeds: Vec<Address>) {
+        if self.directory.set_seeds(seeds) {
+            self.search.resume();
+        }
+    }
+
+    /// The addresses that the configuration or a name server states for the nodes.
+    pub fn seeds(&self) -> &[Address] {
+        self.directory.seeds()
+    }
+
+    /// Handles a new address of the gateway or router, if the client uses one.
+    pub fn set_frontend(&mut self, frontend: Address) {
+        self.directory.set_frontend(frontend);
     }
 
     /// See [`Client::cancel`].

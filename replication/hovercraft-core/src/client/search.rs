@@ -216,6 +216,11 @@ impl Search {
         true
     }
 
+    /// Ends the pause, because there are new addresses to ask.
+    pub(super) fn resume(&mut self) {
+        (self.not_before, self.pause) = (Instant::ZERO, PAUSE_MIN);
+    }
+
     /// Number of questions in flight.
     pub(super) fn outstanding(&self) -> usize {
         self.asked.len()

@@ -90,14 +90,18 @@ impl Membership {
     ///
     /// # Errors
     /// See [`ChangeError`].
-    pub fn with_addresses(&self, id: MemberId, addresses: Addresses) -> Result<Self, ChangeError> {
+    pub fn with_addresses(&self, moves: &[(MemberId, Addresses)]) -> Result<Self, ChangeError> {
         self.is_settled()?;
-        let taken = |(other, member): &(&MemberId, &Member)| **other != id && member.addresses.overlap(&addresses);
-        if let Some((other, _)) = self.members.iter().find(taken) {
-            return Err(ChangeError::AddressTaken(*other));
-        }
         let mut next = self.next();
-        next.members.get_mut(&id).ok_or(ChangeError::Unknown(id.node()))?.addresses = addresses;
+        for (id, addresses) in moves {
+            next.members.get_mut(id).ok_or(ChangeError::Unknown(id.node()))?.addresses = *addresses;
+        }
+        for (id, addresses) in moves {
+            let taken = |(other, member): &(&MemberId, &Member)| *other != id && member.addresses.overlap(addresses);
+            if let Some((other, _)) = next.members.iter().find(taken) {
+                return Err(ChangeError::AddressTaken(*other));
+            }
+        }
         Ok(next)
     }
 

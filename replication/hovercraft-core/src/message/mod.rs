@@ -65,6 +65,10 @@ pub enum Message {
     Locate(u64),
     /// Answer to a Locate.
     Located(Located),
+    /// Tests whether a datagram with so many bytes of padding arrives (§7.17).
+    Probe(u16),
+    /// Answer to a Probe.
+    Probed(u16),
     /// A node that received direct reads asks the leader after which entry it may execute them.
     ReadIndex(ReadIndex),
     /// Answer to a ReadIndex.
@@ -234,6 +238,8 @@ impl Message {
             Self::Members(_) => "members",
             Self::Locate(_) => "locate",
             Self::Located(_) => "located",
+            Self::Probe(_) => "probe",
+            Self::Probed(_) => "probed",
             Self::ReadIndex(_) => "read_index",
             Self::ReadPlace(_) => "read_place",
             Self::Behind(_) => "behind",
@@ -293,6 +299,11 @@ impl Message {
             }
             Self::Locate(proof) => to.u64(*proof),
             Self::Located(located) => located.emit(&mut to),
+            Self::Probe(padding) => {
+                to.u16(*padding);
+                to.bytes(&vec![0; usize::from(*padding)]);
+            }
+            Self::Probed(padding) => to.u16(*padding),
             Self::ReadIndex(question) => {
                 to.u64(question.process);
                 to.u64(question.number);
@@ -341,6 +352,8 @@ impl Message {
                     | KIND_MEMBERS
                     | KIND_LOCATE
                     | KIND_LOCATED
+                    | KIND_PROBE
+                    | KIND_PROBED
             )
         {
             return Err(MessageError::BadValue("term"));
@@ -391,6 +404,8 @@ impl Message {
             }
             KIND_LOCATE => Self::Locate(from.u64()?),
             KIND_LOCATED => Self::Located(Located::parse(&mut from)?),
+            KIND_PROBE => Self::Probe(from.padding()?),
+            KIND_PROBED => Self::Probed(from.u16()?),
             KIND_READ_INDEX => Self::ReadIndex(ReadIndex { process: from.u64()?, number: from.number()? }),
             KIND_READ_PLACE => Self::ReadPlace(ReadPlace {
                 process: from.u64()?,
@@ -433,6 +448,8 @@ impl Message {
             Self::Members(_) => KIND_MEMBERS,
             Self::Locate(_) => KIND_LOCATE,
             Self::Located(_) => KIND_LOCATED,
+            Self::Probe(_) => KIND_PROBE,
+            Self::Probed(_) => KIND_PROBED,
             Self::ReadIndex(_) => KIND_READ_INDEX,
             Self::ReadPlace(_) => KIND_READ_PLACE,
             Self::Behind(_) => KIND_BEHIND,
@@ -471,6 +488,8 @@ const KIND_READ_PLACE: u8 = 24;
 const KIND_STATE_HASH: u8 = 25;
 const KIND_LOCATE: u8 = 26;
 const KIND_LOCATED: u8 = 27;
+const KIND_PROBE: u8 = 30;
+const KIND_PROBED: u8 = 31;
 
 #[cfg(test)]
 mod tests;

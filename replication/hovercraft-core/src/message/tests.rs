@@ -293,6 +293,8 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
             .prop_map(|(process, number, index, term)| Message::ReadPlace(ReadPlace { process, number, index, term })),
         number().prop_map(|min| Message::Behind(Behind { min })),
         any::<u64>().prop_map(Message::Locate),
+        (0..100u16).prop_map(Message::Probe),
+        any::<u16>().prop_map(Message::Probed),
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
             let at = Address::new(ip, 7400);
             let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };

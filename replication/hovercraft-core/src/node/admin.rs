@@ -60,7 +60,7 @@ impl Node {
     pub fn members_report(&self) -> MembersReport {
         let is_alone = self.config.mode == Mode::Unreplicated;
         let leader = if is_alone { Some(self.config.me) } else { self.consensus.leader() }.map(MemberId::node);
-        let membership = self.committed_membership().clone();
+        let membership = self.roster.located(self.committed_membership());
         let lived = membership.members.keys().copied().filter(|id| self.has_heard(*id)).collect();
         MembersReport { cluster: self.cluster(), membership, leader, term: self.consensus.term(), lived }
     }

@@ -67,6 +67,12 @@ pub(super) struct Aggregation {
     announced: LogIndex,
     /// Matched and applied index of each member in the AggCommits so far.
     figures: BTreeMap<MemberId, (LogIndex, LogIndex)>,
+    /// Whether the last Arm message has asked for copies instead of multicast.
+    pub(super) unicast: bool,
+    /// Consecutive armings with multicast that have ended without any commit index.
+    fruitless: u32,
+    /// Until when multicast to or from the aggregator counts as broken.
+    unicast_until: Instant,
 }
 
 /// How late the awaited AggCommit is.
@@ -81,6 +87,10 @@ enum Lateness {
 
 /// Time without a late AggCommit after which the leader is less lenient.
 const LENIENT_FOR: Duration = Duration::from_secs(1);
+/// Number of fruitless armings after which the leader suspects multicast.
+const FRUITLESS_MAX: u32 = 3;
+/// Time after which it tries multicast again. A failed attempt delays one Append.
+const UNICAST_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -113,6 +123,9 @@ impl Aggregation {
             persisted_told: 0,
             announced: 0,
             figures: BTreeMap::new(),
+            unicast: false,
+            fruitless: 0,
+            unicast_until: Instant::ZERO,
         }
     }
 
@@ -176,6 +189,15 @@ impl Aggregation {
     fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
         let patience = self.patience();
         self.rtt.timed_out(patience);
+        if !self.unicast && self.announced == 0 && !mutated!(AggregatorNeedsMulticast) {
+            self.fruitless = self.fruitless.saturating_add(1);
+            if self.fruitless == FRUITLESS_MAX {
+                tracing::warn!("the aggregator answers, but commits nothing by multicast; asking it to send copies");
+            }
+            if self.fruitless >= FRUITLESS_MAX {
+                self.unicast_until = now + UNICAST_FOR;
+            }
+        }
         self.leniency = (patience * 2).min(timing.append_retry_max);
         self.lenient_since = now;
         self.back_off(timing)
@@ -203,6 +225,9 @@ impl Aggregation {
         let Some((index, since)) = self.awaited.filter(|(index, _)| *index <= commit) else { return };
         debug_assert!(index <= self.sent || mutated!(AggCommitUnchecked));
         self.rtt.sample(now.since(since));
+        if !self.unicast {
+            self.fruitless = 0;
+        }
         self.lateness = Lateness::InTime;
         if now.since(self.lenient_since) >= LENIENT_FOR {
             self.leniency /= 2;
@@ -239,6 +264,7 @@ impl Node {
         let (epoch, heard) = (self.consensus.membership().epoch, self.roster.boot_id_count());
         let timing = self.config.timing;
         let Some(leading) = &mut self.leading else { return false };
+        let unicast = self.config.unicast || leading.has_deaf_follower() || now < leading.aggregation.unicast_until;
         let aggregation = &mut leading.aggregation;
         let is_off = matches!(aggregation.state, State::Off { .. });
         if !may_arm {
@@ -254,6 +280,13 @@ impl Node {
             // only after the next arming.
             self.counters.aggregator_disarmed_for_membership += 1;
             aggregation.disarm(now);
+        }
+        if aggregation.unicast != unicast {
+            aggregation.unicast = unicast;
+            if !is_off {
+                aggregation.disarm(now);
+                return true;
+            }
         }
         match aggregation.state {
             State::Armed { .. } if aggregation.lateness == Lateness::Missed => {
@@ -294,7 +327,13 @@ impl Node {
         (aggregation.epoch, aggregation.heard) = (epoch, self.roster.boot_id_count());
         let again_at = now + aggregation.back_off(&timing);
         aggregation.state = State::Asked { again_at };
-        let arm = Arm { request: aggregation.request, epoch, first: aggregation.first, members };
+        let arm = Arm {
+            request: aggregation.request,
+            epoch,
+            first: aggregation.first,
+            unicast: aggregation.unicast,
+            members,
+        };
         self.counters.aggregator_arms_sent += 1;
         self.send_to_aggregator(&Message::Arm(arm));
     }
@@ -446,8 +485,7 @@ impl Node {
     /// The address that counts as the sender of a message. Of an armed Append that the aggregator
     /// has passed on, that is the address of its leader.
     pub(super) fn effective_sender(&self, from: Address, envelope: &Envelope, message: &Message) -> Address {
-        let is_passed_on = self.config.unicast
-            && self.has_aggregator()
+        let is_passed_on = self.has_aggregator()
             && self.config.aggregator == Some(from)
             && matches!(message, Message::Append(append) if append.arm != 0);
         if is_passed_on { self.roster.address(envelope.from.node()).unwrap_or(from) } else { from }

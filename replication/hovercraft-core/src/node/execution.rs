@@ -64,6 +64,9 @@ impl Node {
             self.execution.reached = self.execution.reached.max(index);
             if committed.entry.replier == self.config.me.node() && !replayed && is_new {
                 self.following.owe_reply(index);
+                if let Some(seen) = self.return_paths.take(index, &committed.entry.request) {
+                    self.outbox.apply(Work::AnswerAt(index, seen));
+                }
                 self.counters.replies_assigned += 1;
             }
             let begins_period = self.divergence.begins_period(committed.entry.time);

@@ -11,6 +11,7 @@ use r2p2::{Address, Instant};
 
 use super::Node;
 use super::outbox::Outbox;
+use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::entry::RequestHead;
 
@@ -26,6 +27,8 @@ pub(super) struct Forwarders {
     finished: feedback::Outbox,
     /// When to report the members, or this node as a worker, the next time.
     announce_at: Instant,
+    /// Number of their packets that have arrived at the address for all nodes.
+    shared: u64,
 }
 
 impl Forwarders {
@@ -34,7 +37,13 @@ impl Forwarders {
             addresses: config.forwarders.clone(),
             finished: feedback::Outbox::new(config.feedback_epoch),
             announce_at: now,
+            shared: 0,
         }
+    }
+
+    /// Notes a packet that has arrived at the address for all nodes.
+    pub(super) fn received_shared(&mut self, from: Address) {
+        self.shared += u64::from(self.addresses.contains(&from));
     }
 
     /// Notes that the group no longer works on a request.
@@ -75,6 +84,16 @@ fn send_to_all(addresses: &[Address], packet: &Bytes, outbox: &mut Outbox) {
 }
 
 impl Node {
+    /// Handles the addresses that a name server states now for the aggregator, and for gateway and router.
+    pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
+        self.config.aggregator = aggregator;
+        if self.forwarders.addresses != forwarders {
+            self.server.set_forwarders(&forwarders);
+            self.forwarders.addresses.clone_from(&forwarders);
+            self.outbox.apply(Work::Forwarders(forwarders));
+        }
+    }
+
     /// Reports the members of the group at regular intervals, or that this node is a worker.
     pub(super) fn announce_to_forwarders(&mut self, now: Instant) {
         if self.forwarders.next_announcement().is_none_or(|at| now < at) {
@@ -86,13 +105,13 @@ impl Node {
             return;
         }
         // Learners are named too, because they need the bodies.
-        let membership = self.shareable_membership();
+        let membership = self.roster.located(self.shareable_membership());
         let nodes = membership.members.values().map(|member| NodeAddresses {
             requests: member.addresses.requests,
             group_requests: member.addresses.group_requests.unwrap_or(member.addresses.requests),
         });
         let cluster = Some(self.cluster()).filter(|cluster| cluster.is_complete()).unwrap_or_default();
-        let packet = write_nodes(cluster.0, membership.epoch, nodes);
+        let packet = write_nodes(cluster.0, membership.epoch, self.forwarders.shared, nodes);
         send_to_all(&self.forwarders.addresses, &packet, &mut self.outbox);
     }
 

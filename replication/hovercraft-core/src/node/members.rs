@@ -68,7 +68,7 @@ impl Node {
         }
         tracing::info!(node = %self.config.me.node(), epoch = latest.epoch, members = ?latest.members.keys(), "members");
         let voters: Vec<NodeId> = latest.incoming().map(MemberId::node).collect();
-        self.outbox.push(Output::Members(latest.clone()));
+        self.outbox.push(Output::Members(self.roster.located(latest)));
         if self.leading.is_some() {
             for (member, at) in departed {
                 self.notify_removed(member, Destination::Peer { node: member.node(), at });
@@ -144,7 +144,8 @@ impl Node {
             }
             return;
         }
-        if !self.inquiries.admits_stranger() {
+        // The other messages of a member that has moved must not use up the turn of its proof.
+        if !self.is_about_a_move(from, envelope, message) && !self.inquiries.admits_stranger() {
             return;
         }
         match message {

@@ -93,6 +93,7 @@ mod moves;
 mod old_copies;
 mod outbox;
 mod output;
+mod path_mtu;
 mod patience;
 mod peers;
 mod persistence;
@@ -101,6 +102,7 @@ mod raft_output;
 mod reads;
 mod requests;
 mod restore;
+mod return_paths;
 mod revocation;
 mod roster;
 mod settings;
@@ -195,6 +197,9 @@ pub struct Node {
     refused: peers::Refused,
     roster: Roster,
     inquiries: Inquiries,
+    moves: moves::Moves,
+    path_mtu: path_mtu::PathMtu,
+    return_paths: return_paths::ReturnPaths,
     old_copies: OldCopies,
     divergence: Divergence,
 
@@ -266,6 +271,9 @@ impl Node {
             refused: peers::Refused::default(),
             roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids, &stored.peers),
             inquiries: Inquiries::new(now),
+            moves: Default::default(),
+            path_mtu: Default::default(),
+            return_paths: Default::default(),
             old_copies: OldCopies::new(now, stored.number, config.old_copy),
             divergence: Divergence::default(),
             counters: Counters::default(),
@@ -295,6 +303,9 @@ impl Node {
     pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
         if self.is_stopped {
             return;
+        }
+        if via == Via::Group {
+            self.forwarders.received_shared(from);
         }
         self.server.handle_datagram(now, via, from, packet);
         self.drain_server(now);
@@ -503,6 +514,8 @@ impl Node {
             self.search_for_leader(now);
         }
         self.introduce_itself(now);
+        self.check_addresses(now);
+
         self.exchange_storage_news(now);
         self.compare_states(now);
         self.maintain_snapshots(now);

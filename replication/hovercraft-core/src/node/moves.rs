@@ -11,27 +11,74 @@
 
 use std::hash::Hasher;
 
-use r2p2::{Address, Instant};
+use r2p2::{Address, Instant, Recurring};
 use siphasher::sip::SipHasher13;
 
 use super::Node;
 use super::output::Destination;
 use crate::id::{MemberId, NodeId};
 use crate::membership::Addresses;
-use crate::message::{Envelope, Located, Message};
+use crate::message::{Envelope, Located, Message, Refusal, Refused};
+
+/// Timers of this module.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    check_at: Instant,
+    conflict: Recurring,
+}
 
 impl Node {
-    /// Handles what the configuration or a name server states now about the addresses of a node. To be
-    /// called at the start for each configured node, and whenever an address changes.
+    /// Handles what the configuration or a name server states now about a node. To be called at the start
+    /// for each configured node, and whenever an address changes. A name may have several addresses.
     ///
-    /// For this node itself, the group adopts the addresses. Those of other nodes are only hints, which
-    /// this node tries while it hears no leader.
-    pub fn handle_address(&mut self, node: NodeId, addresses: Addresses) {
+    /// For this node itself, the group adopts the first ones. Those of other nodes are only hints, which
+    /// this node tries while they are silent.
+    pub fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         if node == self.config.me.node() {
-            self.config.addresses = Some(addresses);
+            self.config.addresses = addresses.first().copied().or(self.config.addresses);
         } else {
-            self.roster.set_hint(node, addresses.peers);
+            self.roster.set_hints(node, addresses.iter().map(|of| of.peers).collect());
         }
+    }
+
+    /// Whether this node misses a member, so that the driver should look up names more often.
+    pub fn misses_a_member(&self, now: Instant) -> bool {
+        self.roster.peers().iter().any(|peer| self.consensus.leader().is_none() || self.is_missed(now, *peer))
+    }
+
+    fn is_missed(&self, now: Instant, member: MemberId) -> bool {
+        let within = self.config.timing.election_min();
+        !self.has_heard(member)
+            || self.leading.as_ref().is_some_and(|leading| leading.acknowledging(now, within).all(|id| id != member))
+    }
+
+    /// Regularly looks for silent members, and compares the membership with the addresses in use.
+    pub(super) fn check_addresses(&mut self, now: Instant) {
+        if now < self.moves.check_at {
+            return;
+        }
+        self.moves.check_at = now + self.config.timing.election_min();
+        for member in self.roster.sources().to_vec() {
+            // A member may move on or back, or learn its new address later than this node.
+            let moved = self.roster.check_move(member);
+            if let Some((at, _)) = moved {
+                self.send_locate(member, at);
+            }
+            if moved.map_or_else(|| self.is_missed(now, member), |(_, is_confirmed)| !is_confirmed) {
+                self.look_for(member);
+            }
+        }
+        // The leader sees no new source if only the address for clients has changed.
+        if let (Some(addresses), Some(leader), None) = (self.config.addresses, self.consensus.leader(), &self.leading)
+            && self.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses)
+        {
+            self.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses }));
+        }
+    }
+
+    fn send_locate(&mut self, member: MemberId, at: Address) {
+        let proof = self.proof(member, at);
+        self.outbox.send(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
     }
 
     /// The addresses at which other nodes and clients reach this node.
@@ -43,8 +90,12 @@ impl Node {
     /// be one that has moved.
     pub(super) fn locate(&mut self, from: Address, envelope: &Envelope) -> bool {
         let sender = envelope.from;
-        let is_member = self.listens_to(sender) && self.roster.boot_id(sender) == Some(envelope.boot_id);
-        if !is_member || !self.cluster().is_complete() || envelope.cluster != self.cluster() {
+        // Nodes of other clusters have the same ids, and may not know their cluster yet.
+        let is_member = match self.roster.boot_id(sender) {
+            Some(boot_id) => boot_id == envelope.boot_id,
+            None => self.cluster().is_complete() && envelope.cluster == self.cluster(),
+        };
+        if !self.listens_to(sender) || !is_member && self.roster.hints(sender).all(|at| at != from) {
             return false;
         }
         if mutated!(MoveUnproved) {
@@ -52,17 +103,23 @@ impl Node {
             self.roster.relocate(sender, from, addresses);
             return true;
         }
-        let proof = self.proof(sender, from);
-        self.outbox.send(Destination::Peer { node: sender.node(), at: from }, 0, &Message::Locate(proof));
+        self.send_locate(sender, from);
         true
+    }
+
+    /// Whether a stranger's message is a valid proof, or the challenge of a known process.
+    pub(super) fn is_about_a_move(&self, from: Address, envelope: &Envelope, message: &Message) -> bool {
+        match message {
+            Message::Located(located) => located.proof == self.proof(envelope.from, from),
+            Message::Locate(_) => self.roster.boot_id(envelope.from) == Some(envelope.boot_id),
+            _ => false,
+        }
     }
 
     /// Looks for a silent member at the address that the configuration states.
     pub(super) fn look_for(&mut self, member: MemberId) {
-        let node = member.node();
-        if let Some(at) = self.roster.hint(node) {
-            let proof = self.proof(member, at);
-            self.outbox.send(Destination::Peer { node, at }, 0, &Message::Locate(proof));
+        for at in self.roster.hints(member).collect::<Vec<_>>() {
+            self.send_locate(member, at);
         }
     }
 
@@ -77,16 +134,27 @@ impl Node {
     /// Handles a member's proof. From now on this node sends to its new address.
     pub(super) fn handle_located(&mut self, from: Address, envelope: &Envelope, located: &Located) {
         let member = envelope.from;
-        if located.proof != self.proof(member, from) || !self.listens_to(member) {
+        if !self.listens_to(member) || !located.addresses.all().all(|at| at.is_host()) {
             self.counters.peer_messages_ignored_unexpected += 1;
             return;
+        }
+        if located.proof != self.proof(member, from) {
+            self.locate(from, envelope);
+            return;
+        }
+        let Envelope { boot_id, process, .. } = *envelope;
+        if self.roster.boot_id(member).is_some_and(|known| known != boot_id) {
+            // A new container has the member's name, but not its state. It has to join again (§7.5).
+            self.counters.peer_messages_ignored_other_process += 1;
+            let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
+            return self.outbox.send(Destination::Peer { node: member.node(), at: from }, 0, &refused);
         }
         if self.roster.relocate(member, from, located.addresses) {
             tracing::warn!(
                 node = %self.config.me.node(),
                 member = %member.node(),
                 at = %from,
-                "a member has moved to another address; the leader writes it into the log"
+                "a member has moved to another address, or has several; this node follows it"
             );
         }
     }
@@ -100,16 +168,18 @@ impl Node {
         let membership = self.membership();
         let has_moved =
             |(id, at): &(MemberId, Addresses)| membership.get(*id).is_some_and(|known| known.addresses != *at);
-        let Some((member, addresses)) = self.roster.relocated().chain(own).find(has_moved) else { return };
-        match membership.with_addresses(member, addresses) {
+        let moves: Vec<_> = self.roster.relocated().chain(own).filter(has_moved).collect();
+        if moves.is_empty() {
+            return;
+        }
+        // Members that have swapped addresses need one entry. A conflict must not hold up the others.
+        let single = || moves.iter().find_map(|one| membership.with_addresses(&[*one]).ok());
+        match membership.with_addresses(&moves).or_else(|error| single().ok_or(error)) {
             Ok(next) => _ = self.propose_membership(now, &next),
-            Err(error) => {
-                tracing::warn!(node = %self.config.me.node(), member = %member.node(), %error, "cannot adopt new addresses");
-                self.roster.forget_move(member);
-                if member == self.config.me {
-                    self.config.addresses = None;
-                }
+            Err(error) if self.moves.conflict.occurs(now) => {
+                tracing::warn!(node = %self.config.me.node(), %error, "cannot record the new addresses of a member yet");
             }
+            Err(_) => {}
         }
     }
 
@@ -118,6 +188,8 @@ impl Node {
         let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
         hasher.write_u64(member.raft());
         hasher.write(&at.to_bytes());
+        // A late answer must not undo a later move.
+        hasher.write(&self.roster.address(member.node()).unwrap_or(Address::NONE).to_bytes());
         hasher.finish()
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
-use r2p2::wire::{ClientKey, Extensions, HEADER_LEN, MessageType, PAYLOAD_MAX, Policy};
+use r2p2::wire::{BASE_PACKET_MAX, ClientKey, Extensions, MessageType, Policy};
 
 use super::output::{AdminRequest, Destination, Output, StopReason};
 use crate::applier::Work;
@@ -15,10 +15,6 @@ use crate::config::NodeConfig;
 use crate::id::{ClusterId, GroupId, MemberId, Term};
 use crate::message::{Envelope, Message};
 use crate::snapshot::ArchiveWork;
-
-/// Maximum UDP payload to and from clients. Larger ones would not fit an Ethernet frame, and the C
-/// implementation would not read them.
-const CLIENT_PACKET_MAX: usize = HEADER_LEN + PAYLOAD_MAX;
 
 /// Outputs of a node in the order in which the driver must carry them out.
 #[derive(Debug)]
@@ -104,6 +100,19 @@ impl Outbox {
 
     /// Sends a message to other nodes or to the aggregator.
     pub(super) fn send(&mut self, to: Destination, term: Term, message: &Message) {
+        self.write(to, term, message, self.packet_max);
+    }
+
+    /// Sends a message without a term as one datagram, however long it is.
+    pub(super) fn send_whole(&mut self, to: Destination, message: &Message) {
+        self.write(to, 0, message, usize::MAX);
+    }
+
+    pub(super) fn set_packet_max(&mut self, packet_max: usize) {
+        self.packet_max = packet_max;
+    }
+
+    fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
         let envelope = Envelope {
             group: self.group,
             from: self.me,
@@ -123,7 +132,7 @@ impl Outbox {
             extensions: Extensions { digest: key.map(|key| r2p2::digest(&key, None, &body)), ..Extensions::default() },
         };
         let outputs = &mut self.outputs;
-        let written = write_packets(&head, &body, self.packet_max, &mut |packet| {
+        let written = write_packets(&head, &body, packet_max, &mut |packet| {
             outputs.push_back(Output::Peers { to, packet });
         });
         debug_assert!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");
@@ -138,7 +147,7 @@ impl Outbox {
     pub(super) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
         let cluster = self.cluster.is_complete().then_some(self.cluster.0);
         let extensions = Extensions { cluster, ..extensions };
-        self.write_response(to, rid, extensions, body, CLIENT_PACKET_MAX);
+        self.write_response(to, rid, extensions, body, BASE_PACKET_MAX);
     }
 
     /// Answers a request about the node or its group.
@@ -146,7 +155,7 @@ impl Outbox {
         let key = request.key.and_then(|key| ClientKey::of_answer(key.number));
         let extensions =
             Extensions { admin: true, epoch: Some(epoch), key, entry_index: request.nonce, ..Extensions::default() };
-        self.write_response(request.from, request.rid, extensions, body, self.packet_max.min(CLIENT_PACKET_MAX));
+        self.write_response(request.from, request.rid, extensions, body, self.packet_max.min(BASE_PACKET_MAX));
     }
 
     fn write_response(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {

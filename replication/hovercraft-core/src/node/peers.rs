@@ -58,9 +58,8 @@ impl Node {
             tracing::warn!(
                 node = %me,
                 %from,
-                "ignoring messages from this address, because no member has it; if it is a node of this cluster, its \
-                 `peers` address is not the one with which it has joined (`hovercraft cluster members`): remove the \
-                 node and let it join again"
+                "ignoring messages from this address, because no member has it; if it is a node of this cluster that \
+                 has moved, it cannot prove that: check that its `peers` port is reachable from here"
             );
         }
         if after.1 > before.1 && self.refused.malformed.occurs(now) {
@@ -129,12 +128,12 @@ impl Node {
             return;
         }
         if self.is_welcome(from, &envelope, &message) {
-            self.handle_message(now, &envelope, message);
+            self.handle_message(now, from, &envelope, message);
         }
     }
 
     /// Hands the message of a member to the module that handles it.
-    fn handle_message(&mut self, now: Instant, envelope: &Envelope, message: Message) {
+    fn handle_message(&mut self, now: Instant, source: Address, envelope: &Envelope, message: Message) {
         if !self.may_handle(now, envelope, &message) {
             return;
         }
@@ -159,13 +158,13 @@ impl Node {
             Message::SnapshotMissing(missing) => self.handle_snapshot_missing(now, from, missing),
             Message::Receiving(receiving) => self.handle_receiving(from, term, receiving),
             Message::Installed(installed) => self.handle_installed(now, from, term, installed),
-            Message::Locate(proof) => {
-                if let Some(at) = self.roster.address(from.node()) {
-                    self.answer_locate(from.node(), at, proof);
-                }
+            Message::Locate(proof) => self.answer_locate(from.node(), source, proof),
+            Message::Located(located) => {
+                self.handle_located(source, envelope, &located);
+                self.advance(now);
             }
-            // The member has proved its address already.
-            Message::Located(_) => self.counters.peer_messages_ignored_unexpected += 1,
+            Message::Probe(padding) => self.send(from.node(), 0, &Message::Probed(padding)),
+            Message::Probed(padding) => self.handle_probed(from.node(), padding),
             Message::Refused(refused) => self.handle_refusal(now, from, refused),
             Message::MembersQuery(query) => self.handle_members_query(envelope, query),
             Message::StateHash(state) => self.handle_state_hash(now, from, state),

@@ -91,6 +91,19 @@ impl Node {
         } else {
             self.unordered.take(&identity)
         };
+        let waiting = match waiting {
+            None if entry.request.opens_session() => {
+                self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
+            }
+            waiting => waiting,
+        };
+        if let Some(waiting) = &waiting
+            && entry.replier == self.config.me.node()
+            && waiting.head.client != entry.request.client
+            && !mutated!(AnswerAtLoggedAddress)
+        {
+            self.return_paths.insert(self.consensus.log().last() + 1, &entry.request, waiting.head.client);
+        }
         let waiting = waiting.map(|waiting| (waiting.body, waiting.at));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.

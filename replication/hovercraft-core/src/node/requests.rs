@@ -223,6 +223,9 @@ impl Node {
         {
             return;
         }
+        if head.opens_session() {
+            self.return_paths.note_opening(head);
+        }
         self.counters.requests_received += 1;
         self.insert(now, head, body);
     }

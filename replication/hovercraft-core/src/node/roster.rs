@@ -12,7 +12,7 @@ use std::collections::btree_map::Entry;
 use r2p2::Address;
 
 use crate::id::{MemberId, NodeId};
-use crate::membership::{Addresses, Membership};
+use crate::membership::{Addresses, Member, Membership};
 use crate::message::Envelope;
 use crate::storage::PeerStorage;
 
@@ -29,7 +29,7 @@ pub(super) struct Roster {
     /// Members that have moved, until the membership states their new addresses.
     relocated: BTreeMap<MemberId, Relocated>,
     /// Where the configuration states the other nodes to be.
-    hints: BTreeMap<NodeId, Address>,
+    hints: BTreeMap<NodeId, Vec<Address>>,
     /// The members that this node has heard.
     heard: BTreeMap<MemberId, Heard>,
     /// Foreign versions of the message format, by the address from which they came last.
@@ -52,6 +52,8 @@ struct Relocated {
     at: Address,
     /// The addresses that the member states.
     addresses: Addresses,
+    /// Whether it has answered there since the last check.
+    is_confirmed: bool,
 }
 
 /// A member that this node has heard.
@@ -154,9 +156,10 @@ impl Roster {
         else {
             return false;
         };
-        self.is_outdated = true;
-        let before = self.relocated.insert(member, Relocated { was, at, addresses });
-        before.is_none_or(|before| before.at != at)
+        let is_new = self.address(member.node()) != Some(at);
+        let before = self.relocated.insert(member, Relocated { was, at, addresses, is_confirmed: true });
+        self.is_outdated |= is_new || before.is_none_or(|before| before.addresses != addresses);
+        is_new
     }
 
     /// Whether a member has moved to this address.
@@ -169,19 +172,33 @@ impl Roster {
         self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
     }
 
-    /// Forgets that a member has moved.
-    pub(super) fn forget_move(&mut self, member: MemberId) {
-        self.is_outdated |= self.relocated.remove(&member).is_some();
+    /// Returns the address to which a member has moved, and whether it has answered there since the last
+    /// call.
+    pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
+        self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
+    }
+
+    /// Returns a membership with the addresses that its members have proved since.
+    pub(super) fn located(&self, membership: &Membership) -> Membership {
+        let mut membership = membership.clone();
+        for (id, moved) in &self.relocated {
+            if let Some(member) = membership.members.get_mut(id) {
+                member.addresses = Addresses { peers: moved.at, ..moved.addresses };
+            }
+        }
+        membership
     }
 
     /// Sets where the configuration states a node to be.
-    pub(super) fn set_hint(&mut self, node: NodeId, at: Address) {
+    pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
         self.hints.insert(node, at);
     }
 
-    /// Another address than the known one, at which a node may be.
-    pub(super) fn hint(&self, node: NodeId) -> Option<Address> {
-        self.hints.get(&node).copied().filter(|at| self.address(node) != Some(*at))
+    /// Other addresses than the known one, at which a member may be.
+    pub(super) fn hints(&self, member: MemberId) -> impl Iterator<Item = Address> {
+        let stated = self.hints.get(&member.node()).into_iter().flatten().copied();
+        let left = self.relocated.get(&member).map(|moved| moved.was);
+        stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
     }
 
     /// Compares the sender of a message with what this node remembers of that member. The first
@@ -279,7 +296,12 @@ impl Roster {
         let members = listened.iter().flat_map(|membership| &membership.members);
         let mut addresses: BTreeMap<_, _> = members.map(|(id, member)| (id.node(), member.addresses.peers)).collect();
         // The membership decides again once it states another address than the one that a member has left.
-        self.relocated.retain(|id, relocated| addresses.get(&id.node()) == Some(&relocated.was));
+        self.relocated.retain(|id, moved| {
+            let holder = listened.iter().rev().find_map(|membership| membership.of_node(id.node()));
+            let is_stated = |member: &Member| (member.addresses, member.addresses.peers) == (moved.addresses, moved.at);
+            addresses.get(&id.node()) == Some(&moved.was)
+                && holder.is_some_and(|(holder, member)| holder == *id && !is_stated(member))
+        });
         addresses.extend(self.relocated.iter().map(|(id, relocated)| (id.node(), relocated.at)));
         let heard = self.heard.keys().copied();
         let departed: Vec<MemberId> =

@@ -22,6 +22,9 @@ pub struct StatusReport {
     /// Name of the mode.
     #[prost(string, tag = "3")]
     pub mode: String,
+    /// Longest datagram to other nodes in bytes, without its seal.
+    #[prost(uint64, tag = "50")]
+    pub packet_max: u64,
     /// Role in the current term: `leader`, `follower`, `candidate` or `unreplicated`.
     #[prost(string, tag = "4")]
     pub role: String,
@@ -172,6 +175,9 @@ pub struct PeerStatus {
     /// Number of entries that it still has to answer.
     #[prost(uint64, tag = "6")]
     pub owed: u64,
+    /// Whether it gets copies, because the leader's multicast does not reach it.
+    #[prost(bool, tag = "50")]
+    pub without_multicast: bool,
     /// Microseconds since its last acknowledgement; absent if there was none in this term.
     #[prost(uint64, optional, tag = "7")]
     pub heard_us_ago: Option<u64>,
@@ -220,6 +226,7 @@ impl Node {
                     matched: follower.matched,
                     applied: follower.applied,
                     in_step: follower.in_step,
+                    without_multicast: leading.is_deaf(*peer),
                     needs_snapshot: follower.needs_snapshot,
                     owed: leading.repliers.owed(peer.node()) as u64,
                     heard_us_ago: follower.heard.map(|at| now.since(at).as_micros() as u64),
@@ -232,6 +239,7 @@ impl Node {
         let settings = log.settings_at(self.consensus.commit());
         let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
         StatusReport {
+            packet_max: self.config.limits.packet_max as u64,
             cluster: if self.cluster().is_complete() { self.cluster().0 } else { 0 },
             settings: if settings.is_complete() { values.into() } else { Vec::new() },
             skipped: settings.skipped.clone(),

@@ -128,7 +128,9 @@ impl Timekeeper {
         }
         let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
         let (acknowledged, closes) = (waiting.acknowledged.max(update.acknowledged), waiting.closes || update.closes);
-        *waiting = SessionUpdate { acknowledged, closes, ..update };
+        // Copies that followers pass on come later. Behind NAT, this node may not reach their source (§7.16).
+        let address = if waiting.rid == update.rid { waiting.address } else { update.address };
+        *waiting = SessionUpdate { acknowledged, closes, address, ..update };
         self.updated_at.get_or_insert(now);
         true
     }

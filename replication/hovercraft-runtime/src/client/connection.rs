@@ -2,19 +2,18 @@
 
 use std::io;
 
-use r2p2::Address;
-
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, Recipient};
-use r2p2::Instant;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
+use r2p2::{Address, Instant};
 use r2p2_seal::Guard;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
-use r2p2_udp::{Clock, Guarded, SocketOptions, UdpDatapath, Waker};
+use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
 
+use super::surroundings::Surroundings;
 use super::{ClientOptions, ConnectError};
 use crate::entropy;
 use crate::telemetry::ClientTracer;
@@ -36,6 +35,7 @@ pub(super) struct Connection {
     core: Endpoint,
     datapath: Guarded<UdpDatapath>,
     clock: Clock,
+    surroundings: Surroundings,
     /// Time at which the core needs its next timeout.
     timeout: Instant,
     received: ReceiveBatch,
@@ -55,11 +55,14 @@ impl Connection {
         let clock = Clock::new();
         let mut builder = UdpDatapath::builder(clock);
         builder.spin(options.spin);
-        let socket = builder.socket(options.group.sender_socket(options.ttl)?, SocketOptions::default());
-        assert_eq!(socket, SOCKET);
+        let socket = options.socket()?;
+        let surroundings = Surroundings::new(options, &socket)
+            .map_err(|source| SetupError::System { what: "duplicate a socket", source })?;
+        assert_eq!(builder.socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
             datapath: Guarded::new(builder.build()?, guard),
+            surroundings,
             clock,
             timeout: Instant::FAR_FUTURE,
             received: ReceiveBatch::new(),
@@ -210,6 +213,11 @@ impl Connection {
         // arrived does not count as late.
         if !more && now >= self.timeout {
             self.core.handle_timeout(now);
+        }
+        if let Some(frontend) = self.surroundings.follow(now, &mut self.core)
+            && let Some(guard) = self.datapath.guard_mut()
+        {
+            guard.set_frontend(frontend);
         }
         self.drain(now)?;
         Ok(more)

@@ -32,8 +32,10 @@ mod connection;
 mod operator;
 mod pipelined;
 mod status;
+mod surroundings;
 mod waiting;
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use fan_out::{Group, SenderError};
@@ -57,6 +59,7 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
 
 use crate::keys::{KeyError, KeySource};
+use crate::network::{Names, host};
 
 /// Options of a client. [`crate::cluster::ClusterConfig::client_options`] derives them from the
 /// configuration.
@@ -72,6 +75,10 @@ pub struct ClientOptions {
     pub frontend: Frontend,
     /// Number of networks that multicast may cross, including the local one.
     pub ttl: u32,
+    /// Host names behind the addresses. The client looks them up again when requests time out.
+    pub names: Names,
+    /// Longest datagram of a request, in bytes of UDP payload; at least 512.
+    pub packet_max: usize,
     /// Mode of the group. It determines the first destination of a request.
     pub mode: Mode,
     /// Whether a read is first sent to a single node, which answers it without adding an entry to
@@ -98,8 +105,8 @@ pub struct ClientOptions {
     pub digest_key: DigestKey,
     /// Where the client finds its key.
     pub keys: KeySource,
-    /// Seed for request ids and the jitter of retransmissions. Clients that use the same address
-    /// one after the other need different seeds. `None` draws one.
+    /// Seed for request ids and the jitter of retransmissions. Clients with the same IP address
+    /// need different seeds. `None` draws one.
     pub seed: Option<u64>,
 }
 
@@ -122,6 +129,26 @@ impl ClientOptions {
     /// their own, such as a load generator.
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core(), self.contacts(), seed)
+    }
+
+    /// Returns a socket that can send to the group and to each node. Unless they are all on loopback, it is
+    /// bound to no single address, so that the client can move.
+    ///
+    /// # Errors
+    /// Why there is none, and what to do about it.
+    pub fn socket(&self) -> Result<UdpSocket, SenderError> {
+        let all = self.nodes.iter().map(|(_, at)| at).chain(self.group.receivers());
+        let mut ips = all.filter(|at| !host::is_placeholder(**at)).map(Address::ip);
+        let ip: IpAddr = if ips.clone().any(|ip| ip.is_ipv6()) {
+            Ipv6Addr::UNSPECIFIED.into()
+        } else if ips.all(|ip| ip.is_loopback() || ip.is_multicast()) {
+            return self.group.sender_socket(self.ttl);
+        } else {
+            Ipv4Addr::UNSPECIFIED.into()
+        };
+        let socket = crate::bind::open(Address::new(ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
+        self.group.configure_sender(&socket, self.ttl)?;
+        Ok(socket)
     }
 
     /// Returns the guard for the sockets of a thread with client cores.
@@ -154,6 +181,7 @@ impl ClientOptions {
                 Mode::Raft | Mode::Unreplicated => Route::Sticky,
             },
             needs_cluster: true,
+            remote: self.nodes.iter().any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
             direct_reads: self.direct_reads,
             give_up: self.give_up,
             session_expiry: self.session_expiry,
@@ -165,7 +193,7 @@ impl ClientOptions {
             ..ClientConfig::default()
         };
         let seal_len = if self.keys == KeySource::Insecure { 0 } else { r2p2::wire::SEAL_LEN };
-        let config = ClientConfig { packet_max: config.packet_max - seal_len, ..config };
+        let config = ClientConfig { packet_max: self.packet_max.max(512) - seal_len, ..config };
         // The gateway and router add an extension to each packet, and the result must still fit
         // into one packet.
         let forwarded = ClientConfig {

@@ -29,7 +29,6 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Operator {
     pub(super) client: Connection,
-    seeds: Vec<Address>,
 }
 
 /// Result of an accepted command.
@@ -49,8 +48,7 @@ impl Operator {
     /// # Errors
     /// Why no socket can be opened, and what to do about it.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let seeds = options.nodes.iter().map(|(_, address)| *address).collect();
-        Ok(Self { client: Connection::open(options)?, seeds })
+        Ok(Self { client: Connection::open(options)? })
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
@@ -71,10 +69,14 @@ impl Operator {
     /// [`OperatorError::NoAnswer`] if no node has answered.
     pub fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.client.now() + patience;
-        let mut known = self.seeds.clone();
+        let mut learnt = Vec::new();
         let mut newest: Option<MembersReport> = None;
         loop {
             let left = end.since(self.client.now());
+            // The seeds change when their names get other addresses.
+            let mut known = self.client.core().seeds().to_vec();
+            learnt.retain(|at| !known.contains(at));
+            known.extend(&learnt);
             let answers = self.ask(&known, &AdminCommand::Members, left.min(PATIENCE))?;
             let reports = answers.iter().filter_map(|(_, answer)| MembersReport::decode(answer.as_ref()?));
             let order = |report: &MembersReport| (report.membership.epoch, report.term, report.leader.is_some());
@@ -87,7 +89,7 @@ impl Operator {
             }
             for member in newest.iter().flat_map(|report| report.membership.members.values()) {
                 if !known.contains(&member.addresses.requests) {
-                    known.push(member.addresses.requests);
+                    learnt.push(member.addresses.requests);
                 }
             }
             self.pause()?;
@@ -132,7 +134,7 @@ impl Operator {
         loop {
             let left = end.since(self.client.now());
             if left.is_zero() {
-                return Err(last.unwrap_or(OperatorError::NoAnswer { asked: self.seeds.clone() }));
+                return Err(last.unwrap_or(OperatorError::NoAnswer { asked: self.client.core().seeds().to_vec() }));
             }
             let to = match hint.take() {
                 Some(hint) => hint.requests,

@@ -1,12 +1,14 @@
 //! Destinations of datagrams, derived from the configuration.
 
-use fan_out::{Group, Interface};
+use fan_out::{Group, Interface, Route};
 use hovercraft_core::config::Mode;
 use r2p2::Address;
+use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
 
 use super::config::{ClusterConfig, FanOut};
 use super::error::ConfigError;
 use super::node_entry::NodeEntry;
+use crate::network::host;
 
 impl ClusterConfig {
     /// Largest internal datagram between machines, in bytes of UDP payload: the most that fits into
@@ -17,7 +19,7 @@ impl ClusterConfig {
 
     /// Destination of client requests for all nodes.
     pub fn request_fan_out(&self) -> Group {
-        self.group_at(self.request_group, |entry| entry.group_requests)
+        self.group_at(self.request_group, |entry| entry.group_requests.or(Some(entry.requests)))
     }
 
     /// Destination of messages that nodes send to all nodes.
@@ -62,14 +64,14 @@ impl ClusterConfig {
     }
 
     /// Whether internal messages cross a network that other machines can reach.
-    pub(super) fn leaves_this_machine(&self) -> bool {
-        let peers = self
-            .nodes
-            .iter()
-            .any(|entry| !entry.peers.ip().is_loopback() || entry.listen.is_some_and(|listen| !listen.is_loopback()));
+    pub(crate) fn leaves_this_machine(&self) -> bool {
+        let peers = self.nodes.iter().any(|entry| {
+            !entry.peers.ip().is_loopback() || entry.listen.is_some_and(|listen| !listen.ip().is_loopback())
+        });
         let group = self.fan_out == FanOut::Auto
             && match self.interface() {
                 Interface::Loopback => false,
+                Interface::Toward(_) => true,
                 Interface::Address(address) => !address.is_loopback(),
                 // An interface that does not exist exposes nothing; no node starts with it.
                 named @ Interface::Named(_) => named.resolve().is_ok_and(|interface| !interface.loopback),
@@ -78,7 +80,23 @@ impl ClusterConfig {
         peers || group || aggregator
     }
 
+    /// Largest datagram between clients and nodes, in bytes of UDP payload. The first request of a client
+    /// cannot wait for a probe, so between machines it is what every tunnel carries.
+    pub(super) fn client_packet_max(&self) -> usize {
+        let ceiling = if self.leaves_this_machine() { BASE_PACKET_MAX } else { HEADER_LEN + PAYLOAD_MAX };
+        let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());
+        routes.map(|route| route.packet_max.max(512)).fold(ceiling.min(self.packet_max()), usize::min)
+    }
+
+    /// The known addresses of nodes that are not on loopback.
+    pub(super) fn remote_nodes(&self) -> impl Iterator<Item = Address> {
+        self.nodes.iter().map(|entry| entry.peers).filter(|at| !at.ip().is_loopback() && !host::is_placeholder(*at))
+    }
+
     fn interface(&self) -> Interface {
+        if self.interface == "auto" {
+            return self.remote_nodes().next().map_or(Interface::Loopback, Interface::Toward);
+        }
         self.interface.parse().unwrap_or_else(|never| match never {})
     }
 

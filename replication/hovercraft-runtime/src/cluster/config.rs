@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ConfigError;
 use super::forwarders::{GatewaySection, RouterSection};
-use super::host::NodeNames;
 use super::node_entry::NodeEntry;
 use super::ports::LocalPorts;
 use super::sections::{
     AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TelemetrySection, TimingSection,
 };
 use crate::keys::KeySource;
+use crate::network::Names;
 use crate::private_dir::own_uid;
 
 /// Name of the key file that the first process creates.
@@ -35,8 +35,8 @@ pub struct ClusterConfig {
     pub mode: Mode,
     /// How one datagram reaches all nodes.
     pub fan_out: FanOut,
-    /// Interface that sends and receives multicast: `loopback`, an interface name, or its IPv4
-    /// address.
+    /// Interface that sends and receives multicast: `auto` for that of the route to the nodes,
+    /// `loopback`, an interface name, or its IP address.
     pub interface: String,
     /// Number of networks that multicast may cross, including the local one.
     pub ttl: u32,
@@ -83,6 +83,9 @@ pub struct ClusterConfig {
     /// reproducible.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<u64>,
+    /// Number of the first members, if `nodes` is the name of SRV records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub initial_nodes: Option<u16>,
     /// Sizes of queues, windows and buffers.
     pub limits: LimitsSection,
     /// Retention and transfer of snapshots.
@@ -104,10 +107,11 @@ pub struct ClusterConfig {
     /// Faults injected into every node, for tests and demonstrations.
     pub faults: FaultsSection,
     /// The nodes.
+    #[serde(deserialize_with = "super::node_entry::list_or_name")]
     pub nodes: Vec<NodeEntry>,
-    /// The nodes whose addresses the file states by host names.
+    /// The host names behind the addresses.
     #[serde(skip)]
-    pub names: Vec<NodeNames>,
+    pub names: Names,
 }
 
 /// How one datagram reaches all nodes.
@@ -180,7 +184,7 @@ impl ClusterConfig {
             group: 1,
             mode: Mode::default(),
             fan_out: FanOut::default(),
-            interface: "loopback".to_owned(),
+            interface: "auto".to_owned(),
             ttl: TTL_DEFAULT,
             request_group: ports.request_group(),
             peer_group: ports.peer_group(),
@@ -196,6 +200,7 @@ impl ClusterConfig {
             early_commit: true,
             sessionless_clients: false,
             seed: None,
+            initial_nodes: None,
             limits: LimitsSection::default(),
             snapshots: SnapshotsSection::default(),
             timing: TimingSection::default(),
@@ -206,7 +211,7 @@ impl ClusterConfig {
             telemetry: TelemetrySection::default(),
             faults: FaultsSection::default(),
             nodes: (0..nodes).map(|index| ports.node(index)).collect(),
-            names: Vec::new(),
+            names: Names::default(),
         }
     }
 

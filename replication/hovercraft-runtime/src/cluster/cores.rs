@@ -57,11 +57,16 @@ impl ClusterConfig {
 
     /// Configuration of a node's applier.
     pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
-        ApplierConfig { forwarders: self.forwarders(), settings: self.settings(), ..ApplierConfig::new(node) }
+        ApplierConfig {
+            packet_max: self.client_packet_max(),
+            forwarders: self.forwarders(),
+            settings: self.settings(),
+            ..ApplierConfig::new(node)
+        }
     }
 
     /// Bytes that sealing adds to each datagram.
-    fn seal_len(&self) -> usize {
+    pub(crate) fn seal_len(&self) -> usize {
         if self.insecure { 0 } else { r2p2::wire::SEAL_LEN }
     }
 
@@ -95,6 +100,8 @@ impl ClusterConfig {
                 (None, None) => Frontend::Nodes,
             },
             ttl: self.ttl,
+            names: self.names.clone(),
+            packet_max: self.client_packet_max(),
             mode: self.mode,
             direct_reads: self.client.direct_reads,
             trace_one_in: self.telemetry.trace_one_in,

@@ -148,13 +148,35 @@ pub enum ConfigError {
     },
     /// With unicast, every node needs a second address for client requests.
     #[error(
-        "fan_out = \"unicast\" needs nodes[{index}].group_requests, the address at which the node receives requests \
+        "fan_out = \"unicast\" with sessionless clients needs nodes[{index}].group_requests, the address at which the node receives requests \
          that clients send to all nodes; add it, with a port that differs from `requests`"
     )]
     NoGroupRequests {
         /// Position in the list.
         index: usize,
     },
+    /// A name has no usable address at present.
+    #[error("{0}")]
+    LookUp(String),
+    /// The one name of all nodes does not tell their ids.
+    #[error(
+        "`nodes` is a single name, which tells a node neither the ids nor the number of the members; list [[nodes]], or use \
+         SRV records and `initial_nodes`"
+    )]
+    NoIds,
+    /// A node cannot send to addresses of the other family.
+    #[error(
+        "nodes[{index}] cannot use {address}, which is of another IP family than its sockets; give it listen = \"::\""
+    )]
+    OtherFamily {
+        /// Position in the list.
+        index: usize,
+        /// The address of the other family.
+        address: Address,
+    },
+    /// The router would have to write IPv6 packets.
+    #[error("router.servers works only with IPv4, but the router has to use {0}; write IPv4 addresses")]
+    RouterServersIpv6(Address),
     /// Traffic leaves this machine, and no key is configured.
     #[error(
         "{exposed}, so all processes of the group need the same key; create one with `hovercraft key new FILE`, copy the \

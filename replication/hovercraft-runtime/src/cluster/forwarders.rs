@@ -7,7 +7,7 @@ use network_roles::router::{Choice, RouterConfig};
 use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
-use super::host;
+use crate::network::host;
 
 use super::ports::LocalPorts;
 use super::sections::millis;

@@ -24,6 +24,7 @@ fn complete() -> Table {
         runtime_dir: Some("somewhere".into()),
         data_dir: Some("somewhere".into()),
         seed: Some(1),
+        initial_nodes: Some(1),
         limits: LimitsSection { packet_max: Some(1), ..LimitsSection::default() },
         aggregator: AggregatorSection { metrics: Some(EXAMPLE), ..AggregatorSection::default() },
         gateway: Some(GatewaySection { metrics: Some(EXAMPLE), delay_target_us: Some(1), ..GatewaySection::default() }),
@@ -32,9 +33,14 @@ fn complete() -> Table {
     };
     for entry in &mut config.nodes {
         (entry.join, entry.learner, entry.metrics) = (true, true, Some(EXAMPLE));
-        entry.listen = Some(EXAMPLE.ip());
+        entry.listen = Some(EXAMPLE);
     }
-    Table::try_from(config).expect("every configuration can be written as a TOML table")
+    let mut table = Table::try_from(config).expect("every configuration can be written as a TOML table");
+    // This key is read, but written as `requests` and `peers`.
+    if let Value::Table(node) = &mut table["nodes"][0] {
+        node.insert("advertise".to_owned(), EXAMPLE.to_string().into());
+    }
+    table
 }
 
 fn check_table(found: &Table, known: &Table, path: &str) -> Result<(), ConfigError> {

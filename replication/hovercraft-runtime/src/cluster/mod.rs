@@ -17,10 +17,10 @@
 mod addresses;
 mod config;
 mod cores;
+mod discovery;
 mod error;
 mod file;
 mod forwarders;
-mod host;
 mod keys;
 mod node_entry;
 mod ports;
@@ -31,10 +31,11 @@ mod validate;
 #[cfg(test)]
 mod tests;
 
+pub use crate::network::Names;
+pub use crate::network::host::look_up;
 pub use config::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
 pub use forwarders::{GatewaySection, RouterChoice, RouterSection};
-pub use host::NodeNames;
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;

@@ -9,7 +9,7 @@ use hovercraft_core::unordered::UnorderedLimits;
 use r2p2::Address;
 use serde::{Deserialize, Serialize};
 
-use super::host;
+use crate::network::host;
 
 use super::ports::LocalPorts;
 

@@ -177,6 +177,7 @@ fn addresses_are_checked() {
         &changed(|c| {
             c.fan_out = FanOut::Unicast;
             c.nodes[1].group_requests = None;
+            c.sessionless_clients = true;
         }),
         "nodes[1].group_requests",
     );
@@ -321,4 +322,23 @@ fn assert_parse_error(text: &str, expected: &str) {
 fn assert_invalid(config: &ClusterConfig, expected: &str) {
     let error = config.validate().unwrap_err().to_string();
     assert!(error.contains(expected), "{error}");
+}
+
+#[test]
+fn listening_and_advertised_addresses_are_separate() {
+    let node = |keys: &str| {
+        ClusterConfig::parse(&format!("insecure = true\n[[nodes]]\nid = 1\n{keys}")).map(|config| config.nodes[0])
+    };
+    let peers = |keys| node(keys).map(|entry| format!("{} {}", entry.peers, entry.local(entry.peers))).unwrap();
+    assert_eq!(peers("advertise = 'localhost:7400'"), "127.0.0.1:7401 127.0.0.1:7401");
+    assert_eq!(peers("listen = '[::1]:7400'"), "[::1]:7401 [::1]:7401");
+    assert_eq!(peers("listen = '0.0.0.0:7400'\nadvertise = '192.0.2.1:9000'"), "192.0.2.1:9001 0.0.0.0:7401");
+    assert_eq!(peers("listen = '::'\nadvertise = '192.0.2.1:9000'"), "192.0.2.1:9001 [::]:9001");
+    for (keys, advice) in [
+        ("listen = '0.0.0.0:7400'", "`advertise`"),
+        ("listen = '0.0.0.0'\nadvertise = '[fd00::1]:1'", "IP family"),
+        ("advertise = 'none.invalid:1'", "none.invalid"),
+    ] {
+        assert!(node(keys).unwrap_err().to_string().contains(advice), "{keys}");
+    }
 }

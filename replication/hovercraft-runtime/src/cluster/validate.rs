@@ -10,6 +10,7 @@ use super::addresses::check_host;
 use super::config::{ClusterConfig, Durability, FanOut};
 use super::error::ConfigError;
 use super::node_entry::NODES_MAX;
+use crate::network::host;
 
 impl ClusterConfig {
     /// Checks everything that can be checked without opening a socket.
@@ -20,6 +21,7 @@ impl ClusterConfig {
         self.validate_durability()?;
         self.validate_nodes()?;
         self.validate_addresses()?;
+        self.validate_families()?;
         self.validate_exposure()?;
         self.validate_ranges()
     }
@@ -27,7 +29,10 @@ impl ClusterConfig {
     /// Returns warnings about settings that are permitted but probably not intended. Each is a
     /// sentence for the person who starts the cluster.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
+        let unknown = |name| {
+            format!("cannot look up the host name in `{name}`; that process counts as down until it has an address")
+        };
+        let mut warnings: Vec<String> = self.unknown_names().map(unknown).collect();
         let count = self.nodes.len();
         if count.is_multiple_of(2) {
             warnings.push(format!(
@@ -113,7 +118,7 @@ impl ClusterConfig {
             Some(first) => Err(ConfigError::DuplicateAddress { address, first, second: field }),
         };
         for (index, entry) in self.nodes.iter().enumerate() {
-            if self.fan_out == FanOut::Unicast && entry.group_requests.is_none() {
+            if self.fan_out == FanOut::Unicast && self.sessionless_clients && entry.group_requests.is_none() {
                 return Err(ConfigError::NoGroupRequests { index });
             }
             let addresses = [
@@ -156,6 +161,26 @@ impl ClusterConfig {
         Ok(())
     }
 
+    fn validate_families(&self) -> Result<(), ConfigError> {
+        for (index, entry) in self.nodes.iter().enumerate() {
+            let can_use = |own: Address, other: Address| {
+                let own = entry.local(own);
+                host::is_placeholder(own)
+                    || host::is_placeholder(other)
+                    || own.ipv6().is_unspecified()
+                    || own.ip().is_ipv4() == other.ip().is_ipv4()
+            };
+            let peers = self.nodes.iter().map(|other| other.peers).chain(self.aggregator()).map(|at| (entry.peers, at));
+            let requests = self.forwarders().into_iter().chain([entry.requests]).map(|at| (entry.requests, at));
+            if let Some((_, address)) = peers.chain(requests).find(|(own, other)| !can_use(*own, *other)) {
+                return Err(ConfigError::OtherFamily { index, address });
+            }
+        }
+        let raw = self.router.iter().filter(|router| !router.servers.is_empty());
+        let ipv6 = raw.flat_map(|router| router.servers.iter().chain([&router.address])).find(|at| at.ip().is_ipv6());
+        ipv6.map_or(Ok(()), |address| Err(ConfigError::RouterServersIpv6(*address)))
+    }
+
     fn validate_exposure(&self) -> Result<(), ConfigError> {
         if self.insecure {
             return if self.key_file.is_some() { Err(ConfigError::InsecureWithKey) } else { Ok(()) };
@@ -176,6 +201,7 @@ impl ClusterConfig {
                 ("peers", Some(entry.peers)),
                 ("requests", Some(entry.requests)),
                 ("group_requests", entry.group_requests),
+                ("listen", entry.listen),
             ];
             addresses.into_iter().filter_map(move |(name, address)| Some((format!("nodes[{index}].{name}"), address?)))
         });

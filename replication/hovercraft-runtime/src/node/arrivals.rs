@@ -50,7 +50,9 @@ impl Arrivals {
         self.next = now + INTERVAL;
         let received = |socket: SocketId| sockets.udp().counters(socket).received_datagrams;
         let address = |socket| sockets.udp().local_address(socket);
-        if self.requests.is_silent(now, received(GROUP_REQUESTS), node.bodies_fetched) {
+        if address(GROUP_REQUESTS).port() != 0
+            && self.requests.is_silent(now, received(GROUP_REQUESTS), node.bodies_fetched)
+        {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
                 "requests of clients reach other nodes, but not this one, which fetches each of them; check firewalls, and \

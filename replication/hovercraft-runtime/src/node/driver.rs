@@ -24,9 +24,9 @@ use super::execution::{Execution, Report};
 use super::membership_record::MembershipRecord;
 use super::old_copy::Mark;
 use super::priority::run_soon;
-use super::resolver::Resolver;
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 use super::standing::Publisher;
+use super::surroundings::Surroundings;
 use super::vitals::Vitals;
 use super::watch::Watch;
 use crate::cluster::{ClusterConfig, FanOut};
@@ -82,6 +82,14 @@ impl Settings {
         }
     }
 
+    fn set_aggregator(&mut self, aggregator: Option<Address>) {
+        if let (FanOut::Unicast, Some(last), Some(aggregator)) = (self.fan_out, self.peer_group.last_mut(), aggregator)
+        {
+            *last = aggregator;
+        }
+        self.aggregator = aggregator;
+    }
+
     /// Updates the destinations after a change of the membership.
     fn set_members(&mut self, me: MemberId, members: &Membership) {
         if self.fan_out == FanOut::Unicast {
@@ -99,8 +107,7 @@ pub(super) struct Helpers {
     pub(super) watch: Watch,
     /// Only a node in memory mode has it.
     pub(super) record: Option<MembershipRecord>,
-    /// Only a configuration with host names needs it.
-    pub(super) resolver: Option<Resolver>,
+    pub(super) surroundings: Surroundings,
     pub(super) old_copy: Mark,
     pub(super) publisher: Publisher,
     pub(super) vitals: Vitals,
@@ -119,7 +126,7 @@ pub(super) struct Driver<E> {
     archive: ArchiveThread,
     /// Keeps the membership beside the boot marker of a memory-mode node.
     record: Option<MembershipRecord>,
-    resolver: Option<Resolver>,
+    surroundings: Surroundings,
     old_copy: Mark,
     /// Tells the process about the role and the progress of the node.
     publisher: Publisher,
@@ -160,7 +167,7 @@ impl<E: Execution> Driver<E> {
         settings: Settings,
         stop: Arc<AtomicBool>,
     ) -> Self {
-        let Helpers { disk, archive, watch, record, resolver, old_copy, publisher, vitals } = helpers;
+        let Helpers { disk, archive, watch, record, surroundings, old_copy, publisher, vitals } = helpers;
         Self {
             clock: sockets.clock(),
             watch,
@@ -170,7 +177,7 @@ impl<E: Execution> Driver<E> {
             disk,
             archive,
             record,
-            resolver,
+            surroundings,
             old_copy,
             publisher,
             vitals,
@@ -222,8 +229,8 @@ impl<E: Execution> Driver<E> {
             for (member, boot_id) in ended {
                 self.node.handle_peer_gone(now, member, boot_id);
             }
-            for (node, addresses) in self.resolver.iter().flat_map(Resolver::changed) {
-                self.node.handle_address(node, addresses);
+            if self.surroundings.follow(now, &mut self.node, &mut self.sockets) {
+                self.settings.set_aggregator(self.surroundings.aggregator());
             }
             if now >= self.timeout {
                 self.node.set_time_of_day(now, time_of_day());
@@ -247,6 +254,9 @@ impl<E: Execution> Driver<E> {
             self.arrivals.report(now, &self.sockets, self.node.counters());
             self.report_applied(now);
             self.settle(now)?;
+            if self.node.probe_paths(now) {
+                self.settle(now)?;
+            }
             self.publisher.publish(self.node.role(), self.node.up_to_date_at());
 
             // With a deadline in the past, `wait` returns at once and still reports which sockets

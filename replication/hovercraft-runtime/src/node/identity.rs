@@ -33,6 +33,7 @@ use super::survey::{Account, Answering, Evidence, Survey};
 use crate::client::{Operator, OperatorError};
 use crate::cluster::{ClusterConfig, Durability, NodeEntry};
 use crate::entropy;
+use crate::network::host;
 use crate::storage::{DiskStorage, Safety};
 use r2p2_seal::Secret;
 use r2p2_udp::Clock;
@@ -73,7 +74,9 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
         }
         Durability::Memory => {
             let (directory, must_own) = (config.runtime_dir(), config.runtime_dir.is_none());
-            let markers = BootMarkers { directory, must_own, group, node, address: entry.peers };
+            // A node with a name must find its markers at any address.
+            let named = config.names.of_node(node).and_then(|names| host::placeholder(&names.peers).ok());
+            let markers = BootMarkers { directory, must_own, group, node, address: named.unwrap_or(entry.peers) };
             let last = markers.last_incarnation().filter(|last| last.0 >= entry.incarnation);
             let boot_id = entropy::draw();
             let (member, membership, cluster) = match last {

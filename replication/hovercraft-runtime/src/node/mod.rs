@@ -54,11 +54,11 @@ mod inline;
 mod membership_record;
 mod old_copy;
 mod priority;
-mod resolver;
 mod restore;
 mod running;
 mod sockets;
 mod standing;
+mod surroundings;
 mod survey;
 mod threaded;
 mod vitals;
@@ -95,8 +95,8 @@ use identity::Startup;
 use inline::Inline;
 use membership_record::MembershipRecord;
 use old_copy::Mark;
-use resolver::Resolver;
 use restore::SNAPSHOTS;
+use surroundings::Surroundings;
 use threaded::Threaded;
 use vitals::Vitals;
 use watch::Watch;
@@ -135,6 +135,7 @@ fn start_machine<S: StateMachine>(
     service: S,
 ) -> Result<RunningNode, StartError> {
     config.validate()?;
+    config.check_own_name(node)?;
     let entry = *config.entry(node).ok_or_else(|| config.no_such_node(node))?;
     let clock = Clock::new();
     let keys = config.key_source().load()?;
@@ -149,7 +150,7 @@ fn start_machine<S: StateMachine>(
         Some(keys) => sockets::guards(config, &entry, keys)?.map(Some),
         None => [None, None],
     };
-    let sockets = sockets::open(config, &entry, clock, guard)?;
+    let (sockets, attached) = sockets::open(config, &entry, clock, guard)?;
     let metrics = entry.metrics.map(MetricsListener::bind).transpose()?;
     // This creates the boot marker, so it comes after everything else that may fail: a node that
     // did not start must be able to start later under the same identity.
@@ -197,9 +198,9 @@ fn start_machine<S: StateMachine>(
     let applier = Applier::new(service, applier_config);
     let mut core = Node::restart(clock.now(), node_config, S::classify, stored)?;
     for entry in &config.nodes {
-        core.handle_address(entry.node(), entry.addresses());
+        core.handle_address(entry.node(), &[entry.addresses()]);
     }
-    let resolver = Resolver::spawn(config.names.clone(), sockets.waker(), node).map_err(StartError::Thread)?;
+    let surroundings = Surroundings::spawn(config, entry, attached).map_err(StartError::Thread)?;
     let disk = storage
         .map(|storage| Disk::spawn(storage, sockets.waker(), node, config.realtime))
         .transpose()
@@ -222,7 +223,7 @@ fn start_machine<S: StateMachine>(
     let vitals = Vitals::spawn(directory.clone()).map_err(StartError::Thread)?;
     let old_copy = Mark::new(directory, old_copy);
     let (publisher, standing) = standing::standing(clock);
-    let helpers = Helpers { disk, archive, watch, record, resolver, old_copy, publisher, vitals };
+    let helpers = Helpers { disk, archive, watch, record, surroundings, old_copy, publisher, vitals };
     let has_apply_thread = match config.threads {
         Threads::Auto => thread::available_parallelism().is_ok_and(|cores| cores.get() >= 4),
         Threads::One => false,

@@ -1,13 +1,16 @@
 //! The sockets of a node.
 
 use std::io;
+use std::net::IpAddr;
 
-use fan_out::SenderError;
-use r2p2::Instant;
+use fan_out::{Attachment, SenderError};
+use hovercraft_core::membership::Addresses;
+use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig, SocketRole};
 use r2p2_udp::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use r2p2_udp::fault::{Faults, Faulty};
 use r2p2_udp::{Clock, Guarded, Sender, SocketOptions, UdpDatapath, Waker};
+use socket2::{Domain, Socket, Type};
 
 use super::error::StartError;
 use crate::bind::bind;
@@ -56,21 +59,24 @@ pub(super) fn guards(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> 
     Ok([guard()?, guard()?])
 }
 
-/// Opens all sockets of a node.
+/// Opens all sockets of a node. Returns them, and those that have to follow their interface.
 pub(super) fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
     clock: Clock,
     guard: Option<GuardConfig>,
-) -> Result<Sockets, StartError> {
+) -> Result<(Sockets, Vec<Attachment>), StartError> {
     let in_field = |field| move |error| StartError::Join { field, error };
     let sender = |field| move |error: SenderError| StartError::Sender { field, error };
+    let system = |source| StartError::Setup(r2p2_udp::SetupError::System { what: "open a socket", source });
     let (request_group, peer_group) = (config.request_fan_out(), config.peer_fan_out());
 
     let requests = bind("requests", entry.local(entry.requests))?;
     let group_requests = match (config.fan_out, entry.group_requests) {
         (FanOut::Unicast, Some(address)) => bind("group_requests", entry.local(address))?,
-        _ => request_group.join(entry.requests).map_err(in_field("request_group"))?,
+        // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of the others.
+        (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(system)?.into(),
+        (FanOut::Auto, _) => request_group.join(entry.requests).map_err(in_field("request_group"))?,
     };
     let peers = bind("peers", entry.local(entry.peers))?;
     peer_group.configure_sender(&peers, config.ttl).map_err(sender("peer_group"))?;
@@ -78,6 +84,17 @@ pub(super) fn open(
         FanOut::Auto => Some(peer_group.join(entry.peers).map_err(in_field("peer_group"))?),
         FanOut::Unicast => None,
     };
+
+    let mut attached = Vec::new();
+    if let Some(joined) = &joined {
+        for (group, socket, ttl) in [
+            (&request_group, &group_requests, None),
+            (&peer_group, joined, None),
+            (&peer_group, &peers, Some(config.ttl)),
+        ] {
+            attached.extend(Attachment::new(group, socket, ttl).map_err(system)?);
+        }
+    }
 
     let options = SocketOptions {
         receive_buffer: config.limits.receive_buffer,
@@ -102,7 +119,7 @@ pub(super) fn open(
     } else {
         Network::Plain(udp)
     };
-    Ok(Sockets { datapath: Guarded::new(network, guard.map(Guard::new)) })
+    Ok((Sockets { datapath: Guarded::new(network, guard.map(Guard::new)) }, attached))
 }
 
 /// Injects faults into everything received and into answers to clients. Messages to other nodes are
@@ -135,6 +152,35 @@ impl Sockets {
 
     pub(super) fn udp(&self) -> &UdpDatapath {
         self.datapath.inner().udp()
+    }
+
+    /// Tells the guard where others reach this node: at `advertised`, and with a wildcard at all `ips`.
+    pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
+        // A NAT drops answers from another address than the one to which its client has sent.
+        let is_wildcard = self.udp().local_address(REQUESTS).ip().is_unspecified();
+        let source = advertised.first().map(|of| of.requests.ip()).filter(|ip| is_wildcard && ips.contains(ip));
+        self.udp().sender().set_source(REQUESTS, source);
+        // Nodes that have never met know each other only by their advertised addresses.
+        let source = advertised.first().map(|of| of.peers.ip());
+        self.udp()
+            .sender()
+            .set_source(PEERS, source.filter(|ip| is_wildcard && ips.iter().skip(1).any(|other| other == ip)));
+        for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
+            let local = self.udp().local_address(socket);
+            let bound = [local.ip()];
+            let ips = if local.ip().is_unspecified() { ips } else { &bound };
+            let stated =
+                advertised.iter().filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
+            // Every host has the loopback addresses, so a packet for them could be replayed to another node.
+            let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
+            let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
+            // The guard takes the first one for the source.
+            all.sort_by_key(|at| Some(at.ip()) != source);
+            all.extend(stated);
+            if let Some(guard) = self.datapath.guard_mut() {
+                guard.set_addresses(socket.0, all);
+            }
+        }
     }
 
     /// See [`UdpDatapath::defer`].

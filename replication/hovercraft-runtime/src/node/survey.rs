@@ -209,7 +209,8 @@ fn ask(source: IpAddr, to: Address, secrets: &[Secret]) -> Answer {
 /// Members accept only connections from the address of a member, so the source is explicit.
 fn connect(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
-    socket.bind(&SocketAddr::new(source, 0).into())?;
+    // The system chooses if this node has no such address, as behind NAT or with the other family.
+    _ = socket.bind(&SocketAddr::new(source, 0).into());
     socket.connect_timeout(&SocketAddr::from(to).into(), TIMEOUT)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     Ok(socket.into())

@@ -7,7 +7,7 @@ use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
     aggregator, bodies, clients, clusters, divergence, elections, keys, leaders, leases, members, messages, moves,
-    multicast, old_copies, overload, plain, reads, upkeep,
+    multicast, old_copies, overload, paths, plain, reads, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -16,6 +16,9 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::OldCopyAccepted, old_copies::a_node_with_an_old_copy_elects_no_leader),
     (Mutation::OtherClusterHeard, clusters::a_refusal_of_another_cluster_stops_no_node),
     (Mutation::MulticastTrusted, multicast::a_group_works_without_multicast),
+    (Mutation::AggregatorNeedsMulticast, multicast::an_aggregator_works_without_multicast),
+    (Mutation::AnswerAtLoggedAddress, paths::a_client_behind_nat_never_waits_for_a_timeout),
+    (Mutation::ProbesIgnored, paths::datagrams_shrink_and_grow_with_the_path),
     (Mutation::MoveUnproved, moves::a_repeated_datagram_does_not_move_a_member),
     (Mutation::MovesNotRecorded, moves::all_nodes_move_one_after_the_other_and_no_request_fails),
     (Mutation::SettingsOfConfig, clusters::replicas_with_different_configurations_stay_equal),

@@ -170,6 +170,7 @@ mod moves;
 mod multicast;
 mod old_copies;
 mod overload;
+mod paths;
 mod plain;
 mod reads;
 mod strangers;

@@ -28,7 +28,7 @@ pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
                 assert!(matches!(s.client(0).end(1).remove(0).outcome, Outcome::Ok(_)));
                 assert!(matches!(s.client(1).end(1).remove(0).outcome, Outcome::Ok(_)));
             }
-            s.until("the log states the new address", |world| states_addresses(world));
+            s.until("the log states the new address", states_addresses);
         }
         assert_eq!(s.client(0).value(Get(1)), count);
         s.converge();
@@ -56,7 +56,7 @@ pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
         }
     }
     s.until("a node leads", |world| world.leader().is_some());
-    s.until("the log states the new addresses", |world| states_addresses(world));
+    s.until("the log states the new addresses", states_addresses);
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
 }
 
@@ -85,6 +85,37 @@ pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     s.run_for(Duration::from_millis(100));
     assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
+}
+
+/// §7.14: all nodes move at once while they run, in a network without multicast. Only the name server
+/// knows where they are, and the gateway does not ask it.
+#[test]
+fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| (config.unicast, config.gateway) = (true, Some(Default::default())))
+        .registers();
+    s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    (1..=3).for_each(|id| s.move_host(id));
+    s.run_for(Duration::from_millis(500));
+    s.publish_addresses();
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.until("the log states the new addresses", states_addresses);
+    s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
+}
+
+/// §7.14, §7.5: a new container has the name of a member, but not its state.
+#[test]
+fn a_process_without_state_is_refused_at_a_new_address() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    s.run_for(Duration::from_millis(300));
+    s.kill(follower);
+    s.move_host(follower);
+    s.start(follower);
+    s.publish_addresses();
+    s.until("the process is refused", |world| world.stopped(follower).is_some());
+    assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }
 
 fn states_addresses(world: &World<Registers>) -> bool {

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use hovercraft_core::Mode;
+use network_roles::gateway::GatewayConfig;
 use r2p2::server::Via;
-use simulator::Scenario;
 use simulator::registers::Request::{Add, Get};
+use simulator::{Party, Registers, Scenario};
 
 /// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
 /// operations take no longer than before, except for the first ones.
@@ -40,4 +42,60 @@ pub(crate) fn a_group_works_without_multicast() {
         s.run_for(Duration::from_secs(1));
         assert_eq!(s.counters(leader).multicast_copies_sent, copies);
     }
+}
+
+/// Runs one operation every 10 ms for so many seconds.
+fn work(s: &mut Scenario<Registers>, seconds: u32) {
+    for _ in 0..seconds * 100 {
+        s.client(0).value(Add(1, 1));
+        s.run_for(Duration::from_millis(10));
+    }
+}
+
+/// §7.15: multicast fails for one follower. Within a second, that follower alone gets copies of requests.
+#[test]
+fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
+    for (sender, gateway) in [(Party::Client(0), None), (Party::Gateway, Some(GatewayConfig::default()))] {
+        let mut s =
+            Scenario::cluster(3).with(|config| (config.client.remote, config.gateway) = (true, gateway)).registers();
+        let [_, deaf, other] = s.cast();
+        work(&mut s, 1);
+        let rule =
+            s.lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
+        work(&mut s, 1);
+        let waste = |s: &Scenario<Registers>| {
+            [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate))
+        };
+        let before = waste(&s);
+        work(&mut s, 1);
+        assert!(before[0].0 > 0);
+        assert_eq!(waste(&s), before, "{sender:?}: each request arrives once");
+        s.remove_rule(rule);
+        work(&mut s, 1);
+        let before = waste(&s);
+        work(&mut s, 1);
+        assert_eq!(waste(&s), before, "{sender:?}: the copies have ended");
+    }
+}
+
+/// §7.15: multicast fails for the aggregator alone, and later works again.
+#[test]
+pub(crate) fn an_aggregator_works_without_multicast() {
+    let mut s = Scenario::cluster(5)
+        .with(|config| {
+            (config.node.mode, config.node.fold_single, config.aggregators) = (Mode::HovercraftPlusPlus, true, 1);
+        })
+        .registers();
+    let [leader, ..] = s.cast::<5>();
+    let rule = s.lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
+    work(&mut s, 1);
+    let before = s.counters(leader).agg_commits_received;
+    work(&mut s, 1);
+    assert!(s.counters(leader).agg_commits_received >= before + 100);
+    s.remove_rule(rule);
+    work(&mut s, 5);
+    let copied = |s: &Scenario<Registers>| s.aggregator(0).expect("it runs").totals().appends_forwarded;
+    let before = copied(&s);
+    work(&mut s, 1);
+    assert_eq!(copied(&s), before);
 }

@@ -102,6 +102,11 @@ impl Guard {
         *known = new;
     }
 
+    /// Sets the new address of the gateway or router, if this client sends to one.
+    pub fn set_frontend(&mut self, address: Address) {
+        self.config.frontend = self.config.frontend.and(Some(address));
+    }
+
     /// Returns the counters.
     pub const fn counters(&self) -> &GuardCounters {
         &self.counters

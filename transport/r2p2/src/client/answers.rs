@@ -29,6 +29,9 @@ impl Client {
             }
         });
         let Some((ticket, _)) = operation.filter(|_| belongs) else {
+            if header.extensions.admin && self.paths.probe_answered(header.rid, from) {
+                return;
+            }
             let ended = session.and_then(|s| Some(self.sessions.get(&s.client)?.has_taken(s.seq)));
             match operation {
                 None if self.rids.was_issued(header.rid) => self.counters.responses_late += 1,
@@ -63,6 +66,7 @@ impl Client {
         }
         if !admin {
             self.heard = now;
+            self.paths.heard(from);
             if self.config.direct_reads {
                 self.readers.answered(now, from);
             }
@@ -71,6 +75,10 @@ impl Client {
             if !self.config.direct_reads || operation.kind == Kind::Write {
                 self.sticky = Some(from);
             }
+        }
+        let needed_unicast = !admin && operation.timeouts >= self.config.unicast_after;
+        if needed_unicast {
+            self.paths.doubt(&self.config);
         }
         match operation.role {
             Role::Open { .. } => return self.handle_session_opened(ticket, &answer),

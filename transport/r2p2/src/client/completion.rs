@@ -76,7 +76,11 @@ impl Client {
                 self.admin_in_flight -= 1;
             }
         }
-        if from.is_some() && !operation.to_each && !matches!(operation.role, Role::Admin { .. }) {
+        if from.is_some()
+            && !self.has_multicast()
+            && !operation.to_each
+            && !matches!(operation.role, Role::Admin { .. })
+        {
             self.group_loss.answered(operation.timeouts >= self.config.unicast_after);
         }
         let counters = &mut self.counters;

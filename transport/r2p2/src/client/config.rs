@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::operations::SLOTS_MAX;
 use crate::Address;
 use crate::reassembly::ReassemblyLimits;
@@ -18,6 +20,15 @@ pub enum Route {
     /// The node that sent the latest answer. The group if there is none yet, and for
     /// retransmissions after a timeout or a NOT LEADER reply. For modes `raft` and `unreplicated`.
     Sticky,
+}
+
+/// How a client probes the network.
+#[derive(Clone, Debug)]
+pub struct Probing {
+    /// Body of an admin request that every node answers.
+    pub request: Bytes,
+    /// Whether [`Target::Group`](super::Target::Group) is a multicast address.
+    pub multicast: bool,
 }
 
 /// Configuration of a [`Client`](super::Client). `Client::new` replaces each out-of-range value by
@@ -97,6 +108,11 @@ pub struct ClientConfig {
     /// Number of timeouts after which retransmissions of an operation also go to single nodes,
     /// which take turns.
     pub unicast_after: u32,
+    /// Probes that show which nodes multicast reaches. `None` for servers without admin requests.
+    pub probing: Option<Probing>,
+    /// Whether the nodes are on other machines. The client then probes from the start and while all is
+    /// well, and not only after timeouts, because switches and NATs may be in the way.
+    pub remote: bool,
     /// Key of the digest on multi-packet requests. The servers must use the same key.
     pub digest_key: DigestKey,
     /// Limits for multi-packet replies.
@@ -130,6 +146,8 @@ impl Default for ClientConfig {
             session_idle: Duration::from_secs(60),
             session_expiry: None,
             unicast_after: 2,
+            probing: None,
+            remote: false,
             digest_key: DigestKey::default(),
             // One incomplete reply for each operation in flight, because a single server may send
             // them all.

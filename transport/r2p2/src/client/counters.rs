@@ -78,6 +78,8 @@ crate::counters! {
     responses_late,
     /// Packets of answers to a rid that was never used.
     responses_unknown,
+    /// Probes of the paths to the nodes.
+    probes_sent,
     /// Packets of answers that do not match the operation in flight under their rid, or that have
     /// an invalid status.
     responses_mismatched,

@@ -1,6 +1,7 @@
 //! Notices that packets for the group do not arrive, and replaces them for a while.
 //!
-//! Many networks drop multicast. An operation then ends only after its retransmissions have gone to a
+//! This is for a group that is no multicast address and so cannot be probed, such as a gateway that is
+//! down. An operation then ends only after its retransmissions have gone to a
 //! single node. So the next operations go to each node at once, beside the group. Then one operation
 //! tries the group alone again.
 

@@ -9,6 +9,7 @@ mod group_loss;
 mod inbox;
 mod operations;
 mod outcome;
+mod paths;
 mod readers;
 mod retransmission;
 mod rids;
@@ -31,13 +32,14 @@ use crate::rtt::RttEstimator;
 use crate::wire::{Header, MessageType, Packet};
 use crate::{Address, Instant};
 
-pub use config::{ClientConfig, Route};
+pub use config::{ClientConfig, Probing, Route};
 pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
 use group_loss::GroupLoss;
 use operations::{Operations, Role};
+use paths::Paths;
 use readers::Readers;
 use rids::Rids;
 use session::{Current, Session};
@@ -122,6 +124,7 @@ pub struct Client {
     sticky: Option<Address>,
     readers: Readers,
     group_loss: GroupLoss,
+    paths: Paths,
     newest: Option<NewestEpoch>,
     /// Start of the current silence. This is the time of the latest answer, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
@@ -150,7 +153,7 @@ impl Client {
     pub fn new(config: ClientConfig, seed: u64) -> Self {
         let config = config.sanitized();
         let mut rng = SmallRng::seed_from_u64(seed);
-        Self {
+        let mut client = Self {
             operations: Operations::default(),
             held: BTreeSet::new(),
             in_flight: 0,
@@ -166,6 +169,7 @@ impl Client {
             sticky: None,
             readers: Readers::new(&config.nodes, seed as usize),
             group_loss: GroupLoss::new(),
+            paths: Paths::default(),
             newest: None,
             heard: Instant::ZERO,
             reassembler: Reassembler::new(config.reassembly, config.digest_key),
@@ -174,7 +178,11 @@ impl Client {
             counters: ClientCounters::default(),
             rng,
             config,
+        };
+        if client.config.remote {
+            client.paths.doubt(&client.config);
         }
+        client
     }
 
     /// Accepts an operation. The client sends it at once, or holds it until the session is open and
@@ -249,6 +257,9 @@ impl Client {
         self.counters.nodes_changed += 1;
         self.config.nodes = nodes.to_vec();
         self.readers.set_nodes(nodes);
+        if self.config.remote || !self.unreached().is_empty() {
+            self.paths.doubt(&self.config);
+        }
         self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
         self.redirect(now);
     }

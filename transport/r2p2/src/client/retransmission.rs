@@ -20,11 +20,11 @@ impl Client {
         let reader = self.reader(now, ticket);
         let Some(operation) = self.operations.find_mut(ticket) else { return };
         let sticky = self.sticky.filter(|_| self.config.fan_out == Route::Sticky && !operation.to_group);
-        let (target, path) = match (operation.role, sticky) {
-            (Role::Admin { node, .. }, _) => (Target::Address(node), Path::Full),
-            _ if let Some(reader) = reader => (Target::Address(reader), Path::Reader(reader)),
-            (_, Some(address)) => (Target::Address(address), Path::Sticky(address)),
-            (_, None) => (Target::Group, Path::Full),
+        let (target, path) = match (operation.role, reader, sticky) {
+            (Role::Admin { node, .. }, ..) => (Target::Address(node), Path::Full),
+            (_, Some(reader), _) => (Target::Address(reader), Path::Reader(reader)),
+            (_, None, Some(address)) => (Target::Address(address), Path::Sticky(address)),
+            (_, None, None) => (Target::Group, Path::Full),
         };
         let to_each = target == Target::Group
             && operation.attempts == 0
@@ -32,6 +32,11 @@ impl Client {
             && self.group_loss.takes_copy();
         operation.to_each |= to_each;
         let nodes = &self.config.nodes;
+        let copies = match target {
+            Target::Group if to_each => nodes,
+            Target::Group => self.paths.unreached(),
+            Target::Address(_) => &[],
+        };
         let also = if matches!(operation.role, Role::Admin { .. }) || nodes.is_empty() {
             None
         } else {
@@ -39,6 +44,7 @@ impl Client {
             // all go to the same one.
             let turn = operation.timeouts.checked_sub(self.config.unicast_after);
             turn.map(|turn| (ticket.serial() as usize).wrapping_add(turn as usize) % nodes.len())
+                .filter(|turn| !copies.contains(&nodes[*turn]))
                 .map(|turn| Target::Address(nodes[turn]))
         };
 
@@ -70,7 +76,7 @@ impl Client {
         let mut emit = |packet: Bytes| {
             // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore it as a
             // copy of the packet to all nodes.
-            let each = nodes.iter().filter(|_| to_each).map(|node| Target::Address(*node));
+            let each = copies.iter().map(|node| Target::Address(*node));
             transmits.push_back((target, packet.clone()));
             transmits.extend(each.chain(also).map(|node| (node, Bytes::copy_from_slice(&packet))));
         };
@@ -102,6 +108,9 @@ impl Client {
         operation.attempts = operation.attempts.saturating_add(1);
         let wait = operation.wait;
         self.wake_after(now, ticket, wait);
+        if target == Target::Group && (self.config.remote || !self.unreached().is_empty()) {
+            self.probe_paths(now);
+        }
     }
 
     /// Returns the node to which this operation goes as a direct read, if it is one.

@@ -25,6 +25,13 @@ impl Rids {
     /// The counter passes each long-lived rid once per cycle. At most half of all rids are in
     /// flight (`outstanding_max`), so an allocation checks fewer than two rids on average.
     pub(super) fn allocate(&mut self, ticket: Ticket) -> Option<u16> {
+        let rid = self.skip()?;
+        self.in_flight.insert(rid, ticket);
+        Some(rid)
+    }
+
+    /// Takes the next free rid for a request that belongs to no operation.
+    pub(super) fn skip(&mut self) -> Option<u16> {
         if self.in_flight.len() > usize::from(u16::MAX) {
             return None;
         }
@@ -32,7 +39,6 @@ impl Rids {
             self.step();
         }
         let rid = self.next;
-        self.in_flight.insert(rid, ticket);
         self.step();
         Some(rid)
     }

@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::wire::{Answered, Feedback, HEADER_LEN, PAYLOAD_MAX, write_answered};
+use crate::wire::{Answered, BASE_PACKET_MAX, Feedback, SEAL_LEN, write_answered};
 
 /// Number of items already sent that each packet repeats.
 pub const REPEATED: usize = 16;
 /// Limit on the items in one packet.
-pub const ITEMS_MAX: usize = (HEADER_LEN + PAYLOAD_MAX - Answered::HEADER_LEN) / Feedback::LEN;
+pub const ITEMS_MAX: usize = (BASE_PACKET_MAX - SEAL_LEN - Answered::HEADER_LEN) / Feedback::LEN;
 /// Limit on the items that wait for [`Outbox::flush`]. Beyond it the oldest items are never sent,
 /// and the gateway or router waits for its deadline.
 pub const FRESH_MAX: usize = 4096;

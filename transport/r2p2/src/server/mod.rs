@@ -245,6 +245,11 @@ impl Server {
         self.cluster = cluster;
     }
 
+    /// Replaces the addresses of the gateways and routers.
+    pub fn set_forwarders(&mut self, forwarders: &[Address]) {
+        self.config.forwarders = forwarders.iter().copied().collect();
+    }
+
     /// Changes the length limit of requests.
     pub const fn set_request_max(&mut self, request_max: usize) {
         self.reassembler.set_message_max(request_max);

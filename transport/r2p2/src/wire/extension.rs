@@ -23,7 +23,7 @@ use crate::Address;
 /// | 8 | 5 or 52 | key: its number u32 and rights u8; in a sealed packet also everything that opens it ([`KEY_LEN`]) | every packet of an authenticated client, both directions |
 /// | 9 | 8 | epoch of the membership | first packet of a response |
 /// | 10 | 17 | answered: see [`Answered`](super::Answered) | FEEDBACK |
-/// | 11 | 16 | nodes: see [`Nodes`](super::Nodes) | FEEDBACK |
+/// | 11 | 24 | nodes: see [`Nodes`](super::Nodes) | FEEDBACK |
 /// | 12 | 8 | cluster | every packet of a message with a session |
 ///
 /// This struct does not store types 10 and 11: receivers of FEEDBACK read them separately. Never

@@ -9,7 +9,7 @@ use crate::Address;
 
 /// Members of the group behind a gateway, as one of them knows it.
 ///
-/// On the wire this is a FEEDBACK with extension 11, whose value is the cluster and the epoch (u64
+/// On the wire this is a FEEDBACK with extension 11, whose value is `cluster`, `epoch` and `shared` (u64
 /// each, network order).
 /// The body has 36 bytes for each node: the two addresses of [`NodeAddresses`], each as
 /// [`Address::to_bytes`].
@@ -19,6 +19,8 @@ pub struct Nodes {
     pub cluster: u64,
     /// Epoch of the membership. It increases with every change.
     pub epoch: u64,
+    /// Number of the gateway's packets that the sender has received at the address for all nodes.
+    pub shared: u64,
     /// Addresses of the nodes: at least one, at most [`NODES_MAX`].
     pub nodes: Vec<NodeAddresses>,
 }
@@ -48,8 +50,8 @@ impl Nodes {
     pub fn of(packet: &Packet<&[u8]>) -> Result<Option<Self>, ParseError> {
         let Some(value) = packet.only_extension(KIND)? else { return Ok(None) };
         let bad = ParseError::BadExtension { kind: KIND, len: value.len() as u8 };
-        let ([cluster, epoch], []) = value.as_chunks::<8>() else { return Err(bad) };
-        let [cluster, epoch] = [cluster, epoch].map(|bytes| u64::from_be_bytes(*bytes));
+        let ([cluster, epoch, shared], []) = value.as_chunks::<8>() else { return Err(bad) };
+        let [cluster, epoch, shared] = [cluster, epoch, shared].map(|bytes| u64::from_be_bytes(*bytes));
         let payload = packet.payload();
         let (items, rest) = payload.as_chunks::<NODE_LEN>();
         let nodes: Vec<NodeAddresses> = items.iter().take(NODES_MAX).map(NodeAddresses::parse).collect();
@@ -57,7 +59,7 @@ impl Nodes {
         if !rest.is_empty() || !(1..=NODES_MAX).contains(&items.len()) || !all_hosts {
             return Err(ParseError::BadFeedback { len: payload.len() });
         }
-        Ok(Some(Self { cluster, epoch, nodes }))
+        Ok(Some(Self { cluster, epoch, shared, nodes }))
     }
 }
 
@@ -69,9 +71,14 @@ impl NodeAddresses {
 }
 
 /// Returns a FEEDBACK packet that names the first [`NODES_MAX`] of `nodes`.
-pub fn write_nodes(cluster: u64, epoch: u64, nodes: impl ExactSizeIterator<Item = NodeAddresses>) -> Bytes {
+pub fn write_nodes(
+    cluster: u64,
+    epoch: u64,
+    shared: u64,
+    nodes: impl ExactSizeIterator<Item = NodeAddresses>,
+) -> Bytes {
     let count = nodes.len().min(NODES_MAX);
-    let value = [cluster, epoch].map(u64::to_be_bytes);
+    let value = [cluster, epoch, shared].map(u64::to_be_bytes);
     let mut packet = feedback_with(KIND, value.as_flattened(), count * NODE_LEN);
     let start = packet.len() - count * NODE_LEN;
     for (node, place) in nodes.zip(packet[start..].as_chunks_mut::<NODE_LEN>().0) {
@@ -87,9 +94,10 @@ mod tests {
     use super::*;
     use crate::wire::{Answered, Header};
 
-    const BYTES: [u8; 62] = [
-        0xcc, 26, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
-        0x0b, 16, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 2, // nodes, cluster 7, epoch 258
+    const BYTES: [u8; 70] = [
+        0xcc, 34, 0x20, 0xc0, 0, 0, 0, 1, // FEEDBACK load-balanced, first and last
+        0x0b, 24, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 1, 2, // nodes, cluster 7, epoch 258
+        0, 0, 0, 0, 0, 0, 0, 5, // shared
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe8, // 7400
         0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, 1, 0x1c, 0xe9, // 7401
     ];
@@ -105,8 +113,8 @@ mod tests {
 
     #[test]
     fn writes_and_parses_the_same_packet() {
-        assert_eq!(write_nodes(7, 258, [node(1)].into_iter()), BYTES[..]);
-        assert_eq!(read(&BYTES), Ok(Some(Nodes { cluster: 7, epoch: 258, nodes: vec![node(1)] })));
+        assert_eq!(write_nodes(7, 258, 5, [node(1)].into_iter()), BYTES[..]);
+        assert_eq!(read(&BYTES), Ok(Some(Nodes { cluster: 7, epoch: 258, shared: 5, nodes: vec![node(1)] })));
         let packet = Packet::new_checked(&BYTES[..]).unwrap();
         assert!(
             Header::parse(&packet).is_ok() && Answered::of(&packet) == Ok(None),
@@ -117,24 +125,24 @@ mod tests {
     #[test]
     fn node_count_at_the_limit_and_one_past_it() {
         let all: Vec<NodeAddresses> = (1..=NODES_MAX as u8 + 1).map(node).collect();
-        let full = write_nodes(7, 1, all.iter().copied());
+        let full = write_nodes(7, 1, 0, all.iter().copied());
         assert_eq!(read(&full).unwrap().unwrap().nodes, all[..NODES_MAX]);
         let mut beyond = full.to_vec();
-        beyond.extend_from_slice(&BYTES[26..]);
+        beyond.extend_from_slice(&BYTES[34..]);
         assert!(matches!(read(&beyond), Err(ParseError::BadFeedback { .. })));
     }
 
     #[test]
     fn refuses_empty_lists_and_unusable_addresses() {
-        assert!(matches!(read(&BYTES[..26]), Err(ParseError::BadFeedback { len: 0 })));
-        assert!(matches!(read(&BYTES[..37]), Err(ParseError::BadFeedback { len: 11 })));
-        for (at, value) in [(38, 239), (56, 239), (26, 0xff)] {
+        assert!(matches!(read(&BYTES[..34]), Err(ParseError::BadFeedback { len: 0 })));
+        assert!(matches!(read(&BYTES[..45]), Err(ParseError::BadFeedback { len: 11 })));
+        for (at, value) in [(46, 239), (64, 239), (34, 0xff)] {
             let mut bytes = BYTES;
             bytes[at] = value;
             assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })));
         }
         let mut bytes = BYTES;
-        (bytes[42], bytes[43]) = (0, 0);
+        (bytes[50], bytes[51]) = (0, 0);
         assert!(matches!(read(&bytes), Err(ParseError::BadFeedback { .. })), "port 0");
         bytes[9] = 7;
         assert!(matches!(read(&bytes), Err(ParseError::BadExtension { .. })));

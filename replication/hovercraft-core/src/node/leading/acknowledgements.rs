@@ -37,7 +37,10 @@ impl Node {
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
             follower.clock = Some(UnixTime::from_nanos(ack.clock.saturating_sub(time.as_nanos())));
         }
-        if follower.reach.acknowledged(now, ack) {
+        let is_deaf = follower.reach.acknowledged(ack);
+        if is_deaf == Some(false) {
+            tracing::info!(node = %self.config.me.node(), member = %from.node(), "multicast reaches a member again");
+        } else if is_deaf == Some(true) {
             tracing::warn!(
                 node = %self.config.me.node(),
                 member = %from.node(),

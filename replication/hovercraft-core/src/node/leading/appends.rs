@@ -23,7 +23,8 @@ impl Node {
             }
             Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                 // Without multicast an armed aggregator makes the copies.
-                let through_aggregator = arm != 0 && self.config.unicast;
+                let through_aggregator =
+                    arm != 0 && self.leading.as_ref().is_some_and(|leading| leading.aggregation.unicast);
                 for append in self.appends(from, to, usize::MAX, false) {
                     self.counters.appends_shared += 1;
                     let message = Message::Append(Append { arm, ..append });

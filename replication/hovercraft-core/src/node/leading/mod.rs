@@ -69,6 +69,16 @@ impl Leading {
         followers.map(|follower| follower.member.node()).collect()
     }
 
+    /// Whether multicast has persistently failed to reach a follower.
+    pub(super) fn has_deaf_follower(&self) -> bool {
+        self.followers.iter().any(|follower| follower.reach.is_deaf())
+    }
+
+    /// Whether it has failed to reach this one.
+    pub(super) fn is_deaf(&self, member: MemberId) -> bool {
+        self.follower(member).is_some_and(|follower| follower.reach.is_deaf())
+    }
+
     /// Members heard within the time `within`. Followers that have not acknowledged anything yet
     /// count as heard at the election, because a majority has voted then.
     fn heard(&self, now: Instant, within: Duration) -> impl Iterator<Item = MemberId> {

@@ -1,12 +1,12 @@
 //! Replaces multicast for followers that it does not reach (protocol.md §7.15).
 
-use r2p2::{Instant, Recurring};
-
 use crate::message::AppendAck;
 
 /// Number of heartbeats to the group without an answer from which a follower counts as unreachable by
-/// multicast.
-const LOST: u32 = 10;
+/// multicast. The copies must begin well before its election timeout of ten heartbeats.
+const LOST: u32 = 5;
+/// Number of consecutive answers to copies from which the operator is told.
+const PERSISTENT: u32 = 20;
 
 /// How messages to the group reach a follower. Counted in heartbeats of the leader.
 #[derive(Debug)]
@@ -15,14 +15,15 @@ pub(super) struct Reach {
     since_group: u32,
     /// Heartbeats since any acknowledgement.
     since_any: u32,
-    deaf: Recurring,
+    /// Consecutive answers to copies of heartbeats.
+    copies_answered: u32,
 }
 
 impl Reach {
     /// At the beginning of a term nothing is known. Without copies of the first heartbeats, a follower
     /// that multicast does not reach would start the next election.
     pub(super) fn new() -> Self {
-        Self { since_group: LOST, since_any: 0, deaf: Recurring::default() }
+        Self { since_group: LOST, since_any: 0, copies_answered: 0 }
     }
 
     /// Notes a heartbeat to the group. Returns whether the follower gets a copy.
@@ -38,19 +39,26 @@ impl Reach {
         self.since_group > LOST && self.since_any <= LOST
     }
 
-    /// Notes an acknowledgement. Returns whether to report that multicast does not reach the follower.
-    pub(super) fn acknowledged(&mut self, now: Instant, ack: &AppendAck) -> bool {
+    /// Whether that has lasted.
+    pub(super) fn is_deaf(&self) -> bool {
+        self.copies_answered >= PERSISTENT
+    }
+
+    /// Notes an acknowledgement. Returns the result of [`is_deaf`](Self::is_deaf) if it has changed.
+    pub(super) fn acknowledged(&mut self, ack: &AppendAck) -> Option<bool> {
+        let was_deaf = self.is_deaf();
         self.since_any = 0;
-        if ack.heartbeat && !ack.of_copy {
-            self.since_group = 0;
+        if ack.of_copy {
+            self.copies_answered = self.copies_answered.saturating_add(1);
+        } else if ack.heartbeat {
+            (self.since_group, self.copies_answered) = (0, 0);
         }
-        ack.of_copy && self.since_group > LOST && self.deaf.occurs(now)
+        (self.is_deaf() != was_deaf).then_some(!was_deaf)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
 
@@ -59,14 +67,13 @@ mod tests {
         let mut reach = Reach::new();
         let ack = |heartbeat, of_copy| AppendAck { heartbeat, of_copy, ..AppendAck::default() };
         assert!(reach.heartbeat(), "nothing is known yet");
-        reach.acknowledged(Instant::ZERO, &ack(true, false));
+        reach.acknowledged(&ack(true, false));
         assert!((0..LOST).all(|_| !reach.heartbeat() && !reach.needs_copies()));
         assert!(reach.heartbeat() && !reach.needs_copies(), "it may be down");
-        let second = |second| Instant::ZERO + Duration::from_secs(second);
-        let reported = (0..20).filter(|at| reach.acknowledged(second(*at), &ack(true, true))).count();
+        let reported = (0..100).filter_map(|_| reach.acknowledged(&ack(true, true))).count();
         assert_eq!(reported, 1);
         assert!(reach.needs_copies());
-        reach.acknowledged(second(21), &ack(true, false));
+        assert_eq!(reach.acknowledged(&ack(true, false)), Some(false));
         assert!(!reach.needs_copies());
     }
 }

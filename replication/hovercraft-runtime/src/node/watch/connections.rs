@@ -191,7 +191,11 @@ impl<'a> Connections<'a> {
         }
     }
 
-    fn set_members(&mut self, members: Vec<(MemberId, Address)>) {
+    fn set_members(&mut self, mut members: Vec<(MemberId, Address)>) {
+        // Proofs cover the address of the side that accepts, and this node may have moved.
+        if let Some(own) = members.iter().position(|(id, _)| *id == self.hello.member) {
+            self.address = members.remove(own).1;
+        }
         let now = self.clock.now();
         self.members.retain(|id, target| members.contains(&(*id, target.address)));
         for (id, address) in members {
@@ -232,7 +236,12 @@ impl<'a> Connections<'a> {
         let Some(target) = self.members.get_mut(&id) else { return };
         target.retry_at = now + target.retry_delay;
         target.retry_delay = (target.retry_delay * 2).min(RETRY_MAX);
-        let Ok(stream) = start_connecting(self.source, target.address) else { return };
+        let Ok(stream) = start_connecting(
+            if self.source.is_unspecified() { self.address.ip() } else { self.source },
+            target.address,
+        ) else {
+            return;
+        };
         if let Some(token) = self.add(stream, Some(id), suspect) {
             // On the same machine, the connection is already accepted or refused.
             self.advance(token, report);
@@ -353,7 +362,8 @@ impl<'a> Connections<'a> {
 fn start_connecting(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
-    socket.bind(&SocketAddr::new(source, 0).into())?;
+    // The system chooses if this node has no such address, as behind NAT or with the other family.
+    _ = socket.bind(&SocketAddr::new(source, 0).into());
     match socket.connect(&SocketAddr::from(to).into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
         _ => Ok(TcpStream::from_std(socket.into())),

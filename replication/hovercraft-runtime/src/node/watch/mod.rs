@@ -42,7 +42,6 @@ const ENDED_QUEUE_MAX: usize = 64;
 
 /// The network thread's side of the watching thread.
 pub(super) struct Watch {
-    me: MemberId,
     /// Sends the other members to the thread. Closing this channel ends the thread.
     members: Option<Sender<Vec<(MemberId, Address)>>>,
     /// Wakes the thread.
@@ -105,7 +104,6 @@ impl Watch {
             );
         }
         Ok(Self {
-            me,
             members: Some(members),
             wake_up,
             _thread_wake_up: thread_wake_up,
@@ -117,10 +115,9 @@ impl Watch {
 
     /// Updates the members to watch.
     pub(super) fn set_members(&mut self, members: &Membership) {
-        let others = members.members.iter().filter(|(id, _)| **id != self.me);
-        let others = others.map(|(id, member)| (*id, member.addresses.peers)).collect();
+        let all = members.members.iter().map(|(id, member)| (*id, member.addresses.peers)).collect();
         if let Some(members) = &self.members {
-            _ = members.send(others);
+            _ = members.send(all);
             self.wake();
         }
     }

@@ -1,0 +1,46 @@
+//! Notices nodes that the gateway's multicast does not reach (protocol.md §7.15).
+//!
+//! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of the
+//! gateway's packets have arrived by multicast.
+
+/// How multicast reaches one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Reach {
+    /// The number in the node's last report.
+    received: u64,
+    /// Packets that the gateway had sent when that number last changed.
+    sent: Option<u64>,
+    /// Whether further packets were sent before the last report. They must have arrived by the next.
+    is_due: bool,
+    pub(super) needs_copies: bool,
+}
+
+impl Reach {
+    /// Handles a report of the node, after the gateway has sent so many packets. Returns whether
+    /// `needs_copies` has changed.
+    pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
+        let before = self.needs_copies;
+        if received != self.received || self.sent.is_none() {
+            *self = Self { received, sent: Some(sent), is_due: false, needs_copies: false };
+        } else {
+            self.needs_copies = self.is_due;
+            self.is_due = self.sent != Some(sent);
+        }
+        self.needs_copies != before
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_packets_that_had_time_to_arrive_count_as_lost() {
+        let mut reach = Reach::default();
+        assert!(!(0..5).any(|_| reach.report(3, 9)), "the gateway is idle");
+        assert!(!reach.report(3, 10), "the packet may be on its way");
+        assert!(reach.report(3, 10) && reach.needs_copies);
+        assert!(!reach.report(3, 20));
+        assert!(reach.report(4, 21) && !reach.needs_copies);
+    }
+}

@@ -1,0 +1,91 @@
+//! Answers clients where this node has heard them (protocol.md §7.16).
+//!
+//! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
+//! another port, and passes only that node's answers to it. So a replier prefers the source of its own
+//! copy of the request. This never touches replicated state.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use r2p2::{Address, Digest};
+
+use crate::entry::RequestHead;
+use crate::id::LogIndex;
+
+/// Number of the latest requests for a session that are remembered. An earlier one costs a client behind
+/// a symmetric NAT one retransmission.
+const OPENINGS_MAX: usize = 256;
+
+/// The addresses that differ from those in the log.
+#[derive(Debug, Default)]
+pub(super) struct ReturnPaths {
+    /// At most one for each entry that this node has yet to answer.
+    seen: BTreeMap<LogIndex, (Digest, Address)>,
+    openings: VecDeque<RequestHead>,
+}
+
+impl ReturnPaths {
+    /// Notes a request for a session. Its identity covers the port, so it may differ from the leader's.
+    pub(super) fn note_opening(&mut self, head: RequestHead) {
+        if self.openings.len() == OPENINGS_MAX {
+            self.openings.pop_front();
+        }
+        self.openings.push_back(head);
+    }
+
+    /// Returns the identity under which this node has received an ordered request for a session.
+    pub(super) fn own_copy(&self, ordered: &RequestHead) -> Option<Digest> {
+        let name = |head: &RequestHead| (head.session, head.rid, head.key, head.client.ip());
+        self.openings.iter().rfind(|head| name(head) == name(ordered)).map(|head| head.identity)
+    }
+
+    /// Notes where this node has heard the request of an entry.
+    pub(super) fn insert(&mut self, index: LogIndex, request: &RequestHead, seen: Address) {
+        self.seen.insert(index, (request.identity, seen));
+    }
+
+    /// Returns that address for a committed entry, and forgets all up to it. Another leader may have
+    /// replaced the entry meanwhile.
+    pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
+        loop {
+            let (at, (identity, seen)) = self.seen.first_entry().filter(|first| *first.key() <= index)?.remove_entry();
+            if (at, identity) == (index, request.identity) {
+                return Some(seen);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::wire::Session;
+
+    use super::*;
+
+    fn opening(nonce: u64, port: u16) -> RequestHead {
+        let session = Some(Session { client: 0, seq: nonce, first_unacked: 0 });
+        RequestHead {
+            session,
+            client: Address::new([10, 0, 0, 1], port),
+            identity: Digest(port.into()),
+            ..RequestHead::NONE
+        }
+    }
+
+    #[test]
+    fn the_answer_of_a_replaced_entry_does_not_go_to_the_former_client() {
+        let (mut paths, seen) = (ReturnPaths::default(), opening(1, 9).client);
+        (4..7).for_each(|index| paths.insert(index, &opening(1, 1), seen));
+        assert_eq!(paths.take(5, &opening(2, 2)), None);
+        assert_eq!(paths.take(6, &opening(1, 1)), Some(seen));
+        assert!(paths.seen.is_empty());
+    }
+
+    #[test]
+    fn openings_at_the_limit_and_one_past_it() {
+        let mut paths = ReturnPaths::default();
+        (0..OPENINGS_MAX as u64).for_each(|nonce| paths.note_opening(opening(nonce, 1)));
+        assert_eq!(paths.own_copy(&opening(0, 2)), Some(Digest(1)));
+        paths.note_opening(opening(999, 1));
+        assert_eq!(paths.own_copy(&opening(0, 2)), None);
+    }
+}

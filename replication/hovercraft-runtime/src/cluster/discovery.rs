@@ -1,0 +1,89 @@
+//! Nodes that the file states by one name: a headless service, or SRV records.
+//!
+//! A client needs only some addresses, and asks there for the members. Nodes must agree on the ids and
+//! the number of the first members. Otherwise two of them that see different records would found two
+//! clusters. So they need `initial_nodes`, and SRV targets with their ids in the names.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use hovercraft_core::id::NodeId;
+use r2p2::Address;
+
+use super::config::ClusterConfig;
+use super::node_entry::{NODES_MAX, NodeEntry, Written};
+use crate::network::{NodeNames, host, srv};
+
+impl ClusterConfig {
+    /// Fills `nodes` from their one name, if the file has that.
+    pub(super) fn discover(&mut self) -> Result<(), String> {
+        let Some(name) = &self.names.discovery else { return Ok(()) };
+        let initial = self.initial_nodes.filter(|_| srv::is_service(name));
+        let found: Vec<(u16, Address)> = if let Some(count) = initial {
+            let named = number(&srv::look_up(name)?, count)?;
+            self.names.nodes = named.iter().filter_map(|(id, name)| NodeNames::advertised(NodeId(*id), name)).collect();
+            named.iter().map(|(id, name)| Ok((*id, host::present(name)?))).collect::<Result<_, String>>()?
+        } else {
+            // A node may appear once for each family. These ids are provisional.
+            let all = self.names.discover()?;
+            (1..)
+                .zip(all.iter().copied().filter(|at| at.ip().is_ipv4() == all[0].ip().is_ipv4()))
+                .take(NODES_MAX)
+                .collect()
+        };
+        let has_ipv6 = found.iter().any(|(_, at)| at.ip().is_ipv6() && !host::is_placeholder(*at));
+        let any: IpAddr = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        for (id, at) in found {
+            let listen = initial.filter(|_| !at.ip().is_loopback()).map(|_| Address::new(any, 0));
+            let join = initial.is_some_and(|count| id > count);
+            self.nodes.push(NodeEntry::try_from(Written {
+                id,
+                join,
+                listen,
+                advertise: Some(at),
+                ..Written::default()
+            })?);
+        }
+        Ok(())
+    }
+}
+
+/// Gives each target the id with which its first label ends. Initial nodes without a record get the name
+/// that the others suggest.
+fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, String> {
+    let mut named = BTreeMap::new();
+    let mut pattern = ("", "");
+    for target in targets {
+        let (label, rest) = target.split_at(target.find(['.', ':']).unwrap_or(0));
+        pattern = (label.trim_end_matches(|c: char| c.is_ascii_digit()), rest);
+        let id = label[pattern.0.len()..].parse().ok().filter(|id| *id > 0 && !named.contains_key(id));
+        let id = id.ok_or_else(|| {
+            format!("the SRV target `{target}` has no node id of its own; name the hosts node-1, node-2, …")
+        })?;
+        named.insert(id, target.clone());
+    }
+    for id in 1..=initial.min(NODES_MAX as u16 + 1) {
+        named.entry(id).or_insert_with(|| format!("{}{id}{}", pattern.0, pattern.1));
+    }
+    Ok(named)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_that_see_different_records_agree_on_the_first_members() {
+        let of = |targets: &[&str]| number(&targets.iter().map(ToString::to_string).collect::<Vec<_>>(), 3);
+        assert_eq!(of(&["kv-1.a:7"]), of(&["kv-2.a:7", "kv-3.a:7"]));
+        assert_eq!(of(&["kv-1.a:7"]).unwrap()[&3], "kv-3.a:7");
+        assert!(of(&["kv.a:7"]).is_err() && of(&["kv-0.a:7"]).is_err() && of(&["a1:7", "b1:7"]).is_err());
+    }
+
+    #[test]
+    fn a_node_cannot_start_with_a_provisional_id() {
+        let config = ClusterConfig::parse("nodes = \"localhost:7400\"").unwrap();
+        assert_eq!(config.nodes[0].requests, "127.0.0.1:7400".parse().unwrap());
+        assert!(config.check_own_name(NodeId(1)).unwrap_err().to_string().contains("initial_nodes"));
+    }
+}

@@ -1,0 +1,115 @@
+//! Addresses in the configuration: `10.0.0.1:7400`, `[fd00::1]:7400`, or with a host name, `node-1:7400`.
+//!
+//! A name server forgets the name of a container that is down, and the others must still start. So such
+//! a name gets a [placeholder], and the node counts as one that has moved when it appears.
+
+use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
+
+use r2p2::{Address, DigestKey};
+use serde::{Deserialize, Deserializer, de};
+
+/// Maximum number of addresses that are used of one name.
+const ADDRESSES_MAX: usize = 16;
+/// The prefix 100::/64, to which nothing is ever delivered (RFC 6666).
+const DISCARD: u128 = 0x100 << 112;
+
+/// Returns the preferred address of `text`, a host and a port. This can take seconds.
+///
+/// # Errors
+/// Why there is none.
+pub fn look_up(text: &str) -> Result<Address, String> {
+    Ok(look_up_all(text)?[0])
+}
+
+/// Returns at least one address. The order does not depend on that of the name server: addresses that
+/// others can reach come first, then those of IPv4, then those of this machine.
+pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
+    if let Ok(address) = text.parse() {
+        return Ok(vec![address]);
+    }
+    let found =
+        split(text)?.to_socket_addrs().map_err(|error| format!("cannot look up the host name in `{text}`: {error}"))?;
+    let mut all: Vec<Address> = found.map(Address::from).collect();
+    all.sort_by_cached_key(|at| (at.ip().is_loopback(), at.ip().is_ipv6(), !is_local(at.ip()), *at));
+    all.dedup();
+    all.truncate(ADDRESSES_MAX);
+    if all.is_empty() { Err(format!("`{text}` has no address")) } else { Ok(all) }
+}
+
+/// Whether this machine has an address.
+pub(crate) fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+pub(crate) fn is_name(text: &str) -> bool {
+    text.parse::<Address>().is_err()
+}
+
+/// Splits an address into host and port.
+pub(crate) fn split(text: &str) -> Result<(&str, u16), String> {
+    if text.parse::<Ipv6Addr>().is_ok() {
+        return Err(format!("`{text}` has no port: write it as `[{text}]:7400`"));
+    }
+    let (host, port) =
+        text.rsplit_once(':').ok_or_else(|| format!("`{text}` has no port: write it as `{text}:7400`"))?;
+    Ok((host, port.parse().map_err(|_| format!("the port of `{text}` is not a number from 1 to 65535"))?))
+}
+
+/// Returns an address that depends only on the name, and that reaches no host.
+pub(crate) fn placeholder(text: &str) -> Result<Address, String> {
+    let (host, port) = split(text)?;
+    let hash = r2p2::digest(&DigestKey::default(), None, host.as_bytes()).0;
+    Ok(Address::v6((DISCARD | hash >> 64).into(), port))
+}
+
+pub(crate) fn is_placeholder(address: Address) -> bool {
+    address.ipv6().to_bits() >> 64 == DISCARD >> 64
+}
+
+/// Returns the address of `text`, or its placeholder.
+pub(crate) fn present(text: &str) -> Result<Address, String> {
+    look_up(text).or_else(|_| placeholder(text))
+}
+
+/// For serde: an address or a name, which need not exist yet.
+pub(crate) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
+    present(&String::deserialize(from)?).map_err(de::Error::custom)
+}
+
+/// For serde: the same for a key that may be missing.
+pub(crate) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
+    one(from).map(Some)
+}
+
+/// For serde: an address or a name of this machine. Without a port, it has port 0.
+pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
+    let text = String::deserialize(from)?;
+    text.parse::<IpAddr>()
+        .map(|ip| Address::new(ip, 0))
+        .or_else(|_| look_up(&text))
+        .map(Some)
+        .map_err(de::Error::custom)
+}
+
+/// For serde: a list of addresses and existing names.
+pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
+    let all = Vec::<String>::deserialize(from)?;
+    all.iter().map(|text| look_up(text)).collect::<Result<_, _>>().map_err(de::Error::custom)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_and_names_are_accepted() {
+        let local = "127.0.0.1:7400".parse().unwrap();
+        assert_eq!(look_up("127.0.0.1:7400"), Ok(local));
+        assert_eq!(look_up("localhost:7400"), Ok(local));
+        assert!(present("localhost").unwrap_err().contains("no port"));
+        assert!(present("fd00::1").unwrap_err().contains("[fd00::1]:7400"));
+        assert!(look_up("does-not-exist.invalid:7400").unwrap_err().contains("look up"));
+        let [one, other] = ["a:1", "b:1"].map(|name| placeholder(name).unwrap());
+        assert!(is_placeholder(one) && one != other && !is_placeholder(local));
+    }
+}

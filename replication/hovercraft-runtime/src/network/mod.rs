@@ -1,0 +1,10 @@
+//! The network around a process: host names, and interfaces that change.
+
+pub(crate) mod host;
+mod names;
+mod periodic;
+pub(crate) mod srv;
+
+pub use names::Names;
+pub(crate) use names::{Found, NodeNames};
+pub(crate) use periodic::Periodic;

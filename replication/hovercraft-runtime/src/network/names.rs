@@ -1,0 +1,145 @@
+//! The host names of a configuration, which running processes look up again.
+
+use std::collections::BTreeMap;
+
+use hovercraft_core::id::NodeId;
+use hovercraft_core::membership::Addresses;
+use r2p2::Address;
+use toml::{Table, Value};
+
+use super::{host, srv};
+
+/// The host names in a configuration file. The default has none.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Names {
+    pub(crate) nodes: Vec<NodeNames>,
+    /// The value of `nodes`, if it is one name for all of them.
+    pub(crate) discovery: Option<String>,
+    pub(crate) aggregator: Option<String>,
+    pub(crate) gateway: Option<String>,
+    pub(crate) router: Option<String>,
+}
+
+/// The addresses of a node as the file states them, with at least one host name.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct NodeNames {
+    pub(crate) node: NodeId,
+    requests: String,
+    group_requests: Option<String>,
+    pub(crate) peers: String,
+}
+
+/// The present addresses of the names. Those that cannot be looked up are missing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Found {
+    pub(crate) nodes: BTreeMap<NodeId, Vec<Addresses>>,
+    pub(crate) aggregator: Option<Address>,
+    pub(crate) gateway: Option<Address>,
+    pub(crate) router: Option<Address>,
+}
+
+impl Names {
+    pub(crate) fn of_file(file: &Table) -> Self {
+        let nodes = file.get("nodes").and_then(Value::as_array).into_iter().flatten();
+        let role = |section: &str| {
+            file.get(section)?.get("address")?.as_str().filter(|text| host::is_name(text)).map(str::to_owned)
+        };
+        Self {
+            nodes: nodes.filter_map(NodeNames::of_entry).collect(),
+            discovery: file.get("nodes").and_then(Value::as_str).map(str::to_owned),
+            aggregator: role("aggregator"),
+            gateway: role("gateway"),
+            router: role("router"),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(crate) fn of_node(&self, node: NodeId) -> Option<&NodeNames> {
+        self.nodes.iter().find(|names| names.node == node)
+    }
+
+    /// Returns the name for which an address is the placeholder.
+    pub(crate) fn behind(&self, placeholder: Address) -> Option<&str> {
+        let nodes = self.nodes.iter().flat_map(|of| [&of.requests, &of.peers].into_iter().chain(&of.group_requests));
+        let mut all = nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router);
+        all.find(|name| host::placeholder(name) == Ok(placeholder)).map(String::as_str)
+    }
+
+    /// Looks up the names of nodes and roles. This can take seconds.
+    pub(crate) fn look_up(&self) -> Found {
+        let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
+        Found {
+            nodes: self.nodes.iter().filter_map(|names| Some((names.node, names.look_up().ok()?))).collect(),
+            aggregator: role(&self.aggregator),
+            gateway: role(&self.gateway),
+            router: role(&self.router),
+        }
+    }
+
+    /// Looks up the one name of all nodes, if there is one. Returns their addresses for requests.
+    pub(crate) fn discover(&self) -> Result<Vec<Address>, String> {
+        match &self.discovery {
+            None => Ok(Vec::new()),
+            Some(name) if srv::is_service(name) => {
+                Ok(srv::look_up(name)?.iter().filter_map(|at| host::look_up(at).ok()).collect())
+            }
+            Some(name) => host::look_up_all(name),
+        }
+    }
+}
+
+impl NodeNames {
+    /// The names of a node with this value of `advertise`.
+    pub(crate) fn advertised(node: NodeId, name: &str) -> Option<Self> {
+        let (host, port) = host::split(name).ok()?;
+        Some(Self {
+            node,
+            requests: name.to_owned(),
+            group_requests: None,
+            peers: format!("{host}:{}", port.checked_add(1)?),
+        })
+    }
+
+    fn of_entry(entry: &Value) -> Option<Self> {
+        let text = |key| entry.get(key).and_then(Value::as_str).map(str::to_owned);
+        let node = NodeId(u16::try_from(entry.get("id")?.as_integer()?).ok()?);
+        let requests = text("requests").or_else(|| text("advertise")).or_else(|| text("listen"))?;
+        let peers = text("peers").or_else(|| Some(Self::advertised(node, &requests)?.peers))?;
+        let group_requests = text("group_requests");
+        let has_name = [&requests, &peers].into_iter().chain(&group_requests).any(|text| host::is_name(text));
+        has_name.then_some(Self { node, requests, group_requests, peers })
+    }
+
+    /// Returns the addresses of the node for each address of the name in `peers`.
+    pub(crate) fn look_up(&self) -> Result<Vec<Addresses>, String> {
+        let (own_host, _) = host::split(&self.peers)?;
+        let complete = |peers: Address| {
+            let other = |text: &str| match host::split(text)? {
+                (name, port) if name == own_host => Ok(Address::new(peers.ip(), port)),
+                _ => host::look_up(text),
+            };
+            Ok(Addresses {
+                peers,
+                requests: other(&self.requests)?,
+                group_requests: self.group_requests.as_deref().map(other).transpose()?,
+            })
+        };
+        host::look_up_all(&self.peers)?.into_iter().map(complete).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nodes_with_names_are_looked_up_again() {
+        let node = |id, host| format!("[[nodes]]\nid = {id}\nadvertise = \"{host}:1\"\n");
+        let found = Names::of_file(&(node(1, "[::1]") + &node(2, "localhost")).parse().unwrap()).look_up();
+        assert_eq!(found.nodes.keys().collect::<Vec<_>>(), [&NodeId(2)]);
+        assert_eq!(found.nodes[&NodeId(2)][0].peers, "127.0.0.1:2".parse().unwrap());
+    }
+}

@@ -1,0 +1,156 @@
+//! Follows host names, interfaces and routes for a node, and tells its core and its guard.
+//!
+//! One thread looks up names. Another one watches this machine, because a name server can take seconds.
+//! A cluster on loopback without names has neither.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fan_out::{Attachment, Route};
+use hovercraft_core::membership::Addresses;
+use hovercraft_core::node::Node;
+use r2p2::{Address, Instant};
+
+use super::sockets::Sockets;
+use crate::cluster::{ClusterConfig, NodeEntry};
+use crate::network::{Found, Periodic};
+
+/// Number of intervals between two look-ups while no member is missed.
+const LOOK_UP_EVERY: u32 = 8;
+
+/// Values that the threads exchange. No thread holds the lock during a system call.
+#[derive(Debug, Default)]
+struct Shared {
+    peers: Vec<Address>,
+    misses_a_member: bool,
+    found: Option<Found>,
+    machine: Option<Machine>,
+}
+
+#[derive(Debug)]
+struct Machine {
+    /// Its addresses, first those from which it sends to other nodes.
+    ips: Vec<IpAddr>,
+    /// Longest UDP payload on the routes to all nodes.
+    packet_max: usize,
+}
+
+#[derive(Debug)]
+pub(super) struct Surroundings {
+    /// The configuration, with the present addresses of the roles.
+    config: Box<ClusterConfig>,
+    entry: NodeEntry,
+    /// The addresses of this node's name, first those that it advertises.
+    own: Vec<Addresses>,
+    ips: Vec<IpAddr>,
+    shared: Arc<Mutex<Shared>>,
+    next: Instant,
+    _threads: Vec<Periodic>,
+}
+
+impl Surroundings {
+    pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
+        let peers = config.nodes.iter().map(|entry| entry.peers).collect();
+        let (shared, mut threads) = (Arc::new(Mutex::new(Shared { peers, ..Shared::default() })), Vec::new());
+        if !config.names.is_empty() {
+            let (shared, names, mut turns) = (Arc::clone(&shared), config.names.clone(), (0..LOOK_UP_EVERY).cycle());
+            let look = move || {
+                if turns.next() == Some(0) || lock(&shared).misses_a_member {
+                    let found = names.look_up();
+                    lock(&shared).found = Some(found);
+                }
+            };
+            threads.push(Periodic::spawn(format!("{}-names", entry.node()), look)?.detached());
+        }
+        if config.leaves_this_machine() {
+            let shared = Arc::clone(&shared);
+            threads.push(Periodic::spawn(format!("{}-interfaces", entry.node()), move || {
+                attached.iter_mut().for_each(Attachment::renew);
+                let peers = lock(&shared).peers.clone();
+                let machine = Machine::toward(&peers);
+                lock(&shared).machine = Some(machine);
+            })?);
+        }
+        let next = if threads.is_empty() { Instant::FAR_FUTURE } else { Instant::ZERO };
+        let (config, own) = (Box::new(config.clone()), vec![entry.addresses()]);
+        Ok(Self { config, entry, own, ips: Vec::new(), shared, next, _threads: threads })
+    }
+
+    /// The present address of the aggregator.
+    pub(super) fn aggregator(&self) -> Option<Address> {
+        self.config.aggregator()
+    }
+
+    /// Passes on what the threads have seen. Call it often. Returns whether there was anything.
+    pub(super) fn follow(&mut self, now: Instant, node: &mut Node, sockets: &mut Sockets) -> bool {
+        if now < self.next {
+            return false;
+        }
+        self.next = now + Periodic::INTERVAL / 8;
+        let (found, machine) = {
+            let mut shared = lock(&self.shared);
+            let others = node.membership().members.iter().filter(|(id, _)| **id != node.me());
+            shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
+            shared.misses_a_member = node.misses_a_member(now);
+            (shared.found.take(), shared.machine.take())
+        };
+        let has_news = found.is_some() || machine.is_some();
+        if let Some(machine) = machine {
+            node.set_packet_limit(machine.packet_max.min(self.config.packet_max()), self.config.seal_len());
+            self.ips = machine.ips;
+        }
+        if let Some(found) = found {
+            self.follow_names(found, node);
+        }
+        if has_news {
+            sockets.set_addresses(&self.own, &self.ips);
+        }
+        has_news
+    }
+
+    fn follow_names(&mut self, found: Found, node: &mut Node) {
+        for (id, mut all) in found.nodes {
+            if id == self.entry.node() {
+                // A name that gains an address is no reason to move.
+                all.sort_by_key(|of| (!self.ips.contains(&of.peers.ip()), *of != self.own[0]));
+                let before = std::mem::replace(&mut self.own, all.clone());
+                if self.entry.listen.is_none() {
+                    if before != all && !all.contains(&self.entry.addresses()) {
+                        tracing::warn!(
+                            node = %id,
+                            address = %all[0].peers,
+                            "the name of this node has another address than its sockets; restart the node, and set \
+                             listen = \"0.0.0.0\" so that it can move while it runs"
+                        );
+                    }
+                    continue;
+                }
+            }
+            node.handle_address(id, &all);
+        }
+        let config = &mut *self.config;
+        config.aggregator.address = found.aggregator.unwrap_or(config.aggregator.address);
+        if let Some((gateway, address)) = config.gateway.as_mut().zip(found.gateway) {
+            gateway.address = address;
+        }
+        if let Some((router, address)) = config.router.as_mut().zip(found.router) {
+            router.address = address;
+        }
+        node.handle_role_addresses(config.aggregator(), config.forwarders());
+    }
+}
+
+impl Machine {
+    fn toward(peers: &[Address]) -> Self {
+        let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
+        let all = fan_out::interfaces().unwrap_or_default().into_iter().flat_map(|interface| interface.addresses);
+        let mut ips: Vec<IpAddr> = all.collect();
+        ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
+        Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) }
+    }
+}
+
+fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}

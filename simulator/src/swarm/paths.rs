@@ -1,0 +1,60 @@
+//! Faults of addresses and paths: hosts that move, multicast that fails, and NAT.
+
+use std::collections::BTreeMap;
+
+use hovercraft_core::StateMachine;
+use r2p2::server::Via;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::faults::{FaultId, FaultKind};
+use super::options::Options;
+use crate::world::Nat;
+use crate::{Party, World};
+
+/// The active faults of this kind.
+#[derive(Debug, Default)]
+pub(super) struct PathFaults {
+    rules: BTreeMap<FaultId, u64>,
+}
+
+impl PathFaults {
+    /// Starts a fault. `victim` is the node that it affects, if it affects only one.
+    pub(super) fn start<S: StateMachine>(
+        &mut self,
+        options: &Options,
+        world: &mut World<S>,
+        id: FaultId,
+        victim: u16,
+        rng: &mut SmallRng,
+    ) {
+        match id.kind {
+            FaultKind::Move if rng.random_bool(0.2) => world.move_host_back(victim),
+            FaultKind::Move => world.move_host(victim),
+            FaultKind::Nat => {
+                // Clients without a session come first. They cannot retransmit.
+                let client = options.plain_clients + rng.random_range(0..options.clients);
+                world.set_nat(client, [None, Some(Nat::Cone), Some(Nat::Symmetric)][rng.random_range(0..3)]);
+            }
+            FaultKind::NoMulticast => {
+                let party = [None, None, Some(Party::Node(victim)), Some(Party::Aggregator(0)), Some(Party::Gateway)]
+                    [rng.random_range(0..5)];
+                let rule = world.lose_when(move |flight| {
+                    flight.via == Via::Group && party.is_none_or(|party| [flight.from, flight.to].contains(&party))
+                });
+                self.rules.insert(id, rule);
+            }
+            _ => {}
+        }
+    }
+
+    /// Ends a fault. A move ends when the name server follows.
+    pub(super) fn end<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId) {
+        if let Some(rule) = self.rules.remove(&id) {
+            world.remove_rule(rule);
+        }
+        if id.kind == FaultKind::Move {
+            world.publish_addresses();
+        }
+    }
+}
