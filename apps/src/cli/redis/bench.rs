@@ -87,6 +87,7 @@ impl System {
             let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
             let mut command = Command::new("redis-server");
             command.current_dir(directory).args(["--bind", "127.0.0.1", "--save", "", "--port", &port.to_string()]);
+            command.args(["--dbfilename", &format!("{number}.rdb")]);
             if number == 0 {
                 system.port = port;
                 system.spawn(command.args(["--repl-diskless-sync-delay", "0"]), "Ready to accept")?;
