@@ -8,6 +8,8 @@ groups:
         expr: |
           rate(hovercraft_node_bodies_fetched_total[3m]) / (deriv(hovercraft_node_log_last_index[3m]) > 0)
           and min_over_time(hovercraft_node_is_ready[3m]) == 1
+      - record: hovercraft:group_datagrams:rate3m
+        expr: sum without (socket) (rate(hovercraft_socket_received_datagrams_total{socket="group_requests"}[3m]))
 
       - alert: HovercraftMajorityLost
         expr: |
@@ -68,15 +70,19 @@ groups:
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodebehind'
 
       - alert: HovercraftNodeDeaf
-        expr: hovercraft:requests_missed:ratio > 0.9
+        expr: |
+          hovercraft:requests_missed:ratio > 0.9
+          or (hovercraft:group_datagrams:rate3m == 0 and on (job) hovercraft:group_datagrams:rate3m > 0)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'Requests of clients do not reach n{{ $labels.node }}.'
+          summary: 'Requests to all nodes do not reach n{{ $labels.node }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#nodedeaf'
 
       - alert: HovercraftPacketLoss
-        expr: hovercraft:requests_missed:ratio > 0.02 <= 0.9
+        expr: |
+          hovercraft:requests_missed:ratio > 0.02 <= 0.9
+          unless ignoring (alertname, alertstate, severity) ALERTS{alertname="HovercraftNodeDeaf"}
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -14,7 +14,7 @@ pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
 /// Longest median wait for a log entry without overload.
 const ORDER_MAX: Duration = Duration::from_millis(50);
 /// Fewest missed requests from which their share says anything.
-const FETCHED_MIN: u64 = 3;
+const MISSED_MIN: u64 = 3;
 /// Largest harmless difference between two clocks, in seconds.
 const SKEW_MAX: f64 = 2.0;
 
@@ -27,8 +27,9 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(without_leader(interval));
     for node in &interval.nodes {
-        let rules = [diverged, halted, slow_disk, full_disk, clock, wrong_key, missed_requests];
+        let rules = [diverged, halted, slow_disk, full_disk, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
+        findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|_| behind(node)));
     }
     let roles = interval.roles.iter().filter(|(_, answer)| answer.is_none()).map(|(name, _)| format!("the {name}"));
@@ -130,15 +131,19 @@ fn wrong_key(node: &Activity) -> Option<Finding> {
     (refused > 0).then(|| Warning.of("WrongKey", what).todo(todo))
 }
 
-fn missed_requests(node: &Activity) -> Option<Finding> {
+fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     let (id, fetched) = (node.now.node, node.increase("node.bodies_fetched"));
     // A node that catches up fetches requests without any fault of the network.
-    if fetched < FETCHED_MIN || node.before.unready().or(node.now.unready()).is_some() {
+    if node.before.unready().or(node.now.unready()).is_some() {
         return None;
     }
     let share = fetched as f64 / node.now.last.saturating_sub(node.before.last).max(fetched).max(1) as f64;
-    if share > 0.9 {
-        let what = format!("requests of clients do not reach n{id}, which has fetched {fetched} from other nodes");
+    let share = if fetched < MISSED_MIN { 0.0 } else { share };
+    // A deaf node fetches nothing while the clients send it copies.
+    let arrived = |node: &Activity| node.increase("socket.received_datagrams.group_requests");
+    let is_left_out = arrived(node) == 0 && node.increase("node.requests_received") >= MISSED_MIN;
+    if share > 0.9 || is_left_out && interval.nodes.iter().any(|other| arrived(other) >= MISSED_MIN) {
+        let what = format!("requests to all nodes do not reach n{id}, so it needs a copy of each");
         let todo = "Check its `request_group`, `interface`, firewall and switch (IGMP), or set fan_out = \"unicast\".";
         return Some(Warning.of("NodeDeaf", what).todo(todo));
     }
