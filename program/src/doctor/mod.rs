@@ -116,6 +116,10 @@ fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure
         let what = format!("n{} leads, and all nodes keep up; {replies} replies in {time:?}", leader.node);
         findings.push(Severity::Ok.of("cluster", what));
     }
+    for peer in interval.leader().iter().flat_map(|leader| &leader.peers).filter(|peer| peer.without_multicast) {
+        let finding = Advice.of("multicast", format!("that of the leader does not reach n{}", peer.node));
+        findings.push(finding.todo("Check `interface`, firewalls and switches (IGMP), or set fan_out = \"unicast\"."));
+    }
     Ok(findings)
 }
 

@@ -1,11 +1,10 @@
 //! Checks of the network, as far as one machine can tell.
 
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
-use std::os::fd::AsRawFd as _;
+use std::net::{TcpListener, UdpSocket};
 
+use fan_out::Route;
 use hovercraft_runtime::cluster::{ClusterConfig, FanOut, NodeEntry};
-use r2p2::Address;
+use r2p2::wire::BASE_PACKET_MAX;
 use r2p2_udp::BufferSizes;
 
 use super::machine::number;
@@ -19,8 +18,8 @@ pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
 
 pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
     let multicast = (config.fan_out != FanOut::Unicast).then(|| match config.fan_out_works() {
-        Ok(()) => Severity::Ok.of("multicast", format!("works on this machine, on interface {}", config.interface)),
-        Err(error) => Warning.of("multicast", error),
+        Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
+        Err(error) => Advice.of("multicast", error),
     });
     multicast.into_iter().chain(paths(config)).chain(buffers(config)).collect()
 }
@@ -48,8 +47,8 @@ pub(super) fn ports(own: &[&NodeEntry]) -> Vec<Finding> {
 fn paths(config: &ClusterConfig) -> Vec<Finding> {
     let (mut findings, mut smallest) = (Vec::new(), None);
     for entry in &config.nodes {
-        match payload_max(entry.peers) {
-            Ok(payload) => smallest = smallest.into_iter().chain([payload]).min(),
+        match Route::to(entry.peers) {
+            Ok(route) => smallest = smallest.into_iter().chain([route.packet_max]).min(),
             Err(error) => findings.push(
                 Warning
                     .of("route", format!("cannot send to n{} at {}: {error}", entry.id, entry.peers))
@@ -58,30 +57,14 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
         }
     }
     findings.extend(smallest.map(|payload| {
-        let what =
-            format!("routes to the nodes carry datagrams of {payload} bytes; nodes send {}", config.packet_max());
-        if payload >= config.packet_max() {
+        let what = format!("routes to the nodes carry datagrams of {payload} bytes");
+        // Nodes adapt to the paths between them. They do not know those of clients.
+        if payload >= config.packet_max().min(BASE_PACKET_MAX) {
             return Severity::Ok.of("MTU", what);
         }
-        Warning.of("MTU", what).todo(format!("Set `limits.packet_max = {payload}`, so that they are not fragmented."))
+        Warning.of("MTU", what).todo(format!("Set `limits.packet_max = {payload}` on nodes and clients."))
     }));
     findings
-}
-
-/// Largest UDP payload that reaches `to` without fragments, as far as the kernel knows. Sends nothing.
-fn payload_max(to: Address) -> io::Result<usize> {
-    let (any, level, option, headers): (IpAddr, _, _, _) = match to.ip() {
-        IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED.into(), libc::IPPROTO_IP, libc::IP_MTU, 28),
-        IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), libc::IPPROTO_IPV6, libc::IPV6_MTU, 48),
-    };
-    let socket = UdpSocket::bind((any, 0))?;
-    socket.connect(to)?;
-    let (mut mtu, mut len) = (0_u32, size_of::<u32>() as libc::socklen_t);
-    // SAFETY: the descriptor is open, and `len` is the size of `mtu`.
-    match unsafe { libc::getsockopt(socket.as_raw_fd(), level, option, (&raw mut mtu).cast(), &raw mut len) } {
-        0 => Ok((mtu as usize).saturating_sub(headers)),
-        _ => Err(io::Error::last_os_error()),
-    }
 }
 
 /// `None` in a container that hides the limits.

@@ -71,15 +71,19 @@ impl Observer {
         let works = |id: u32| self.nodes.get(&id).filter(|_| !interval.silent.contains(&id)).map(|(at, _)| *at);
         let members = report.membership.members.iter().map(|(id, member)| (id.node(), member.addresses.requests));
         let members = members.map(|(node, address)| (node, works(node.0.into()).unwrap_or(address))).collect();
-        std::mem::replace(&mut self.options.nodes, members) != self.options.nodes
+        self.options.nodes = members;
+        let connected = self.nodes.iter().map(|(id, (address, _))| (*id, *address));
+        connected.ne(self.options.nodes.iter().map(|(node, address)| (u32::from(node.0), *address)))
     }
 
     fn ask(&mut self) -> Interval {
         let (mut interval, last) = (Interval::default(), &self.last);
+        let mut answers = BTreeMap::new();
         thread::scope(|scope| {
-            let asked = self.nodes.iter_mut().map(|(id, (address, operator))| {
-                (*id, scope.spawn(move || ask_node(operator, *address, last.node(*id))))
-            });
+            let asked = self
+                .nodes
+                .iter_mut()
+                .map(|(id, (address, operator))| (*id, scope.spawn(move || ask_node(operator, *address, last))));
             let asked: Vec<_> = asked.collect();
             for (name, address, before) in &mut self.roles {
                 let now = client::role_status(&self.options, *address).ok().map(|status| {
@@ -90,17 +94,27 @@ impl Observer {
                 *before = now;
             }
             for (id, thread) in asked {
-                match thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
-                    Some(activity) if activity.now.node == id => interval.nodes.push(activity),
-                    _ => interval.silent.push(id),
-                }
+                let answer = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+                answers.extend(answer.map(|activity| (activity.now.node, (id, activity))));
             }
         });
+        // With one name for all nodes, only its report tells which node has an address.
+        let mut rest = std::mem::take(&mut self.nodes);
+        for (node, (asked, activity)) in answers {
+            self.nodes.extend(rest.remove(&asked).map(|connection| (node, connection)));
+            interval.nodes.push(activity);
+            if node != asked {
+                self.epoch = 0;
+            }
+        }
+        rest.retain(|id, _| !self.nodes.contains_key(id));
+        interval.silent.extend(rest.keys());
+        self.nodes.extend(rest);
         interval
     }
 }
 
-fn ask_node(operator: &mut Operator, address: Address, last: Option<&Activity>) -> Option<Activity> {
+fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Option<Activity> {
     let asked = wall_time();
     let report = operator.status(address, PATIENCE).ok()?;
     // An equal clock shows a time between question and answer.
@@ -108,5 +122,5 @@ fn ask_node(operator: &mut Operator, address: Address, last: Option<&Activity>) 
         0 => 0.0,
         time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,
     };
-    Some(Activity::new(last.map(|last| &last.now), report, ahead))
+    Some(Activity::new(last.node(report.node).map(|last| &last.now), report, ahead))
 }

@@ -112,7 +112,11 @@ impl Patient {
             let after = scrape(&self.nodes.config);
             let report = &serde_json::from_str::<Value>(&doctor.stdout).expect("`doctor` prints JSON")["cluster"];
             eprintln!("doctor: {report}");
-            let problems = report.as_array().unwrap().iter().filter(|finding| finding["severity"] != "ok");
+            let problems = report
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|finding| matches!(finding["severity"].as_str(), Some("critical" | "warning")));
             let causes: BTreeSet<_> = problems.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect();
             assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
             are_right(&causes)
