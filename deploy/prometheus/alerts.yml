@@ -83,6 +83,7 @@ groups:
         expr: |
           hovercraft:requests_missed:ratio > 0.02 <= 0.9
           unless ignoring (alertname, alertstate, severity) ALERTS{alertname="HovercraftNodeDeaf"}
+          unless on (job) ALERTS{alertname="HovercraftOverloaded"}
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -39,6 +39,10 @@ pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
             .todo("Read its log, and start it. If it runs, check its address, its key file and the firewall.")
     }));
     findings.extend([elections, overload, slow_operations].iter().filter_map(|rule| rule(interval)));
+    // Under overload, nodes also fetch requests that they have dropped themselves.
+    if overload(interval).is_some() {
+        findings.retain(|finding| finding.check != "PacketLoss");
+    }
     findings.sort_by_key(|finding| finding.severity);
     findings
 }

@@ -221,7 +221,7 @@ mod tests {
         model.open = open;
         let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
         terminal.draw(|frame| draw(frame, &model, true)).unwrap();
-        terminal.backend().to_string()
+        terminal.backend().buffer().content.iter().map(|cell| cell.symbol()).collect()
     }
 
     #[test]

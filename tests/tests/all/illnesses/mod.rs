@@ -74,7 +74,7 @@ fn a_deaf_node() {
 #[test]
 fn a_lossy_link() {
     let mut patient = Patient::of_processes();
-    patient.restart_n3(&[], |config| config.faults.loss = 0.2);
+    patient.restart_n3(&[], |config| config.faults.loss = 0.1);
     patient.suffers_from("PacketLoss", "n3", &["OperationsSlow"]);
 }
 
