@@ -132,7 +132,9 @@ impl System {
         let (address, mut scans) = (SocketAddr::from(([127, 0, 0, 1], self.port)).into(), (0.0, 0.0));
         for ycsb in [Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(Some).into_iter().chain([None]) {
             let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(ycsb, waits));
-            let report = closed_loop(&[address], args.clients, duration / 4, duration, &[], &mut load, self)?;
+            // The replicas of Redis need up to a second to receive the records.
+            let warm_up = if ycsb == Some(Ycsb::A) { Duration::from_secs(2) } else { duration / 4 };
+            let report = closed_loop(&[address], args.clients, warm_up, duration, &[], &mut load, self)?;
             let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
                 return Err("the run ended before the measurement was complete".into());
             };
