@@ -30,7 +30,7 @@ fn kept_seeds_are_clean() {
     }
 }
 
-const KEPT: [u64; 14] = [
+const KEPT: [u64; 15] = [
     // A late copy of an Append caused the fetch of a body that had already left the log. A new
     // leader then ordered that request again.
     11087354963147021438,
@@ -59,4 +59,6 @@ const KEPT: [u64; 14] = [
     2769642170016244320,
     // A learner waited for a snapshot from a node whose disk hung, although other nodes had one.
     2879582776707249853,
+    // An idle node dropped a long direct read for ever, because executed reads still counted.
+    18442246088389002767,
 ];

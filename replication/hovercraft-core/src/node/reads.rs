@@ -110,6 +110,14 @@ impl DirectReads {
         (self.counts.total(), READS_MAX)
     }
 
+    /// Whether no read waits for a place, or for an entry after `applied`.
+    fn is_idle(&self, applied: LogIndex) -> bool {
+        self.fresh.is_empty()
+            && self.asked.is_empty()
+            && self.placed.is_empty()
+            && self.dispatched.back().is_none_or(|last| last.behind <= applied)
+    }
+
     /// Adds a read. Returns false if there is no room.
     fn add(&mut self, read: Read, bytes_max: usize) -> bool {
         let (key, bytes) = (read.request.key, read.body.len());
@@ -162,7 +170,10 @@ impl Node {
     /// Takes a read that was sent to this node alone.
     pub(super) fn take_read(&mut self, now: Instant, request: RequestHead, body: Bytes) {
         self.reads.executed(self.execution.applied);
-        if self.reads.add(Read { request, body, at: now }, self.config.limits.window_bytes_max) {
+        // Only a later entry frees the bytes of executed reads, and in an idle group only a read causes one.
+        let is_idle = self.reads.is_idle(self.execution.applied);
+        let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
+        if self.reads.add(Read { request, body, at: now }, bytes_max) {
             self.counters.direct_reads_received += 1;
         } else {
             self.counters.direct_reads_dropped_full += 1;
