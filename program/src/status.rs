@@ -221,7 +221,7 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
         )
     };
     let lines: Vec<String> = leader.peers.iter().map(describe).collect();
-    Some(format!("n{} is the leader and reports:\n{}", leader.node, lines.join("\n")))
+    Some(format!("n{} leads and reports:\n{}", leader.node, lines.join("\n")))
 }
 
 /// Name of the counter of sent replies.
