@@ -137,7 +137,9 @@ fn a_router_spreads_requests_over_changing_workers() {
         }
         assert_eq!(sum, count);
     };
-    answered(&mut client, 300);
+    // The first requests have no address token, and a guard repeats them only within three seconds.
+    answered(&mut client, 12);
+    answered(&mut client, 288);
     let counters =
         cluster.config.nodes.iter().flat_map(|node| client::status(&options, NodeId(node.id)).unwrap().counters);
     let shares: Vec<u64> = counters.filter(|of| of.name == "applier.writes_applied").map(|of| of.value).collect();
@@ -168,7 +170,11 @@ fn one_aggregator_serves_several_groups() {
     let before = status().value("aggregator.commits_announced");
     for cluster in [&one, &two] {
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
-        for _ in 0..20 {
+        // The leader does without the aggregator until all processes have proved themselves to each other.
+        let progress =
+            || ["commits_announced", "appends_forwarded"].map(|of| status().value(&format!("aggregator.{of}")));
+        let start = progress();
+        cluster.until(|| {
             // The leader may order the first request alone, and a single entry does not use the
             // aggregator.
             for _ in 0..3 {
@@ -178,7 +184,8 @@ fn one_aggregator_serves_several_groups() {
                 let done = client.wait(GUARD).unwrap();
                 assert!(done.iter().all(|done| matches!(done.outcome, Outcome::Ok(_))), "{done:?}");
             }
-        }
+            progress().iter().zip(start).all(|(now, start)| *now > start + 20)
+        });
     }
     let status = status();
     assert!(status.value("aggregator.commits_announced") > before + 20, "{status:?}");

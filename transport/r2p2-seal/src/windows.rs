@@ -30,6 +30,8 @@ pub(crate) struct Known {
     /// `None` in a gateway or router, which cannot open requests.
     pub(crate) traffic: Option<Traffic>,
     pub(crate) window: Window,
+    /// Number of the proof, if the salt needed one; else 0.
+    pub(crate) proved_at: u32,
     /// The address that a member has stated as its source, once a packet has come from there.
     pub(crate) source: Option<Address>,
 }
@@ -102,7 +104,8 @@ impl Windows {
             window.insert(seal.number().into());
         }
         let (gate, traffic) = keys();
-        self.known.insert(seal.salt_id(), Known { gate, traffic, window, source: None });
+        let proved_at = if all_before { seal.number() } else { 0 };
+        self.known.insert(seal.salt_id(), Known { gate, traffic, window, proved_at, source: None });
         self.by_age.push_back((now, seal.salt_id(), seal.salt(), owner));
         true
     }

@@ -7,6 +7,7 @@ use r2p2::wire::{HEADER_LEN, MAGIC, MessageType, SEAL_LEN};
 
 use super::Guard;
 use super::opening::Arrival;
+use super::sealing::REPEATABLE_FOR;
 use crate::key::{GateKey, KeyName, Purpose, Secret};
 use crate::packet::{CHALLENGE, Options, PROOF, Seal, Sealed};
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
@@ -131,7 +132,7 @@ impl Guard {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
         let (salt, mut rest) = body.split_first_chunk().map(|(salt, rest)| (Salt(*salt), rest))?;
         let (number, value, theirs) = (rest.try_get_u32().ok()?, rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
-        let refused = self.recent.iter().find(|recent| recent.sealed_as == (salt, number)).cloned();
+        let refused = self.recent.iter().rfind(|recent| recent.sealed_as == (salt, number)).cloned();
         let sealer = self.sealer_towards(purpose)?;
         if sealer.last().0 == salt {
             sealer.compare_clock(theirs);
@@ -144,8 +145,8 @@ impl Guard {
         if matches!(purpose, Purpose::Answer | Purpose::Roles) {
             *self.token(socket, from) = sealed.seal.token();
         }
-        // A stranger can provoke a challenge with a recorded request, long after its client has ended it.
-        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < SECOND;
+        self.unsure_since = Some(arrival.now);
+        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < REPEATABLE_FOR;
         let refused = refused.filter(|refused| refused.repetition < REPETITIONS_MAX && is_awaited(refused.sent))?;
         let to = if purpose == Purpose::Refusal { self.config.frontend.filter(|to| *to == refused.to)? } else { from };
         self.push_control(refused.socket, to, Message::Request(refused.packet, refused.repetition + 1));

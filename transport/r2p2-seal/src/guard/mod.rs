@@ -14,6 +14,7 @@ use r2p2::Address;
 use crate::attempts::Attempts;
 use crate::key::{Key, Purpose};
 use crate::packet::{fingerprint, receiver};
+use crate::salt::WallTime;
 use crate::sealer::{ClientSealer, Sealer};
 use crate::tokens::Tokens;
 use crate::windows::Windows;
@@ -44,6 +45,8 @@ pub struct Guard {
     tokens: Vec<[u64; 2]>,
     /// The last requests of this client.
     recent: VecDeque<Recent>,
+    /// Time of its first request, or of the last challenge.
+    unsure_since: Option<WallTime>,
     control: VecDeque<Control>,
     counters: GuardCounters,
 }
@@ -86,6 +89,7 @@ impl Guard {
             challenges: Challenges::new(seed),
             tokens: Vec::new(),
             recent: VecDeque::new(),
+            unsure_since: None,
             control: VecDeque::new(),
             counters: GuardCounters::default(),
             config,

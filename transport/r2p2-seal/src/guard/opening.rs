@@ -118,11 +118,13 @@ impl Guard {
                 return refuse(&mut self.counters.packets_refused_copies);
             }
         }
-        if !known.window.is_new(seal.number().into()) {
+        // A request may have waited in a router while its client proved itself. A challenge gets it repeated.
+        let is_overtaken = sealed.forwarded.is_some() && seal.number() < known.proved_at;
+        if !is_overtaken && !known.window.is_new(seal.number().into()) {
             return refuse(&mut self.counters.packets_refused_copies);
         }
-        if !may_answer {
-            return self.authenticate_unproved(arrival, sealed, may_answer, packet);
+        if !may_answer || is_overtaken {
+            return self.authenticate_unproved(arrival, sealed, false, packet);
         }
         let opened = match &known.traffic {
             Some(traffic) => sealed.open(traffic, packet),
@@ -156,7 +158,8 @@ impl Guard {
         let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
         if !may_answer || is_doubtful && !seal.has(CHALLENGE | PROOF) {
             let is_at_source = seal.token() == fingerprint(arrival.from);
-            let Some(attempt) = self.attempts.note(sealed, (may_answer, is_at_source)) else {
+            let Some(attempt) = self.attempts.note(sealed, (may_answer && sealed.forwarded.is_none(), is_at_source))
+            else {
                 return refuse(&mut self.counters.packets_refused_copies);
             };
             // Nine nodes together return at most three times the bytes of an old recording.

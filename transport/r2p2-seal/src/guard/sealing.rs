@@ -6,13 +6,18 @@ use r2p2::wire::{KEY_LEN, MessageType};
 
 use super::Guard;
 use crate::packet::{FORWARDABLE, Options, find_key, receiver};
-use crate::salt::{Salt, WallTime};
+use crate::salt::{SECOND, Salt, WallTime};
 use crate::sealer::Batch;
 
 /// Body of the question with which a client begins.
 pub(super) const MEMBERS: &[u8] = b"members";
 /// Number of its last packets that a client can repeat when a receiver demands a proof.
 const RECENT_MAX: usize = 64;
+/// The same after its start and after a challenge, when more challenges are likely. A client without a
+/// session never retransmits, so it would lose most of its first burst.
+const RECENT_AT_FIRST_MAX: usize = 4096;
+/// Time after which a request is not repeated. A stranger can provoke a challenge with a recorded one.
+pub(super) const REPEATABLE_FOR: WallTime = 3 * SECOND;
 
 /// A request that a receiver may refuse until this client has proved itself.
 #[derive(Clone, Debug)]
@@ -84,7 +89,8 @@ impl Guard {
         let pad = token == 0 && options.receiver != 0 && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
         let sealer = self.requests.as_mut()?;
         let sealed = sealer.seal(batch, packet, Options { token, pad, ..options })?;
-        if self.recent.len() >= RECENT_MAX {
+        let is_unsure = batch.now.abs_diff(*self.unsure_since.get_or_insert(batch.now)) < REPEATABLE_FOR;
+        while self.recent.len() >= if is_unsure { RECENT_AT_FIRST_MAX } else { RECENT_MAX } {
             self.recent.pop_front();
         }
         let (sealed_as, packet) = (sealer.last(), packet.clone());

@@ -183,3 +183,26 @@ fn recorded_answers_cost_a_client_neither_its_token_nor_later_answers() {
     assert_eq!(client.salts(), 1 + 64);
     assert!(carry(&mut client, CLIENT, &mut node, &request(Some(3), b"add 1")).0.is_some());
 }
+
+#[test]
+fn the_first_burst_survives_a_router_that_has_just_started() {
+    let (mut client, mut router) = (client(5), gateway(NOW));
+    for _ in 0..300 {
+        let sealed = client.seal(at(NOW), 0, GATEWAY, &request(None, b"add 1"), false).unwrap();
+        assert_eq!(open(&mut router, NOW, 0, CLIENT, &sealed), None);
+    }
+    assert_eq!(round_trip(&mut client, (&mut router, GATEWAY), NOW).len(), 300);
+}
+
+#[test]
+fn requests_that_wait_in_a_router_are_repeated_once_after_a_proof() {
+    let (mut client, mut node) = (settled_client(5, &mut node(1, 1, START)), node(1, 2, NOW));
+    for sealed in [(); 3].map(|()| client.seal(at(NOW), 0, GATEWAY, &request(None, b"add 1"), false).unwrap()) {
+        let view = Packet::new_checked(&sealed[..]).unwrap();
+        let forwarded = r2p2::Forwarder::new().forward(&view, &Header::parse(&view).unwrap(), CLIENT).unwrap();
+        for repeated in [1, 0] {
+            assert_eq!(open(&mut node, NOW, REQUESTS, GATEWAY, &forwarded), None);
+            assert_eq!(settle(&mut client, &mut node, NOW).len(), repeated);
+        }
+    }
+}
