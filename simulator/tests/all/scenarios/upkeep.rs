@@ -318,6 +318,8 @@ fn a_client_that_takes_nothing_learns_how_much_it_has_missed() {
     for number in 0..all {
         call(&mut world, 1, &Request::Tell(number));
     }
+    // The other client receives the messages too, and has yet to acknowledge the last ones.
+    world.run_for(100 * MS);
     assert_eq!(world.applier(1).expect("the node runs").messages().0, hovercraft_core::applier::MESSAGES_MAX);
     world.ignore_events(0, false);
     world.run_for(Duration::from_secs(10));
