@@ -36,6 +36,9 @@ fn mutated_files_cause_no_panic() {
     let config = up.config();
     let keys = config.key_source().load().unwrap().unwrap();
     drop(up);
+    // FUZZ_SEED=601 has found that the index after this one overflowed.
+    let (_, meta, state) = contents(backup.as_ref()).expect("the backup is genuine");
+    assert!(!is_restored(&config, ((u64::MAX, 1), meta, state), scratch.path("last").as_ref()));
     let mut loaded = 0;
     with_seeds(30, |seed| {
         let (rng, directory) = (&mut SmallRng::seed_from_u64(seed), system_tests::fresh_directory());
@@ -99,10 +102,14 @@ fn trusted_backup(rng: &mut SmallRng, config: &ClusterConfig, backup: &Path, to:
     let number = |at: usize| changed.get(at..at + 8).map_or(1, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
     let (position, meta) =
         if rng.random() { ((number(0), number(8)), meta) } else { (position, mutate(rng, &meta, &state).to_vec()) };
+    is_restored(config, (position, meta, state), to);
+}
+
+fn is_restored(config: &ClusterConfig, (position, meta, state): Contents, to: &Path) -> bool {
     let open = || FileArchive::open(&to.join("trusted"), Safety::Written);
     open().unwrap().put(position.0, position.1, &meta, Box::new(state)).unwrap();
     let config = ClusterConfig { data_dir: Some(to.join("restored")), ..config.clone() };
-    _ = open().map(|mut archive| restore(&config, N1, &mut archive));
+    open().is_ok_and(|mut archive| restore(&config, N1, &mut archive).is_ok())
 }
 
 /// Index and term, description and state of a snapshot.

@@ -7,6 +7,7 @@ use hovercraft_core::node::for_new_group;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
 use hovercraft_core::storage::{HardState, Persist, Storage, StorageError};
+use network_roles::message::NUMBER_MAX;
 
 use crate::archive::FileArchive;
 use crate::cluster::{ClusterConfig, ConfigError, Durability};
@@ -61,6 +62,9 @@ pub fn restore(
     }
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let Opened { info, meta, state } = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
+    if info.index.max(info.term) >= NUMBER_MAX {
+        return Err(StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into());
+    }
     let nodes = || config.nodes.iter().filter(|entry| !entry.join).map(|entry| (entry.node(), entry.addresses()));
     let (meta, membership, known_in) =
         for_new_group(&meta, &|old| old.for_new_group(nodes())).ok_or(RestoreNodeError::Version)?;
