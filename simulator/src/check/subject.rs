@@ -1,7 +1,7 @@
 //! Services and state machines as the simulator sees them: their requests, and readable texts.
 
 use bytes::Bytes;
-use hovercraft_core::service::{Bytewise, IntoStateMachine, Message, Valuewise, decode, encode};
+use hovercraft_core::service::{Bytewise, IntoStateMachine, Message, Typed, Valuewise, decode, encode};
 use hovercraft_core::{Service, StateMachine};
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -94,7 +94,7 @@ impl<S: Service> Subject<Valuewise> for S {
     }
 
     fn state_value(bytes: &[u8]) -> Option<Value> {
-        decode::<S>(bytes).ok().map(|value| Value::of(&value))
+        Typed::<S>::from_snapshot(bytes).ok().map(|typed| Value::of(&typed.0))
     }
 }
 

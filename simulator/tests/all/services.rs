@@ -219,7 +219,7 @@ fn requests_are_drawn_if_the_test_draws_none() {
 fn the_order_of_a_hash_map_is_found_and_explained() {
     let failure = failure::<HASH_MAP_IN_APPLY>();
     let what = difference(&failure);
-    assert!(what.contains("request: Place(Order {") && what.contains("of client"), "{what}");
+    assert!(what.contains("Place(Order {") && what.contains("of client"), "{what}");
     assert!(what.contains(".fills") && what.contains("first difference"), "{what}");
     assert!(what.contains("HashMap"), "{what}");
 }

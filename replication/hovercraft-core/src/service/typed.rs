@@ -95,6 +95,16 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct Typed<S>(pub S, KeyTable);
 
+impl<S: Service> Typed<S> {
+    /// Decodes the result of [`StateMachine::snapshot`].
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong with the bytes.
+    pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, String> {
+        decode(snapshot).map(|(keys, service)| Self(service, keys))
+    }
+}
+
 impl<S: Service> StateMachine for Typed<S> {
     const VERSION: u32 = S::VERSION;
 
@@ -145,7 +155,7 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        (self.1, self.0) = decode(snapshot)?;
+        *self = Self::from_snapshot(snapshot)?;
         Ok(())
     }
 }
