@@ -213,8 +213,18 @@ impl SessionTable {
     ///
     /// [`open`](Self::open) and [`admit`](Self::admit) do this too. Entries without a session need
     /// this call.
+    #[inline]
     pub fn advance(&mut self, time: Instant) -> Instant {
-        self.time = self.time.max(time);
+        // The entries of a batch have the same time.
+        if time > self.time {
+            self.time = time;
+            self.expire();
+        }
+        self.time
+    }
+
+    /// Ends the sessions that have expired.
+    fn expire(&mut self) {
         // Log time never decreases, so the least recently used session is the first to expire, except
         // for those with an expiry time of their own.
         while let Some(key) = self.sessions.front() {
@@ -226,7 +236,6 @@ impl SessionTable {
             self.counters.expired += 1;
         }
         self.expire_own();
-        self.time
     }
 
     /// Opens a session and returns its id, which is the index of the entry that requested it. Only
@@ -422,7 +431,7 @@ impl SessionTable {
             self.evict(oldest);
             self.counters.replies_evicted += 1;
         }
-        self.advance(self.time);
+        self.expire();
     }
 
     /// Limits of the table.
