@@ -1,4 +1,4 @@
-//! What the replicas of one log have executed, with the results. All replicas must have the same.
+//! The calls that the replicas of one log have executed, with the results. All replicas must have the same.
 //!
 //! The first replica that executes a call sets the result, and the others are compared with it. A
 //! replica that has executed another log than the first ones is left out: then the protocol has a
@@ -25,7 +25,7 @@ pub(crate) struct Call {
     pub(crate) reply_max: usize,
 }
 
-/// What the service is called for.
+/// The reason for a call of the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Action {
     Write(Bytes),
@@ -128,7 +128,7 @@ impl Finding {
 /// sessions come before the entry itself.
 pub(crate) type Place = (LogIndex, u32);
 
-/// What the replicas of one log have executed.
+/// The calls that the replicas of one log have executed.
 #[derive(Debug, Default)]
 pub(crate) struct Executed {
     /// All calls except reads.

@@ -14,9 +14,9 @@ use super::value::{Value, shorten};
 /// All of them implement this trait. The parameter only tells the two apart, and the compiler finds
 /// it.
 pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
-    /// What clients send.
+    /// A request of a client.
     type Request: 'static;
-    /// What they get back.
+    /// The reply to a request.
     type Reply: 'static;
 
     /// Returns the service inside its state machine.

@@ -305,7 +305,7 @@ impl Holder {
 
 /// Starts to receive the signals that concern the command. Each one also ends a wait of the client.
 fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
-    // A command that was stopped with Ctrl-Z would keep the lock, and nobody would notice. It
+    // A command that was stopped with Ctrl-Z would keep the lock unnoticed. It
     // inherits that the signal is ignored. SAFETY: no code runs when an ignored signal arrives.
     unsafe { libc::signal(SIGTSTP, libc::SIG_IGN) };
     // The command must inherit signals that are ignored, as `nohup` does it.

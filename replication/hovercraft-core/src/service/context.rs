@@ -1,4 +1,4 @@
-//! What a service may know and do beside its state and the request.
+//! Inputs and effects of a service beside its state and the request.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -143,7 +143,7 @@ pub struct Context<'a, E = ()> {
     event: PhantomData<fn(E)>,
 }
 
-/// What a service has set in motion through its [`Context`]: its pending timers, and the messages of
+/// The effects of a service through its [`Context`]: its pending timers, and the messages of
 /// the present call.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Effects {
@@ -164,7 +164,7 @@ impl<'a, E> Context<'a, E> {
         Context::new(self.at, self.effects)
     }
 
-    /// What the service has set in motion so far, for code that observes a service.
+    /// The effects of the service so far, for code that observes a service.
     pub const fn effects(&self) -> &Effects {
         self.effects
     }

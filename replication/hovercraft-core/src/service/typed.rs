@@ -33,11 +33,11 @@ use super::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMach
 /// request meanwhile. A state of many megabytes should implement [`StateMachine`] instead, whose
 /// [`view`](StateMachine::view) is written while the service continues.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
-    /// What clients send.
+    /// A request of a client.
     type Request: Message;
-    /// What they get back.
+    /// The reply to a request.
     type Reply: Message;
-    /// What the service sends to clients by itself. `()` if it sends nothing.
+    /// A message that the service sends by itself. `()` if it sends nothing.
     type Event: Message;
 
     /// Version of the service's behaviour, see [`StateMachine::VERSION`].
@@ -164,7 +164,7 @@ impl<S: Service> StateMachine for Typed<S> {
 ///
 /// The parameter only tells the two apart, and the compiler finds it.
 pub trait IntoStateMachine<Kind> {
-    /// What the log executes.
+    /// The state machine that executes the log.
     type Machine: StateMachine;
 
     /// Returns the state machine.
