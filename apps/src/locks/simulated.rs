@@ -96,9 +96,10 @@ impl Run {
             self.advance(pause, |_| false);
             let leader = self.world.leader().unwrap_or(1);
             let node = if self.rng.random() { leader } else { self.rng.random_range(1..=3) };
-            let client = Party::Client(self.rng.random_range(0..CLIENTS));
+            let hits_holder = self.rng.random_ratio(3, 4);
+            let client = Party::Client(if hits_holder { self.last.0 } else { self.rng.random_range(0..CLIENTS) });
             let length = Duration::from_millis(self.rng.random_range(1..900));
-            match self.rng.random_range(0..4) {
+            match self.rng.random_range(0..6) {
                 0 => {
                     self.world.kill(node);
                     self.advance(length, |_| false);

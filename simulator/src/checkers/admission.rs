@@ -180,7 +180,7 @@ impl Admission {
     }
 
     fn answered(&mut self, payload: &[u8]) {
-        for item in payload.chunks_exact(Feedback::LEN) {
+        for item in payload.chunks(Feedback::LEN) {
             let Ok(Feedback { rid, client }) = Feedback::parse(item) else { continue };
             let operation = self.by_rpc.get(&RpcId { client, rid });
             if let Some(passed) = operation.and_then(|operation| self.passed.get_mut(operation)) {

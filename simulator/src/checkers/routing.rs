@@ -61,7 +61,7 @@ impl Routing {
         if let Some(worker) = self.workers.get_mut(&from) {
             worker.heard = now;
         }
-        for item in packet.payload().chunks_exact(Feedback::LEN) {
+        for item in packet.payload().chunks(Feedback::LEN) {
             let Ok(Feedback { rid, client }) = Feedback::parse(item) else { continue };
             let rpc = RpcId { client, rid };
             if self.passed.get(&rpc).is_some_and(|(at, _)| *at == from) {

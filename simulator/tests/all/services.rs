@@ -231,7 +231,8 @@ fn an_order_that_is_filled_twice_is_found() {
     assert!(matches!(failure.first.verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{text}");
     assert!(text.contains("services.rs") && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
     // The log has the order that was filled, and the two that filled it.
-    assert!((2..=6).contains(&failure.shrunk.report.log.len()), "{text}");
+    let requests = failure.shrunk.report.log.iter().filter(|call| !call.contains("session of"));
+    assert!((2..=6).contains(&requests.count()), "{text}");
 }
 
 #[test]

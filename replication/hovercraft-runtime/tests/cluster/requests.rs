@@ -115,7 +115,12 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         let sum = |name: &str| statuses.iter().map(|status| counter(status, name)).sum::<u64>();
         assert!(sum("faults.received_datagrams_lost.group_requests") > 0);
         assert!(sum("faults.received_datagrams_duplicated.peers") > 0);
-        assert!(sum("node.bodies_fetched") > 0, "no node had to fetch a lost body");
+        // In a burst, retransmissions may arrive before the Append. Single writes make nodes fetch bodies.
+        let mut client = cluster.client();
+        cluster.until(|| {
+            (0..20).for_each(|_| assert_eq!(number(client.write(b"add a 0")), 500));
+            cluster.statuses().iter().any(|status| counter(status, "node.bodies_fetched") > 0)
+        });
     }
 }
 
