@@ -120,6 +120,8 @@ fn a_node_without_room_for_a_snapshot_goes_on() {
     let set =
         ["kv".as_ref(), "--config".as_ref(), config.as_os_str(), "set".as_ref(), "large".as_ref(), value.as_ref()];
     run(set).good();
+    // A snapshot from before this value would fit.
+    until("node 3 has the large value", || cluster.nodes.counter(3, "applier.writes_applied") > 0);
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 1);
     until("node 3 has no room for a snapshot", || cluster.nodes.counter(3, "node.snapshots_out_of_space") > 0);
     until("the other nodes have taken snapshots", || {
