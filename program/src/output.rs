@@ -77,13 +77,13 @@ pub(crate) const LAST_LINES_PATIENCE: Duration = Duration::from_millis(500);
 /// The first error of a write to stdout.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
 
-/// Prints a line to stdout. [`finish`] reports if that fails.
+/// Prints a line to stdout. A failure is reported when the program ends.
 pub fn say(line: impl fmt::Display) {
     let line = line.to_string();
     write_stdout(|stdout| writeln!(stdout, "{}", own(&line)));
 }
 
-/// Writes bytes to stdout as they are. [`finish`] reports if that fails.
+/// Writes bytes to stdout as they are. A failure is reported when the program ends.
 pub fn say_bytes(bytes: &[u8]) {
     write_stdout(|stdout| stdout.write_all(bytes));
 }

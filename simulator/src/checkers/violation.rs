@@ -401,13 +401,13 @@ pub enum Violation {
     /// The order of the log contradicts real time.
     #[error("an operation sees all operations that were answered before it (protocol.md §6.9): {what}")]
     StaleAnswer { what: String },
-    /// Copies of the service differ although they have executed the same log; see [`crate::check`].
+    /// Copies of the service differ although they have executed the same log; see [`crate::check()`].
     #[error("the service is not deterministic: {what}")]
     NotDeterministic { what: String },
-    /// A condition that the author of the service has stated does not hold; see [`crate::check`].
+    /// A condition that the author of the service has stated does not hold; see [`crate::check()`].
     #[error("{what}")]
     InvariantBroken { what: String },
-    /// The service panicked; see [`crate::check`].
+    /// The service panicked; see [`crate::check()`].
     #[error("the service panicked {what}")]
     ServicePanicked { what: String },
 }

@@ -131,7 +131,8 @@ impl Setup {
         id > self.nodes
     }
 
-    /// Configuration for all nodes and clients. Its key file is [`KEY_NAME`] in `directory`. Data and marker files are kept in `directory`.
+    /// Configuration for all nodes and clients. Its key file is in `directory`.
+    /// Data and marker files are kept in `directory`.
     ///
     /// # Panics
     /// If the configuration is invalid.

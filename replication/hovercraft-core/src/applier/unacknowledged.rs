@@ -17,7 +17,7 @@ use crate::session::{Key, OrderedSlab, SnapshotError, mix, mix_bytes};
 pub const MESSAGES_MAX: usize = 1024;
 
 /// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
-/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped.
+/// `MESSAGE_COST`. Beyond it, the oldest messages of all sessions are dropped.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Memory that a message takes beside its body, in bytes.
