@@ -164,7 +164,8 @@ fn for_node(
             "another boot id"
         }
         4 if is_node && !matches!(message, Message::Members(_)) => {
-            envelope.from = MemberId::new(sender.node(), Incarnation(sender.incarnation().0 + 1));
+            // The very next incarnation may have become a member while this message was under way.
+            envelope.from = MemberId::new(sender.node(), Incarnation(sender.incarnation().0 + 1000));
             "a later incarnation"
         }
         5 => {

@@ -30,7 +30,7 @@ fn kept_seeds_are_clean() {
     }
 }
 
-const KEPT: [u64; 15] = [
+const KEPT: [u64; 16] = [
     // A late copy of an Append caused the fetch of a body that had already left the log. A new
     // leader then ordered that request again.
     11087354963147021438,
@@ -61,4 +61,6 @@ const KEPT: [u64; 15] = [
     2879582776707249853,
     // An idle node dropped a long direct read for ever, because executed reads still counted.
     18442246088389002767,
+    // The imposter named an incarnation that had become valid.
+    18442243528641336913,
 ];
