@@ -13,8 +13,9 @@ use super::replay::ServiceCopy;
 use super::value::{Difference, Value, shorten};
 use crate::checkers::Violation;
 
-/// Number of copies that execute the same calls, to see whether they differ.
-const COPIES: usize = 8;
+/// Number of copies that execute the same calls, to see whether they differ. Each copy orders two
+/// items of a hash map like the first copy with a probability of one half.
+const COPIES: usize = 32;
 
 /// Number of last calls in [`last_calls`].
 const CALLS_MAX: usize = 50;
