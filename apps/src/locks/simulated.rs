@@ -25,7 +25,7 @@ const PHASE: Duration = Duration::from_secs(20);
 #[test]
 fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
     let (mut taken, mut lost) = (0, 0);
-    for seed in 0..12 {
+    for seed in 0..16 {
         let mut run = Run::new(seed);
         run.endure_faults();
         let before = run.rounds();
@@ -182,7 +182,7 @@ impl Actor {
             State::Held { .. } => {
                 let leaves = *self.leaves.get_or_insert_with(|| {
                     self.rounds += 1;
-                    now + LEASE.mul_f64(rng.random_range(0.0..1.5))
+                    now + LEASE.mul_f64(rng.random_range(0.0..2.5))
                 });
                 if now >= leaves {
                     self.end_round();
