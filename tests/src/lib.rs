@@ -165,6 +165,10 @@ pub fn signal(pid: u32, signal: libc::c_int) -> bool {
 
 /// Whether there is such a process.
 pub fn alive(pid: u32) -> bool {
+    // Its sockets and locks exist until the last thread has ended.
+    if std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
+        return true;
+    }
     // A zombie, which has ended but was not waited for, does not count.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().and_then(|rest| rest.trim_start().chars().next()).is_some_and(|state| !"ZX".contains(state))

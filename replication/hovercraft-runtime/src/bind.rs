@@ -2,9 +2,14 @@
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
 
 use r2p2::Address;
 use socket2::{Domain, Socket, Type};
+
+/// Further attempts to bind a port that is in use, and the time before each. A killed process keeps
+/// its ports until the system has freed its memory and completed its writes.
+const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 
 /// Reason why no socket can be opened at a configured address.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +43,19 @@ pub enum BindError {
     },
 }
 
-/// Opens a socket at `address`, the value of the configuration key `field`.
+/// Opens a socket at `address`, the value of the configuration key `field`. Waits for up to a
+/// second if the port is in use.
 pub(crate) fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
-    open(address).map_err(|source| match source.kind() {
+    let mut opened = open(address);
+    for _ in 0..RETRIES.0 {
+        if !opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            break;
+        }
+        #[expect(clippy::disallowed_methods, reason = "no event announces a free port")]
+        std::thread::sleep(RETRIES.1);
+        opened = open(address);
+    }
+    opened.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => BindError::PortInUse { field, address },
         _ => BindError::Rejected { field, address, source },
     })

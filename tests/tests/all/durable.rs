@@ -103,10 +103,11 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
         .args(["node", "--config"])
         .arg(up.config_path())
         .args(["--id", &leader.to_string()])
-        .stderr(std::process::Stdio::null())
+        .env("RUST_LOG", "error")
         .spawn()
         .expect("the process can be started");
     until("the node has caught up", || {
+        assert_eq!(node.try_wait().expect("the process state can be read"), None);
         let status = up.status();
         let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
         let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();

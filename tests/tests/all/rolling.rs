@@ -42,7 +42,8 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode) {
             load.answered(30);
             let before = (1..=3).filter_map(|id| cluster.applied(id)).max().expect("two nodes answer");
             cluster.start(id);
-            cluster.cluster(&["wait", &id.to_string(), "--timeout", "60"]).good();
+            // The command must end before it counts as hung, so that it can print its reason.
+            cluster.cluster(&["wait", &id.to_string(), "--timeout", "55"]).good();
             assert!(cluster.applied(id) >= Some(before), "the node has executed what was committed");
             assert_eq!(cluster.role(id).as_deref(), Some("voter"));
             load.answered(30);

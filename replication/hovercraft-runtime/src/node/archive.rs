@@ -1,9 +1,11 @@
 //! The archive thread: it writes snapshots, reads them for other nodes and stores received ones
 //! (protocol.md §7.4).
 //!
-//! It does one job at a time and has a lower priority than the threads that serve requests. The
-//! node core limits the number of waiting jobs, because it has only a limited number of chunks in
-//! flight.
+//! It does one job at a time. The node core limits the number of waiting jobs, because it has only a
+//! limited number of chunks in flight.
+//!
+//! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
+//! and a node that receives a snapshot would fall behind again meanwhile.
 
 use std::io::{self, Read, Write};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +25,7 @@ use r2p2_udp::Waker;
 use super::NodeError;
 use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
 
-/// Niceness of the thread; see `nice(2)`.
+/// Niceness of the thread that takes a snapshot; see `nice(2)`.
 const NICE: libc::c_int = 10;
 
 /// The network thread's side of the archive thread.
@@ -75,7 +77,6 @@ impl ArchiveThread {
         let handle = ArchiveHandle { jobs, to_network, waker, shared: Arc::new(Shared::default()) };
         let thread_handle = handle.clone();
         let work = move || {
-            lower_priority();
             let guard = FailureGuard { handle: &thread_handle };
             let result = run_jobs(archive, &to_do, &thread_handle);
             if let Err(error) = result {
@@ -236,7 +237,7 @@ fn run_jobs(mut archive: Box<dyn Archive>, jobs: &Receiver<Job>, handle: &Archiv
             Job::Work(work) => carry_out(&mut *archive, work),
             Job::Take(wanted, frozen) => {
                 let view = Interruptible { view: frozen, shared: Arc::clone(&handle.shared) };
-                keep(&mut *archive, &wanted, Box::new(view)).map(Some)
+                with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
             }
             Job::Open(info, give) => {
                 let missing = || StorageError::Damaged(format!("the snapshot of entry {} is missing", info.index));
@@ -268,12 +269,28 @@ fn run_jobs(mut archive: Box<dyn Archive>, jobs: &Receiver<Job>, handle: &Archiv
     archive.abandon()
 }
 
+/// Runs `job` on a thread that ends with it. A thread cannot raise its priority again, and a killed
+/// process keeps its ports and connections until its last thread has run.
+fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
+    let mut job = Some(job);
+    let mut run = || job.take().expect("the job runs once")();
+    let done = thread::scope(|scope| {
+        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
+            lower_priority();
+            run()
+        });
+        Some(thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    });
+    // The system may have no further thread.
+    done.unwrap_or_else(run)
+}
+
 /// Lowers the priority of the calling thread, so that the threads that serve requests run first.
 fn lower_priority() {
     // SAFETY: the call accesses no memory. On Linux each thread has its own niceness, and 0 is the
     // calling thread.
     if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
-        tracing::debug!(error = %io::Error::last_os_error(), "cannot lower the priority of the archive thread");
+        tracing::debug!(error = %io::Error::last_os_error(), "cannot lower the priority of a snapshot");
     }
 }
 

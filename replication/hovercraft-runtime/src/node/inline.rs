@@ -18,7 +18,10 @@ use crate::telemetry::Recorder;
 
 /// Time after which execution pauses so that the thread can serve the network. A single operation
 /// may take longer.
-const TURN_MAX: Duration = Duration::from_micros(50);
+const TURN_MIN: Duration = Duration::from_micros(50);
+/// If work was left over, execution gets as much time as the network has had since, up to this limit.
+/// Otherwise a node that catches up would receive entries faster than it executes them.
+const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests between two turns of the network loop.
 pub(super) struct Inline<S: StateMachine> {
@@ -29,6 +32,8 @@ pub(super) struct Inline<S: StateMachine> {
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
+    /// When execution has paused, if work was left over.
+    paused_at: Option<Instant>,
     recorder: Recorder,
     is_report_requested: bool,
 }
@@ -57,6 +62,7 @@ impl<S: StateMachine> Inline<S> {
             clock,
             on_panic,
             backlog: Backlog::default(),
+            paused_at: None,
             recorder,
             is_report_requested: false,
         }
@@ -91,7 +97,8 @@ impl<S: StateMachine> Execution for Inline<S> {
         if self.backlog.is_empty() {
             return Ok(());
         }
-        let end = self.clock.now() + TURN_MAX;
+        let start = self.clock.now();
+        let end = start + self.paused_at.take().map_or(TURN_MIN, |at| start.since(at).clamp(TURN_MIN, TURN_MAX));
         while let Slot::Ready(applier) = &mut self.applier
             && let Some((work, timeline)) = self.backlog.pop()
         {
@@ -116,6 +123,7 @@ impl<S: StateMachine> Execution for Inline<S> {
             let now = self.clock.now();
             self.recorder.executed(now, timeline);
             if now >= end {
+                self.paused_at = (!self.backlog.is_empty()).then_some(now);
                 break;
             }
         }

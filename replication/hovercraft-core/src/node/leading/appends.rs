@@ -11,6 +11,10 @@ use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LEN, Message};
 use crate::node::Node;
 
+/// Length in bytes up to which bodies travel with the entries for a follower that is far behind. A burst
+/// of these fits into a small socket buffer.
+const SHORT_BODY_MAX: usize = 128;
+
 impl Node {
     /// Sends entries to several nodes: by one shared Append, or in mode `raft`, the baseline
     /// without multicast, by one copy each. `arm` is the arm id of the aggregator, or 0.
@@ -25,7 +29,7 @@ impl Node {
                 // Without multicast an armed aggregator makes the copies.
                 let through_aggregator =
                     arm != 0 && self.leading.as_ref().is_some_and(|leading| leading.aggregation.unicast);
-                for append in self.appends(from, to, usize::MAX, false) {
+                for append in self.appends(from, to, usize::MAX, None) {
                     self.counters.appends_shared += 1;
                     let message = Message::Append(Append { arm, ..append });
                     if through_aggregator {
@@ -42,8 +46,12 @@ impl Node {
     pub(super) fn send_entries_to(&mut self, node: NodeId, from: LogIndex, to: LogIndex) {
         // Entries that are kept only for a follower with a snapshot travel with their bodies: other
         // nodes may have dropped them already, so the follower could not fetch them.
-        let with_bodies = self.leading.as_ref().is_some_and(|leading| leading.is_held_for(node));
-        for append in self.appends(from, to, usize::MAX, with_bodies) {
+        let is_held = self.leading.as_ref().is_some_and(|leading| leading.is_held_for(node));
+        // A follower that is far behind has probably missed the requests too. Fetching them takes a round
+        // trip per Append, and the log may grow faster than that.
+        let is_far_behind = from + self.config.limits.burst_entries_max <= self.consensus.log().last();
+        let body_max = if is_held { Some(usize::MAX) } else { is_far_behind.then_some(SHORT_BODY_MAX) };
+        for append in self.appends(from, to, usize::MAX, body_max) {
             self.send_append_to(node, append);
         }
     }
@@ -58,7 +66,7 @@ impl Node {
     /// begins there, with as many entries as fit one datagram.
     pub(super) fn probe(&mut self, to: MemberId, prev: LogIndex) {
         let last = self.consensus.log().last();
-        let appends = self.appends(prev + 1, last, 1, false);
+        let appends = self.appends(prev + 1, last, 1, None);
         let append = appends.into_iter().next().unwrap_or_else(|| self.append_after(prev));
         if let Some(leading) = &mut self.leading
             && let Some(follower) = leading.follower_mut(to)
@@ -75,16 +83,17 @@ impl Node {
     }
 
     /// Cuts a range of the log into at most `count` Appends that fit one datagram each. Bodies
-    /// travel with their entries if `with_bodies` is set, and always in mode `raft`.
-    fn appends(&self, from: LogIndex, to: LogIndex, count: usize, with_bodies: bool) -> Vec<Append> {
-        let with_bodies = with_bodies || self.config.mode == Mode::Raft;
+    /// of up to `body_max` bytes travel with their entries, and all of them in mode `raft`.
+    fn appends(&self, from: LogIndex, to: LogIndex, count: usize, body_max: Option<usize>) -> Vec<Append> {
+        let body_max = if self.config.mode == Mode::Raft { Some(usize::MAX) } else { body_max };
         let budget = entries_budget(&self.config);
         let log = self.consensus.log();
         let mut appends: Vec<Append> = Vec::new();
         let mut len = 0;
         for index in from.max(log.first())..=to {
             let Some(record) = log.get(index) else { break };
-            let brings_body = with_bodies && record.entry.needs_body() || record.entry.brings_body();
+            let is_short = body_max.is_some_and(|max| record.body.len() <= max);
+            let brings_body = is_short && record.entry.needs_body() || record.entry.brings_body();
             let body = brings_body.then(|| record.body.clone());
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
             let fits =
