@@ -1,7 +1,6 @@
 //! A client endpoint with its socket and its clock. All clients consist of one.
 
 use std::io;
-
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
@@ -38,6 +37,8 @@ pub(super) struct Connection {
     surroundings: Surroundings,
     /// Time at which the core needs its next timeout.
     timeout: Instant,
+    /// Whether the only operation is not sent yet, so that no reply can be in the socket.
+    expects_nothing: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
     completed: Vec<Completion>,
@@ -65,6 +66,7 @@ impl Connection {
             surroundings,
             clock,
             timeout: Instant::FAR_FUTURE,
+            expects_nothing: false,
             received: ReceiveBatch::new(),
             transmit: TransmitBatch::new(),
             completed: Vec::new(),
@@ -75,6 +77,7 @@ impl Connection {
     /// Queues an operation. Exactly one completion will have the returned ticket.
     pub(super) fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         let ticket = self.core.submit(self.clock.now(), kind, body)?;
+        self.expects_nothing = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
             tracer.submitted(ticket, kind);
         }
@@ -160,6 +163,8 @@ impl Connection {
 
     /// Sends and receives without waiting, and returns all complete operations.
     pub(super) fn poll(&mut self) -> io::Result<Vec<Completion>> {
+        // A caller with an edge-triggered event loop relies on an empty socket.
+        self.expects_nothing = false;
         while self.turn()? {}
         Ok(std::mem::take(&mut self.completed))
     }
@@ -203,7 +208,9 @@ impl Connection {
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
         self.received.clear();
-        let taken = self.datapath.receive(SOCKET, RECEIVE_BUDGET, &mut self.received)?;
+        // The request leaves one system call earlier. The next turn reads whatever else has arrived.
+        let budget = if self.expects_nothing && self.clock.now() < self.timeout { 0 } else { RECEIVE_BUDGET };
+        let taken = self.datapath.receive(SOCKET, budget, &mut self.received)?;
         let more = taken >= RECEIVE_BUDGET;
         let now = self.clock.now();
         for received in self.received.iter() {
@@ -225,6 +232,7 @@ impl Connection {
 
     /// Carries out all pending outputs of the core.
     fn drain(&mut self, now: Instant) -> io::Result<()> {
+        self.expects_nothing = false;
         loop {
             match self.core.poll_output(now) {
                 EndpointOutput::Transmit { to: Recipient::Group, packet } => {

@@ -30,6 +30,8 @@ pub struct UdpDatapath {
     poller: Poller,
     spin: Spin,
     heads: Vec<sys::Head>,
+    /// Number of buffers that the next system call offers, by socket.
+    places: Vec<usize>,
     kernel_drops: bool,
     losses: Losses,
 }
@@ -149,7 +151,7 @@ impl Datapath for UdpDatapath {
         let mut taken = 0;
         let mut errors = 0;
         while taken < budget {
-            let count = (budget - taken).min(sys::RECEIVE_MAX);
+            let count = (budget - taken).min(self.places[id.0]);
             let start = batch.used();
             match sys::receive(socket.fd(), batch.spare(count * sys::BUFFER_LEN), count, &mut self.heads) {
                 Ok(()) => {}
@@ -198,6 +200,8 @@ impl Datapath for UdpDatapath {
             counters.received_bytes.add(bytes);
             counters.received_buffers.add(self.heads.len());
             counters.datagrams_dropped_too_long.add(truncated);
+            // Preparing a buffer costs time too. One more than needed shows that the socket is empty.
+            self.places[id.0] = if taken > 1 { sys::RECEIVE_MAX } else { (self.places[id.0] - 1).max(2) };
             if self.heads.len() < count {
                 break;
             }

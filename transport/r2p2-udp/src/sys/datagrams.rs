@@ -1,29 +1,28 @@
-//! Safe wrappers of the system calls. All `unsafe` code of this crate is here.
+//! Sending and receiving datagrams.
 
-use std::fs::File;
 use std::io;
-use std::mem::{MaybeUninit, offset_of, size_of, size_of_val};
-use std::net::{IpAddr, Ipv4Addr};
+use std::mem::{MaybeUninit, offset_of};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::os::fd::{AsRawFd, BorrowedFd};
 
-use libc::{c_int, c_void, cmsghdr, epoll_event, iovec, mmsghdr, pollfd, sockaddr_in, sockaddr_in6, socklen_t};
+use libc::{c_int, cmsghdr, iovec, mmsghdr, sockaddr_in, sockaddr_in6, socklen_t};
 use r2p2::Address;
+use socket2::SockRef;
 
+use super::result::{Optional, RECVMMSG, SENDMMSG, check};
 use crate::runs::{Runs, WINDOW};
 
 /// Limit on the buffers received by one system call. A higher limit would save little, because the
 /// call itself then takes only a few per cent of the time.
-pub(super) const RECEIVE_MAX: usize = 16;
+pub(crate) const RECEIVE_MAX: usize = 16;
 
 /// Memory for each received buffer in bytes. The kernel never returns a longer datagram or run.
-pub(super) const BUFFER_LEN: usize = 1 << 16;
+pub(crate) const BUFFER_LEN: usize = 1 << 16;
 
 /// One received buffer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Head {
+pub(crate) struct Head {
     /// Sender's address, or `None` if it is not an IP address.
     pub from: Option<Address>,
     pub len: usize,
@@ -37,7 +36,7 @@ pub(super) struct Head {
 ///
 /// # Panics
 /// If `buffer` is too short for `count` buffers.
-pub(super) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads: &mut Vec<Head>) -> io::Result<()> {
+pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads: &mut Vec<Head>) -> io::Result<()> {
     heads.clear();
     let count = count.min(RECEIVE_MAX);
     assert!(count * BUFFER_LEN <= buffer.len(), "the buffer has room for every message");
@@ -97,7 +96,26 @@ pub(super) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 
 /// Sends runs in order without blocking, and returns how many the kernel accepted. Fails if it did
 /// not accept the first. `source` replaces the choice of the routes, for receivers of its family.
-pub(super) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
+pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
+    let mut all = runs.iter();
+    match (all.next(), all.next(), source) {
+        (Some(run), None, None) if run.len() == 1 => {
+            // `sendto` spares the kernel the copies of a header and a vector.
+            let datagram = run.first();
+            SockRef::from(&fd).send_to_with_flags(
+                &datagram.packet,
+                &SocketAddr::from(datagram.to).into(),
+                libc::MSG_DONTWAIT,
+            )?;
+            Ok(1)
+        }
+        _ => send_many(fd, runs, source),
+    }
+}
+
+/// Not inlined, because its arrays touch several pages of the stack.
+#[inline(never)]
+fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; WINDOW];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; WINDOW];
     let mut controls = [const { MaybeUninit::<Control>::uninit() }; WINDOW];
@@ -170,194 +188,6 @@ fn one_by_one(
         message.msg_len = len as _;
     }
     Ok(messages.len())
-}
-
-/// A system call that saves time, but that a sandbox may forbid or an old kernel may lack.
-struct Optional {
-    name: &'static str,
-    is_forbidden: AtomicBool,
-}
-
-static RECVMMSG: Optional = Optional::new("recvmmsg");
-static SENDMMSG: Optional = Optional::new("sendmmsg");
-static EPOLL_PWAIT2: Optional = Optional::new("epoll_pwait2");
-
-impl Optional {
-    const fn new(name: &'static str) -> Self {
-        Self { name, is_forbidden: AtomicBool::new(false) }
-    }
-
-    fn is_forbidden(&self) -> bool {
-        self.is_forbidden.load(Ordering::Relaxed)
-    }
-
-    /// Stops using the call in this process, and logs that once.
-    fn forbid(&self) {
-        if !self.is_forbidden.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                "this system does not permit the call {}, so slower ones are used; permit it in the profile of the \
-                 sandbox (seccomp)",
-                self.name
-            );
-        }
-    }
-
-    /// Whether an error can mean that the system refuses a call as such.
-    fn is_refusal(error: &io::Error) -> bool {
-        matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM | libc::EACCES))
-    }
-}
-
-/// Returns whether the kernel can split a run into datagrams when sending.
-pub(super) fn can_cut_runs(fd: BorrowedFd<'_>) -> bool {
-    let (mut segment, mut len) = (0_i32, size_of::<c_int>() as socklen_t);
-    // SAFETY: the kernel writes at most `len` bytes to `segment`, which has this size.
-    check(unsafe {
-        libc::getsockopt(
-            fd.as_raw_fd(),
-            libc::SOL_UDP,
-            libc::UDP_SEGMENT,
-            (&raw mut segment).cast::<c_void>(),
-            &raw mut len,
-        )
-    })
-    .is_ok()
-}
-
-/// Lets the kernel deliver runs as one buffer on this socket.
-pub(super) fn receive_runs(fd: BorrowedFd<'_>) -> io::Result<()> {
-    set_int(fd, libc::SOL_UDP, libc::UDP_GRO, 1)
-}
-
-/// Waits until `fd` has one of `events`, for at most `timeout`.
-pub(super) fn poll(fd: BorrowedFd<'_>, events: i16, timeout: Option<Duration>) -> io::Result<()> {
-    let mut interest = pollfd { fd: fd.as_raw_fd(), events, revents: 0 };
-    let timeout = timeout.map(timespec);
-    let timeout = timeout.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-    // SAFETY: `interest` is a single valid element. `timeout` is null or points to a value that
-    // lives until the end of this function. A null signal mask leaves the mask unchanged.
-    check(unsafe { libc::ppoll(&raw mut interest, 1, timeout, std::ptr::null()) })?;
-    Ok(())
-}
-
-fn timespec(duration: Duration) -> libc::timespec {
-    libc::timespec {
-        tv_sec: libc::time_t::try_from(duration.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: duration.subsec_nanos().into(),
-    }
-}
-
-/// Creates an epoll instance.
-pub(super) fn epoll() -> io::Result<OwnedFd> {
-    // SAFETY: the call takes only an integer.
-    let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
-    // SAFETY: the kernel has just created this descriptor, and it has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd as c_int) })
-}
-
-/// Makes `epoll` report `fd` under `number` whenever it is readable.
-pub(super) fn watch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>, number: u64) -> io::Result<()> {
-    let mut event = epoll_event { events: libc::EPOLLIN as u32, u64: number };
-    // SAFETY: the kernel reads the event and keeps no pointer to it.
-    check(unsafe { libc::epoll_ctl(epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd.as_raw_fd(), &raw mut event) })?;
-    Ok(())
-}
-
-/// Makes `epoll` stop reporting `fd`.
-pub(super) fn unwatch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: the kernel reads no event when it removes a descriptor.
-    check(unsafe { libc::epoll_ctl(epoll.as_raw_fd(), libc::EPOLL_CTL_DEL, fd.as_raw_fd(), std::ptr::null_mut()) })?;
-    Ok(())
-}
-
-/// Waits until `epoll` reports an event, for at most `timeout`. Returns the number of events
-/// written to `events`.
-pub(super) fn wait(epoll: BorrowedFd<'_>, events: &mut [epoll_event], timeout: Option<Duration>) -> io::Result<usize> {
-    let max = c_int::try_from(events.len()).unwrap_or(c_int::MAX);
-    // On 32-bit targets the kernel's timespec for this call differs from the C library's.
-    let is_usable = cfg!(target_pointer_width = "64") && !EPOLL_PWAIT2.is_forbidden();
-    if timeout != Some(Duration::ZERO) && is_usable {
-        let time = timeout.map(timespec);
-        let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: `events` has at least `max` elements and is mutably borrowed. `time` is null or
-        // points to a value that lives until the end of this block. A null signal mask leaves the
-        // mask unchanged.
-        let result = unsafe {
-            libc::syscall(
-                libc::SYS_epoll_pwait2,
-                epoll.as_raw_fd(),
-                events.as_mut_ptr(),
-                max,
-                time,
-                std::ptr::null::<c_void>(),
-                0_usize,
-            )
-        };
-        match check(result as c_int) {
-            // Linux before 5.11 lacks the call.
-            Err(error) if Optional::is_refusal(&error) => EPOLL_PWAIT2.forbid(),
-            known => return known,
-        }
-    }
-    if timeout != Some(Duration::ZERO) {
-        poll(epoll, libc::POLLIN, timeout)?;
-    }
-    // SAFETY: `events` has at least `max` elements and is mutably borrowed.
-    check(unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), max, 0) })
-}
-
-/// Creates an eventfd as a file. Writing eight bytes adds to its counter, and reading eight bytes
-/// returns and resets it.
-pub(super) fn event_file() -> io::Result<File> {
-    // SAFETY: the call takes only two integers.
-    let fd = unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the kernel has just created this descriptor, and it has no other owner.
-    Ok(File::from(unsafe { OwnedFd::from_raw_fd(fd) }))
-}
-
-/// Returns the number of received datagrams that the kernel has dropped on this socket, modulo
-/// 2^32.
-pub(super) fn kernel_drops(fd: BorrowedFd<'_>) -> io::Result<u32> {
-    let mut info = [0_u32; libc::SK_MEMINFO_DROPS as usize + 1];
-    let mut len = size_of_val(&info) as socklen_t;
-    // SAFETY: the kernel writes at most `len` bytes to `info`, which has this size. Any bytes are a
-    // valid `u32`.
-    check(unsafe {
-        libc::getsockopt(
-            fd.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_MEMINFO,
-            info.as_mut_ptr().cast::<c_void>(),
-            &raw mut len,
-        )
-    })?;
-    if (len as usize) < size_of_val(&info) {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-    Ok(info[libc::SK_MEMINFO_DROPS as usize])
-}
-
-/// Sets a buffer size beyond the system's limit (`SO_RCVBUFFORCE`, `SO_SNDBUFFORCE`), which needs a
-/// privilege.
-pub(super) fn force_buffer_size(fd: BorrowedFd<'_>, option: c_int, bytes: usize) -> io::Result<()> {
-    set_int(fd, libc::SOL_SOCKET, option, c_int::try_from(bytes).unwrap_or(c_int::MAX))
-}
-
-fn set_int(fd: BorrowedFd<'_>, level: c_int, option: c_int, value: c_int) -> io::Result<()> {
-    // SAFETY: the kernel reads `size_of::<c_int>()` bytes from `value`, which is a `c_int`.
-    check(unsafe {
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast::<c_void>(),
-            size_of::<c_int>() as socklen_t,
-        )
-    })?;
-    Ok(())
 }
 
 /// Control message with the length of the datagrams in a run.
@@ -467,11 +297,6 @@ fn address_from_kernel(name: &sockaddr_in6) -> Option<Address> {
         libc::AF_INET6 => Some(Address::v6(name.sin6_addr.s6_addr.into(), port)),
         _ => None,
     }
-}
-
-/// Converts the result of a system call that returns a count, or -1 with the error in `errno`.
-fn check(result: c_int) -> io::Result<usize> {
-    usize::try_from(result).map_err(|_| io::Error::last_os_error())
 }
 
 #[cfg(test)]
