@@ -1,22 +1,22 @@
 //! A service that a program runs, and what its commands need to know about it: [`App`].
 
 use std::marker::PhantomData;
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::{Class, NodeId, StateMachine};
+use hovercraft_core::{Class, StateMachine};
 use hovercraft_runtime::client::Kind;
 use hovercraft_runtime::cluster::ClusterConfig;
-use hovercraft_runtime::node::{self, RunningNode, StartError};
+use hovercraft_runtime::node::{self, StartError};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use simulator::Simulation;
 use simulator::check::Subject;
 
-use crate::demo::CheckedLoad;
-use crate::demo::replay::{NewCopy, Recorded, Replay, Replica};
-use crate::program::Program;
+use crate::any_app::{AnyApp, CounterRequests, FrontEnd, NewCheckedLoad, Start};
+use crate::checked::CheckedLoad;
+use crate::checked::recorded::{NewCopy, Recorded, Replica};
+use crate::checked::replay::Replay;
 use crate::runnable::Runnable;
 use crate::workload::{Draw, Drawn, Workload};
 
@@ -30,7 +30,7 @@ use crate::workload::{Draw, Drawn, Workload};
 /// # }
 /// ```
 pub struct App<S, K> {
-    name: String,
+    pub(crate) name: String,
     about: String,
     new: Arc<dyn Fn() -> S + Send + Sync>,
     suggestion: Option<String>,
@@ -45,17 +45,6 @@ pub struct App<S, K> {
     kind: PhantomData<fn(K)>,
 }
 
-/// A command of the program that serves clients on a TCP port.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct FrontEnd {
-    pub(crate) command: &'static str,
-    /// Returns the command line of a client for this port.
-    pub(crate) client: fn(u16) -> String,
-}
-
-/// Creates the load of `demo` for clients that together keep this many operations in flight.
-pub(crate) type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
-
 /// Random requests, and what follows from them.
 struct DrawnRequests {
     draw: Draw,
@@ -64,18 +53,6 @@ struct DrawnRequests {
     /// Starts such a node. It is another instance of the whole node for the compiler, so only
     /// programs that need it have it.
     start: Start,
-}
-
-/// Requests to a counter that the service has under some name. `bench failover` counts with them
-/// whether a write was lost or executed twice.
-#[derive(Clone, Debug)]
-pub struct CounterRequests {
-    /// The write that adds one. Its reply is the new value.
-    pub increment: Bytes,
-    /// The read of the value.
-    pub read: Bytes,
-    /// Decodes a reply to either. `None` if it is no value.
-    pub value: fn(&Bytes) -> Option<i128>,
 }
 
 impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
@@ -157,7 +134,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Makes `up` start a [command](Program::command) with the options `--config FILE --listen ADDRESS`.
+    /// Makes `up` start a [command](crate::Program::command) with the options `--config FILE --listen ADDRESS`.
     /// `client` gets the TCP port, and returns the command line that `up` suggests.
     #[must_use]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
@@ -191,7 +168,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// same one.
     ///
     /// Without this method, [`run`](Self::run) simulates the service with its
-    /// [requests](Self::requests). A service that is only [part of a program](Program::app) is not
+    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app) is not
     /// simulated then: each simulation is another instance of the whole simulator for the compiler.
     ///
     /// ```no_run
@@ -209,15 +186,15 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Runs a program that has this service and its name.
-    pub fn run(mut self) -> ExitCode {
+    /// Adds random requests and a simulation, unless they are set.
+    pub(crate) fn with_defaults(mut self) -> Self {
         // Some types have no random values. Then the commands that need requests say so.
         if self.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
             self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
         }
         let draw = self.requests.as_ref().map(|requests| Arc::clone(&requests.draw));
         self.simulation.get_or_insert_with(|| S::simulation(Arc::clone(&self.new), draw));
-        Program::new(self.name.clone()).app(self).run()
+        self
     }
 
     pub(crate) fn erase(self) -> AnyApp {
@@ -270,47 +247,5 @@ fn kind<K, S: Runnable<K>>(request: &Bytes) -> Kind {
     match <S::Machine as StateMachine>::classify(request) {
         Class::Read => Kind::Read,
         Class::Write => Kind::Write,
-    }
-}
-
-/// Starts a node with a new copy of the service.
-type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
-
-/// An [`App`] without its type.
-pub(crate) struct AnyApp {
-    pub(crate) name: String,
-    pub(crate) about: String,
-    suggestion: Option<String>,
-    /// Draws a request to suggest.
-    sample: Option<Draw>,
-    show_request: fn(&[u8]) -> Option<String>,
-    pub(crate) workloads: Vec<Box<dyn Workload>>,
-    pub(crate) checked: Option<NewCheckedLoad>,
-    pub(crate) counter: Option<fn(&str) -> CounterRequests>,
-    pub(crate) simulation: Option<Box<dyn Simulation>>,
-    pub(crate) configure: fn(&mut ClusterConfig),
-    pub(crate) front_end: Option<FrontEnd>,
-    pub(crate) start: Start,
-    /// Starts a node that records all writes, if `demo` needs such nodes.
-    pub(crate) start_recording: Option<Start>,
-    pub(crate) kind: fn(&Bytes) -> Kind,
-    pub(crate) parse: fn(&[u8]) -> Result<Bytes, String>,
-    pub(crate) show_reply: fn(&Bytes) -> Result<Bytes, String>,
-    pub(crate) show_event: fn(&Bytes) -> Result<Bytes, String>,
-    pub(crate) with_key: fn(&[u8], &str) -> Option<Bytes>,
-    pub(crate) schemas: fn() -> [serde_json::Value; 3],
-    pub(crate) media_type: &'static str,
-}
-
-impl AnyApp {
-    /// Arguments of a command to try with a new cluster.
-    pub(crate) fn suggest(&self) -> String {
-        let sample = || {
-            let (_, request) = self.sample.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);
-            let text = (self.show_request)(&request).filter(|text| text.len() < 100 && !text.contains('\''))?;
-            let is_word = text.chars().all(char::is_alphanumeric);
-            Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
-        };
-        self.suggestion.clone().or_else(sample).unwrap_or_else(|| "status".to_owned())
     }
 }

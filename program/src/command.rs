@@ -152,6 +152,21 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// Parses a share, such as `1%` or `0.01`.
+pub(crate) fn parse_share(text: &str) -> Result<f64, String> {
+    let (number, unit) = match text.strip_suffix('%') {
+        Some(percent) => (percent, 0.01),
+        None => (text, 1.0),
+    };
+    let share =
+        number.trim().parse::<f64>().map_err(|_| "expected a percentage such as 1%, or a share such as 0.01")? * unit;
+    if (0.0..1.0).contains(&share) {
+        Ok(share)
+    } else {
+        Err("a share must be at least 0 and less than 1 (100%)".to_owned())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,6 +176,16 @@ mod tests {
         assert_eq!(parse_timeout("0.5"), Ok(Duration::from_millis(500)));
         for wrong in ["0", "-1", "x", "NaN", "1e9"] {
             assert!(parse_timeout(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn shares_are_parsed() {
+        assert_eq!(parse_share("1%"), Ok(0.01));
+        assert_eq!(parse_share("0.25"), Ok(0.25));
+        assert_eq!(parse_share("0"), Ok(0.0));
+        for wrong in ["", "x", "100%", "-1%", "1.5", "NaN"] {
+            assert!(parse_share(wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use crate::app::FrontEnd;
+use crate::any_app::FrontEnd;
 use crate::output::Failure;
 use crate::place::ClusterFiles;
 use crate::processes::{self, Event, Events, NodeProcess};

@@ -15,7 +15,7 @@ use r2p2_udp::Clock;
 use crate::output::Failure;
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
-use crate::program::program;
+use crate::words::program_name;
 
 /// Time limit for a new cluster to elect a leader.
 const START_PATIENCE: Duration = Duration::from_secs(15);
@@ -281,7 +281,7 @@ pub(crate) fn wait_until(events: &Events, clock: Clock, deadline: Instant, mut d
 
 /// Default directory for the report of a demo: a new one that is not removed.
 pub(crate) fn report_directory() -> PathBuf {
-    std::env::temp_dir().join(format!("{}-demo-{}", program().name(), std::process::id()))
+    std::env::temp_dir().join(format!("{}-demo-{}", program_name(), std::process::id()))
 }
 
 #[cfg(test)]

@@ -9,10 +9,10 @@ use hovercraft_core::node::StopReason;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability};
 use hovercraft_runtime::node::{NodeError, StartError};
 
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
+use crate::catalog::{Catalog, catalog};
 use crate::logging;
 use crate::output::Failure;
-use crate::program::{Program, program};
 use crate::signals::StopSignals;
 use crate::watchdog::Watchdog;
 
@@ -59,7 +59,7 @@ pub(crate) struct Args {
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct ServiceArgs {
     /// Service to run; must be the same on every node.
-    #[arg(long, value_parser = Program::names(program().apps().iter()), default_value = program().default_app(), hide = program().apps().len() < 2)]
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), default_value = catalog().default_app(), hide = catalog().apps.len() < 2)]
     app: Option<String>,
 }
 
@@ -67,7 +67,7 @@ impl ServiceArgs {
     /// The selected service.
     pub(crate) fn app(&self) -> Result<&'static AnyApp, Failure> {
         let name = self.app.as_deref().unwrap_or_default();
-        program().find_app(name).ok_or_else(|| Failure::usage("this program has no service to run"))
+        catalog().find_app(name).ok_or_else(|| Failure::usage("this program has no service to run"))
     }
 }
 

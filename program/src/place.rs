@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::output::Failure;
-use crate::program::program;
+use crate::words::program_name;
 
 /// File name of the configuration.
 const CONFIG_NAME: &str = "default.toml";
@@ -59,7 +59,7 @@ impl ClusterFiles {
 
     /// A new directory in the system's temporary directory.
     pub(crate) fn temporary() -> Result<Self, Failure> {
-        let prefix = format!("{}-{}-", program().name(), own_uid());
+        let prefix = format!("{}-{}-", program_name(), own_uid());
         remove_orphans(&prefix);
         Self::take(&std::env::temp_dir().join(format!("{prefix}{}", std::process::id())))
     }
@@ -127,7 +127,7 @@ fn remove_orphans(prefix: &str) {
 
 /// Default directory of `up`, in which `kv`, `status` and `cluster` look for the configuration.
 pub(crate) fn default_directory() -> PathBuf {
-    std::env::temp_dir().join(format!("{}-{}", program().name(), own_uid()))
+    std::env::temp_dir().join(format!("{}-{}", program_name(), own_uid()))
 }
 
 /// The given configuration, or that of the cluster in the default directory.

@@ -15,8 +15,8 @@ use signal_hook::iterator::Signals;
 
 use crate::output::{Failure, tell};
 use crate::place;
-use crate::program::program;
 use crate::signals::is_ignored;
+use crate::words::program_name;
 
 /// Time limit for a process to stop after SIGTERM.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
@@ -183,7 +183,7 @@ impl Drop for NodeProcess {
 /// This very program, even if its file was replaced.
 fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(program().name());
+    command.arg0(program_name());
     command
 }
 

@@ -1,16 +1,14 @@
 //! The program of this process: its name, its services and its own commands.
 
 use std::process::ExitCode;
-use std::sync::OnceLock;
 
-use clap::ArgMatches;
-use clap::builder::{PossibleValue, PossibleValuesParser};
 use simulator::Simulation;
 
-use crate::app::{AnyApp, App};
+use crate::app::App;
+use crate::catalog::{CATALOG, Catalog, OwnCommand};
 use crate::output::Failure;
 use crate::runnable::Runnable;
-use crate::workload::Workload;
+use crate::{command_line, words};
 
 /// A program with all commands of this crate, for one or more services.
 ///
@@ -29,75 +27,43 @@ use crate::workload::Workload;
 /// ```
 pub struct Program {
     name: String,
-    about: Option<String>,
-    version: String,
-    examples: Vec<(String, String)>,
-    apps: Vec<AnyApp>,
-    commands: Vec<OwnCommand>,
-    workload: Option<String>,
-    simulation: Option<Box<dyn Simulation>>,
-}
-
-type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
-
-/// A command that only this program has.
-pub(crate) struct OwnCommand {
-    pub(crate) definition: Box<dyn Fn() -> clap::Command + Send + Sync>,
-    pub(crate) run: Run,
+    catalog: Catalog,
 }
 
 /// Name and version of this library, as `--version` prints them.
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
 
-/// The program of this process; set once, when it starts.
-static PROGRAM: OnceLock<Program> = OnceLock::new();
-
-/// The program of this process.
-pub(crate) fn program() -> &'static Program {
-    // Unit tests run without a program.
-    PROGRAM.get_or_init(|| Program::new("hovercraft"))
-}
-
 impl Program {
     /// Creates a program without a service. `name` is the name of its executable file.
     pub fn new(name: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            about: None,
-            version: format!("({LIBRARY})"),
-            examples: Vec::new(),
-            apps: Vec::new(),
-            commands: Vec::new(),
-            workload: None,
-            simulation: None,
-        }
+        Self { name: name.into(), catalog: Catalog { version: format!("({LIBRARY})"), ..Catalog::default() } }
     }
 
     /// Sets the description at the top of the help. Its first line should be a sentence of its own.
     #[must_use]
     pub fn about(mut self, about: impl Into<String>) -> Self {
-        self.about = Some(about.into());
+        self.catalog.about = Some(about.into());
         self
     }
 
     /// Sets the version that `--version` prints, usually `env!("CARGO_PKG_VERSION")`.
     #[must_use]
     pub fn version(mut self, version: &str) -> Self {
-        self.version = format!("{version} ({LIBRARY})");
+        self.catalog.version = format!("{version} ({LIBRARY})");
         self
     }
 
     /// Adds an example to the help: the arguments, and what they do.
     #[must_use]
     pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
-        self.examples.push((arguments.into(), does.into()));
+        self.catalog.examples.push((arguments.into(), does.into()));
         self
     }
 
     /// Adds a service. The first one is the default; `--app NAME` selects another.
     #[must_use]
     pub fn app<K: 'static, S: Runnable<K> + 'static>(mut self, app: App<S, K>) -> Self {
-        self.apps.push(app.erase());
+        self.catalog.apps.push(app.erase());
         self
     }
 
@@ -108,7 +74,7 @@ impl Program {
         name: &'static str,
         run: fn(A) -> Result<ExitCode, Failure>,
     ) -> Self {
-        self.commands.push(OwnCommand {
+        self.catalog.commands.push(OwnCommand {
             definition: Box::new(move || A::augment_args(clap::Command::new(name))),
             run: Box::new(move |matches| run(A::from_arg_matches(matches).map_err(Failure::usage)?)),
         });
@@ -118,14 +84,14 @@ impl Program {
     /// Sets the workload that `bench` uses without `--workload` [default: the first one].
     #[must_use]
     pub fn workload(mut self, name: impl Into<String>) -> Self {
-        self.workload = Some(name.into());
+        self.catalog.workload = Some(name.into());
         self
     }
 
     /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
     #[must_use]
     pub fn simulation(mut self, simulation: impl Simulation + 'static) -> Self {
-        self.simulation = Some(Box::new(simulation));
+        self.catalog.simulation = Some(Box::new(simulation));
         self
     }
 
@@ -134,92 +100,15 @@ impl Program {
     /// # Panics
     /// If a program already runs in this process.
     pub fn run(self) -> ExitCode {
-        assert!(PROGRAM.set(self).is_ok(), "a process runs one program");
-        crate::run()
-    }
-
-    pub(crate) fn name(&'static self) -> &'static str {
-        &self.name
-    }
-
-    pub(crate) fn about_text(&self) -> Option<&str> {
-        self.about.as_deref()
-    }
-
-    pub(crate) fn version_text(&'static self) -> &'static str {
-        &self.version
-    }
-
-    pub(crate) fn examples(&self) -> &[(String, String)] {
-        &self.examples
-    }
-
-    pub(crate) fn commands(&self) -> &[OwnCommand] {
-        &self.commands
-    }
-
-    pub(crate) fn apps(&'static self) -> &'static [AnyApp] {
-        &self.apps
-    }
-
-    /// The service with this name, or the first one.
-    pub(crate) fn find_app(&'static self, name: &str) -> Option<&'static AnyApp> {
-        self.apps.iter().find(|app| app.name == name).or(self.apps.first())
-    }
-
-    /// The simulation of a service, or the one that is used without `--app`.
-    pub(crate) fn simulation_of(&'static self, app: Option<&str>) -> Option<&'static dyn Simulation> {
-        let default = self.simulation.as_deref().filter(|_| app.is_none());
-        default.or_else(|| self.find_app(app.unwrap_or_default())?.simulation.as_deref())
-    }
-
-    /// The services that `sim` can simulate.
-    pub(crate) fn simulated(&'static self) -> impl Iterator<Item = &'static AnyApp> {
-        self.apps.iter().filter(|app| app.simulation.is_some())
-    }
-
-    /// Name of the service that is used without `--app`.
-    pub(crate) fn default_app(&'static self) -> Option<&'static str> {
-        self.apps.first().map(|app| app.name.as_str())
-    }
-
-    /// Parser of `--app` for these services.
-    pub(crate) fn names(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
-        values(apps.map(|app| (app.name.as_str(), app.about.as_str())))
-    }
-
-    /// All workloads, each with the service that executes it.
-    pub(crate) fn workloads(&'static self) -> impl Iterator<Item = (&'static AnyApp, &'static dyn Workload)> {
-        self.apps.iter().flat_map(|app| app.workloads.iter().map(move |workload| (app, &**workload)))
-    }
-
-    /// Parser of `--workload`.
-    pub(crate) fn workload_names(&'static self) -> PossibleValuesParser {
-        values(self.workloads().map(|(_, workload)| (workload.name(), workload.about())))
-    }
-
-    /// Name of the workload that is used without `--workload`.
-    pub(crate) fn default_workload(&'static self) -> Option<&'static str> {
-        let first = || self.workloads().next().map(|(_, workload)| workload.name());
-        self.workload.as_deref().or_else(first)
-    }
-
-    /// Whether a workload reads the option with this name.
-    pub(crate) fn has_option(&'static self, name: &str) -> bool {
-        self.workloads().any(|(_, workload)| workload.options().contains(&name))
+        assert!(CATALOG.set(self.catalog).is_ok(), "a process runs one program");
+        words::set_program_name(self.name);
+        command_line::run()
     }
 }
 
-fn values(named: impl Iterator<Item = (&'static str, &'static str)>) -> PossibleValuesParser {
-    PossibleValuesParser::new(named.map(|(name, about)| PossibleValue::new(name).help(about)))
-}
-
-/// The failure of a command that needs random requests, in a program that has none.
-pub(crate) fn missing_requests(command: &str) -> Failure {
-    Failure::usage(format!("`{} {command}` needs requests to send, and this program draws none", program().name()))
-        .means("Only the author of a service knows which requests make sense.")
-        .todo(
-            "In `main`, replace `hovercraft::main(name, new)` by \
-             `hovercraft::App::new(name, new).requests(|rng, client| …).run()`.",
-        )
+impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
+    /// Runs a program that has this service and its name.
+    pub fn run(self) -> ExitCode {
+        Program::new(self.name.clone()).app(self.with_defaults()).run()
+    }
 }

@@ -10,7 +10,7 @@ use hovercraft_core::Mode;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, GatewaySection};
 use serde_json::json;
 
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
 use crate::front_end::LocalFrontEnd;
 use crate::local::{self, LocalCluster};
 use crate::logging;
@@ -18,7 +18,7 @@ use crate::node::ServiceArgs;
 use crate::output::{Failure, LAST_LINES_PATIENCE, say, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
-use crate::program::program;
+use crate::words::program_name;
 
 /// Start a cluster on this machine, and keep it running until Ctrl-C.
 ///
@@ -73,7 +73,7 @@ pub(crate) struct Args {
     #[arg(long)]
     gateway: bool,
     /// Share of received datagrams that every node discards on purpose, such as 1% or 0.01.
-    #[arg(long, value_name = "SHARE", value_parser = crate::parse_share, default_value = "0")]
+    #[arg(long, value_name = "SHARE", value_parser = crate::command::parse_share, default_value = "0")]
     drop: f64,
     /// Print the ready line as one JSON object.
     #[arg(long)]
@@ -298,7 +298,7 @@ fn ready_line(
         None => String::new(),
     };
     let try_this = own.map_or_else(|| "status".to_owned(), AnyApp::suggest);
-    let try_this = front_end.map_or_else(|| format!("{} {try_this}{option}", program().name()), LocalFrontEnd::client);
+    let try_this = front_end.map_or_else(|| format!("{} {try_this}{option}", program_name()), LocalFrontEnd::client);
     nodes.extend(front_end.map(|it| format!("front end {} pid {}", it.address, it.process.pid())));
     format!("ready: {app} in mode {mode}, leader n{leader}; {}; try `{try_this}`, stop with Ctrl-C", nodes.join(", "))
 }

@@ -5,8 +5,7 @@
 //! text passes through [`own`] before a user reads it.
 
 use std::borrow::Cow;
-
-use crate::program::program;
+use std::sync::OnceLock;
 
 /// The commands of every program, and those that only `hovercraft` has.
 const COMMANDS: [&str; 17] = [
@@ -29,9 +28,21 @@ const COMMANDS: [&str; 17] = [
     "top",
 ];
 
+static PROGRAM_NAME: OnceLock<String> = OnceLock::new();
+
+/// Sets the name of this program. Only the first call counts.
+pub(crate) fn set_program_name(name: String) {
+    _ = PROGRAM_NAME.set(name);
+}
+
+/// Name of the executable file.
+pub(crate) fn program_name() -> &'static str {
+    PROGRAM_NAME.get().map_or("hovercraft", String::as_str)
+}
+
 /// Returns a text with the name of this program in the commands that it quotes.
 pub(crate) fn own(text: &str) -> Cow<'_, str> {
-    rename(text, program().name())
+    rename(text, program_name())
 }
 
 fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
@@ -53,7 +64,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
 /// Does the same for the help of a command and all of its subcommands.
 pub(crate) fn own_help(mut command: clap::Command) -> clap::Command {
     let own = |text: Option<&clap::builder::StyledStr>| text.map(|text| own(&text.to_string()).into_owned());
-    if program().name() == "hovercraft" {
+    if program_name() == "hovercraft" {
         return command;
     }
     if let Some(about) = own(command.get_about()) {

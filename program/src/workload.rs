@@ -72,24 +72,24 @@ impl Part {
 #[derive(clap::Args, Clone, Debug)]
 pub struct WorkloadOptions {
     /// Size of a synthetic request in bytes, at least 9.
-    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.request_size, help_heading = "Load", hide = unread("request_size"))]
+    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.request_size, help_heading = "Load")]
     pub request_size: usize,
     /// Size of a synthetic reply in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.reply_size, help_heading = "Load", hide = unread("reply_size"))]
+    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT.reply_size, help_heading = "Load")]
     pub reply_size: u32,
     /// Computing time of a synthetic operation in µs, 0 to 100000: `10`, `exp:10` (exponential with
     /// this mean), or `bimodal:1,100,10%` (10 % take 100 µs, the others 1 µs).
-    #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load", hide = unread("service_time"))]
+    #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load")]
     pub service_time: ServiceTime,
     /// Share of operations that are reads, such as 50% or 0.5. The ycsb workloads define their own
     /// share.
-    #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load", hide = unread("reads"))]
+    #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
     pub reads: f64,
     /// Number of records that the service is filled with, 1 to 10000000.
-    #[arg(long, value_name = "N", default_value_t = DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load", hide = unread("records"))]
+    #[arg(long, value_name = "N", default_value_t = DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
     pub records: u64,
     /// Size of a value in bytes, at most 61440 [default: 24; 1000 for ycsb].
-    #[arg(long, value_name = "BYTES", help_heading = "Load", hide = unread("value_size"))]
+    #[arg(long, value_name = "BYTES", help_heading = "Load")]
     pub value_size: Option<usize>,
 }
 
@@ -117,10 +117,6 @@ impl WorkloadOptions {
     pub fn value_len(&self) -> usize {
         self.value_size.unwrap_or(VALUE_SIZE)
     }
-}
-
-fn unread(option: &str) -> bool {
-    !crate::program::program().has_option(option)
 }
 
 /// Draws a request of client `client`.
@@ -160,7 +156,7 @@ impl Requests for Stream {
 
 /// Parses a share, which may be 100 %.
 fn parse_whole_share(text: &str) -> Result<f64, String> {
-    if matches!(text.trim(), "1" | "100%") { Ok(1.0) } else { crate::parse_share(text) }
+    if matches!(text.trim(), "1" | "100%") { Ok(1.0) } else { crate::command::parse_share(text) }
 }
 
 fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
@@ -176,7 +172,7 @@ fn parse_service_time(text: &str) -> Result<ServiceTime, String> {
             [us, long_us, share] => Ok(ServiceTime::Bimodal {
                 us: number(us)?,
                 long_us: number(long_us)?,
-                share: crate::parse_share(share)?,
+                share: crate::command::parse_share(share)?,
             }),
             _ => Err("expected bimodal:SHORT,LONG,SHARE, such as bimodal:1,100,10%".to_owned()),
         },

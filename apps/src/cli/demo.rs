@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use hovercraft_program::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_program::command::Failure;
-use hovercraft_program::demo::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_runtime::client::Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

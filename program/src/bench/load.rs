@@ -13,10 +13,10 @@ use r2p2_udp::Clock;
 use serde_json::{Value, json};
 
 use super::placement::PlacementArgs;
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
+use crate::catalog::{catalog, missing_requests};
 use crate::output::{Failure, counted};
 use crate::processes::NodeCommand;
-use crate::program::{missing_requests, program};
 use crate::workload::{Part, Workload, WorkloadOptions};
 
 /// Maximum number of logical clients: each of them has a socket.
@@ -26,7 +26,7 @@ const CLIENTS_MAX: u64 = 512;
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct LoadArgs {
     /// Kind of operations.
-    #[arg(long, value_parser = program().workload_names(), default_value = program().default_workload(), help_heading = "Load")]
+    #[arg(long, value_parser = catalog().workload_names(), default_value = catalog().default_workload(), help_heading = "Load")]
     pub(super) workload: Option<String>,
     #[command(flatten)]
     pub(crate) operations: WorkloadOptions,
@@ -78,7 +78,7 @@ impl LoadArgs {
     /// The workload, and the service that executes it.
     pub(crate) fn workload(&self) -> Result<(&'static AnyApp, &'static dyn Workload), Failure> {
         let name = self.workload.as_deref().unwrap_or_default();
-        program().workloads().find(|(_, workload)| workload.name() == name).ok_or_else(|| missing_requests("bench"))
+        catalog().workloads().find(|(_, workload)| workload.name() == name).ok_or_else(|| missing_requests("bench"))
     }
 
     /// Arguments that start a node with the service of the workload.

@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::system::GroupArgs;
+use crate::catalog::{catalog, missing_requests};
 use crate::local::LocalCluster;
 use crate::output::{EXIT_FAILED, Failure, grouped, say, tell};
 use crate::place::ClusterFiles;
 use crate::processes::{Event, Events, NodeCommand};
-use crate::program::{missing_requests, program};
 use crate::workload::{Part, Workload, WorkloadOptions};
 
 /// Maximum number of samples of a run, and the shortest interval between two.
@@ -75,7 +75,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "20k")]
     rate: f64,
     /// Size of a value in bytes, 0 to 60000.
-    #[arg(long, hide = !program().has_option("value_size"), value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=60_000))]
+    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=60_000))]
     value_size: u32,
     #[command(flatten)]
     group: GroupArgs,
@@ -128,7 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let samples = read(path)?;
         return Ok(tell_checks(&judge(&samples, args.group.snapshot_mib)));
     }
-    let (app, workload) = program().workloads().next().ok_or_else(|| missing_requests("bench soak"))?;
+    let (app, workload) = catalog().workloads().next().ok_or_else(|| missing_requests("bench soak"))?;
     let machine = Machine::this();
     let events = Events::listen()?;
     let files = ClusterFiles::temporary()?;

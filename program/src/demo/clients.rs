@@ -11,7 +11,7 @@ use r2p2::client::Ticket;
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
-use super::{CheckedClient, ClientHistory};
+use crate::checked::{CheckedClient, ClientHistory};
 use crate::output::Failure;
 
 /// Maximum number of operations of the whole run, which bounds the memory of the history. Clients

@@ -5,8 +5,8 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use r2p2::Instant;
 
-use super::ClientHistory;
 use super::report::STEP_MS;
+use crate::checked::ClientHistory;
 
 /// Upper limit of the histogram. Clients give up earlier.
 const LATENCY_MAX_US: u64 = 600_000_000;

@@ -14,7 +14,7 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 
 use super::server::Server;
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes receive.
 const BODY_MAX: usize = 1 << 20;

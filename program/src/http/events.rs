@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use super::answer::{Body, Problem, send};
 use super::server::Server;
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
 
 /// Time without a sign of life after which the group ends the session of a stream.
 const SESSION_EXPIRY: Duration = Duration::from_secs(10);

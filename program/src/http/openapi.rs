@@ -4,7 +4,7 @@ use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::answer::{Body, response};
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
 
 /// Answers `GET /openapi.json`.
 pub(super) fn answer(app: &AnyApp) -> Response<Body> {

@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, watch};
 
 use super::answer::{Body, Problem, call};
 use super::{events, openapi};
-use crate::app::AnyApp;
+use crate::any_app::AnyApp;
 
 /// Maximum number of connections. Further ones wait in the queue of the listening socket.
 const CONNECTIONS_MAX: usize = 1024;

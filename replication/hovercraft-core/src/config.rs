@@ -6,15 +6,23 @@ use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
 use crate::fetcher::FetchLimits;
-use crate::id::{GroupId, MemberId};
+use crate::id::{GroupId, MemberId, NodeId};
 use crate::log::Retention;
 use crate::membership::{Addresses, Membership};
-use crate::node::OldCopy;
 use crate::pending_appends::PendingAppendLimits;
 use crate::repliers::ReplierChoice;
 use crate::sessionless_dedup::SessionlessDedupLimits;
 use crate::settings::Settings;
 use crate::unordered::UnorderedLimits;
+
+/// The proof that a node continues from an old copy of its data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct OldCopy {
+    /// The member that knows of later data.
+    pub by: NodeId,
+    /// Number of the last batch that the node had stored.
+    pub stored: u64,
+}
 
 /// How requests are replicated (protocol.md §2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

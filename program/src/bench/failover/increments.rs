@@ -8,10 +8,10 @@ use measure::generator::{Ended, Request, Requests};
 use measure::outage::Answered;
 use simulator::linearizability::increments::{Increment, Totals};
 
-use crate::app::{AnyApp, CounterRequests};
+use crate::any_app::{AnyApp, CounterRequests};
+use crate::catalog::{catalog, missing_requests};
 use crate::output::Failure;
 use crate::processes::NodeCommand;
-use crate::program::{missing_requests, program};
 use crate::workload::{Part, Workload, WorkloadOptions};
 
 /// Kind of requests that the clients send.
@@ -26,8 +26,8 @@ pub(super) enum Load {
 impl Load {
     /// The first service of this program that has a counter, or else the first workload.
     pub(super) fn of_program() -> Result<Self, Failure> {
-        let mut counters = program().apps().iter().filter_map(|app| Some(Self::Increments(app, app.counter?)));
-        let workload = || program().workloads().next().map(|(app, workload)| Self::Requests(app, workload));
+        let mut counters = catalog().apps.iter().filter_map(|app| Some(Self::Increments(app, app.counter?)));
+        let workload = || catalog().workloads().next().map(|(app, workload)| Self::Requests(app, workload));
         counters.next().or_else(workload).ok_or_else(|| missing_requests("bench failover"))
     }
 

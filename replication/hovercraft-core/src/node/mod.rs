@@ -146,7 +146,6 @@ use crate::unordered::UnorderedSet;
 pub use counters::Counters;
 pub use histogram::Histogram;
 pub use membership_changes::CommandError;
-pub use old_copies::OldCopy;
 pub use output::{AdminRequest, Destination, Output, StopReason};
 pub use queues::Queue;
 pub use snapshots::for_new_group;

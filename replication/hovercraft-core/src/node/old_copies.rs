@@ -17,6 +17,7 @@ use r2p2::Instant;
 
 use super::Node;
 use super::output::StopReason;
+use crate::config::OldCopy;
 use crate::id::{MemberId, NodeId};
 use crate::message::{Envelope, MembersQuery, Message, Refused, StateHash};
 
@@ -37,15 +38,6 @@ pub(super) struct OldCopies {
     exchange_at: Instant,
     /// The number of a stored batch that this node has told to the others.
     told: u64,
-}
-
-/// The proof that a node continues from an old copy of its data.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OldCopy {
-    /// The member that knows of later data.
-    pub by: NodeId,
-    /// Number of the last batch that the node had stored.
-    pub stored: u64,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -114,13 +114,13 @@ pub(super) struct Helpers {
 }
 
 /// Connects the node core with sockets, threads and the clock.
-pub(super) struct Driver<E> {
+pub(super) struct Driver {
     /// Declared before the sockets, because its thread uses their wake-up descriptor until it is
     /// dropped.
     watch: Watch,
     node: Node,
     sockets: Sockets,
-    execution: E,
+    execution: Box<dyn Execution>,
     /// Writes the log of a durable node.
     disk: Option<Disk<DiskStorage>>,
     archive: ArchiveThread,
@@ -158,11 +158,11 @@ pub(super) struct Driver<E> {
     counters: RuntimeCounters,
 }
 
-impl<E: Execution> Driver<E> {
+impl Driver {
     pub(super) fn new(
         node: Node,
         sockets: Sockets,
-        execution: E,
+        execution: Box<dyn Execution>,
         helpers: Helpers,
         settings: Settings,
         stop: Arc<AtomicBool>,

@@ -18,7 +18,7 @@ use crate::telemetry::{Recorder, Timeline};
 pub(super) type Job = (Work, Option<Timeline>);
 
 /// Executes committed entries and other work of the node core.
-pub(super) trait Execution {
+pub(super) trait Execution: Send {
     /// Queues work. It is executed in the order in which it was queued.
     fn push(&mut self, job: Job);
 
@@ -62,7 +62,7 @@ pub(super) trait Execution {
     fn counters(&self) -> Vec<(String, u64)>;
 
     /// Stops the execution. Queued work is discarded.
-    fn finish(self) -> Result<(), NodeError>;
+    fn finish(self: Box<Self>) -> Result<(), NodeError>;
 }
 
 /// The applier's part of a status report.

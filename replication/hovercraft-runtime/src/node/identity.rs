@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::config::Mode;
+use hovercraft_core::config::OldCopy;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::{MemberRole, Membership};
-use hovercraft_core::node::OldCopy;
 use hovercraft_core::storage::{StorageError, io_error};
 use r2p2::Address;
 

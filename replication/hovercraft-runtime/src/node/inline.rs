@@ -185,7 +185,7 @@ impl<S: StateMachine> Execution for Inline<S> {
         self.backlog.counters()
     }
 
-    fn finish(self) -> Result<(), NodeError> {
+    fn finish(self: Box<Self>) -> Result<(), NodeError> {
         Ok(())
     }
 }

@@ -91,7 +91,7 @@ pub use vitals::disk_space;
 use archive::ArchiveThread;
 use disk::Disk;
 use driver::{Driver, Helpers, Settings};
-use execution::OnPanic;
+use execution::{Execution, OnPanic};
 use identity::Startup;
 use inline::Inline;
 use membership_record::MembershipRecord;
@@ -238,19 +238,18 @@ fn start_machine<S: StateMachine>(
     // Without a group, nobody can decide to skip an entry.
     let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
     let recorder = Recorder::new(node, clock, config.telemetry.slow_operation_ms);
-    let thread = if has_apply_thread {
+    let execution: Box<dyn Execution> = if has_apply_thread {
         let answers = sockets.answers(config, &entry, answers_guard);
         let execution =
             Threaded::spawn(applier, archive_handle, answers, clock, sockets.waker(), (node, on_panic), recorder)
                 .map_err(StartError::Thread)?;
-        let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
-        network.spawn(move || driver.run())
+        Box::new(execution)
     } else {
         let execution = Inline::new(applier, archive_handle, clock, on_panic, recorder);
-        let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
-        network.spawn(move || driver.run())
+        Box::new(execution)
     };
-    let thread = thread.map_err(StartError::Thread)?;
+    let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
+    let thread = network.spawn(move || driver.run()).map_err(StartError::Thread)?;
     let mut running = RunningNode { node, stopper, standing, thread: Some(thread), metrics: None };
     if let Some(metrics) = metrics {
         running.metrics = Some(metrics.serve(Subject::Node(node), config.client_options())?);

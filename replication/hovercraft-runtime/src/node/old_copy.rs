@@ -8,8 +8,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::config::OldCopy;
 use hovercraft_core::id::{Incarnation, MemberId, NodeId};
-use hovercraft_core::node::{Node, OldCopy};
+use hovercraft_core::node::Node;
 use hovercraft_core::storage::{StorageError, io_error};
 
 use crate::storage::{Safety, create_directory, data_in, sync_directory};

@@ -184,7 +184,7 @@ impl Execution for Threaded {
         self.backlog.counters()
     }
 
-    fn finish(mut self) -> Result<(), NodeError> {
+    fn finish(mut self: Box<Self>) -> Result<(), NodeError> {
         self.stop()
     }
 }

@@ -48,7 +48,7 @@ fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
     }
     assert!(execution.backlog.is_empty());
     assert!(none.is_empty(), "the apply thread sends the replies itself");
-    execution.finish().unwrap();
+    Box::new(execution).finish().unwrap();
     assert_eq!(*gate.seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
 }
 

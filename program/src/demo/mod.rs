@@ -4,7 +4,6 @@
 
 mod clients;
 mod measures;
-pub(crate) mod replay;
 mod report;
 
 use std::collections::BTreeMap;
@@ -14,80 +13,21 @@ use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
-use hovercraft_runtime::client::Kind;
 use hovercraft_runtime::cluster::FanOut;
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use simulator::History;
 
 use self::clients::{LoadClient, Recording, Shared};
 use self::measures::Measures;
 use self::report::{Replies, Report};
+use crate::catalog::{catalog, missing_requests};
+use crate::checked::{CheckedLoad, ClientHistory};
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, counted, grouped, say, tell};
 use crate::place::ClusterFiles;
 use crate::processes::{Events, NodeCommand};
-use crate::program::{missing_requests, program};
 use crate::status::counter;
 use crate::up::{FanOutArg, ModeArg};
-
-/// Operations of the clients: kind and body of each request, and the body of its reply.
-pub type ClientHistory = History<(Kind, Bytes), Bytes>;
-
-/// Requests of the clients of `demo`, and the check of the replies.
-pub trait CheckedLoad: Send + Sync {
-    /// Names the kinds of operations, such as "get, set, del".
-    fn operations(&self) -> String;
-
-    /// Creates client `id`, from 1.
-    fn client(&self, id: u64) -> Box<dyn CheckedClient + '_>;
-
-    /// Decides whether a correct service can have given these replies. `read` sends reads to the
-    /// cluster after the load, and returns their history.
-    fn judge(
-        &self,
-        history: ClientHistory,
-        read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
-    ) -> Judgement;
-}
-
-/// One client of a [`CheckedLoad`].
-pub trait CheckedClient {
-    /// Draws the next request.
-    fn draw(&mut self) -> (Kind, Bytes);
-
-    /// Called for each reply.
-    fn answered(&mut self, _request: &Bytes, _reply: &Bytes) {}
-}
-
-/// The verdict on a history.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Judgement {
-    /// Whether one order of all operations explains every reply.
-    pub linearizable: bool,
-    /// Set if no violation was found, but the check of some part gave up.
-    pub undecided: bool,
-    /// Acknowledged writes that were not executed.
-    pub lost_acknowledged: i128,
-    /// Writes that were executed more than once.
-    pub duplicated: i128,
-    /// Noun for the two numbers above, in the singular, such as "increment".
-    pub counted: &'static str,
-    /// Number of independent parts of the history, such as keys.
-    pub parts: usize,
-    /// Name of these parts, in the plural.
-    pub parts_name: &'static str,
-    /// The first violation, or else why the check could not decide.
-    pub reason: Option<String>,
-}
-
-impl Judgement {
-    /// Whether no check failed.
-    pub fn passed(&self) -> bool {
-        self.linearizable && self.lost_acknowledged == 0 && self.duplicated == 0 && self.reason.is_none()
-    }
-}
 
 /// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
 ///
@@ -127,7 +67,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     in_flight: u16,
     /// Share of received datagrams that every node discards on purpose, such as 1% or 0.01.
-    #[arg(long, value_name = "SHARE", value_parser = crate::parse_share, default_value = "0")]
+    #[arg(long, value_name = "SHARE", value_parser = crate::command::parse_share, default_value = "0")]
     drop: f64,
     /// Directory for the report [default: a new one in the system's temporary directory].
     #[arg(long, value_name = "DIRECTORY")]
@@ -145,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("the demo kills a node, but mode unreplicated has only one")
             .todo("Use --mode hovercraft++, hovercraft or raft."));
     }
-    let checked = program().apps().iter().find_map(|app| Some((app, app.checked.as_ref()?)));
+    let checked = catalog().apps.iter().find_map(|app| Some((app, app.checked.as_ref()?)));
     let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
     let load = new_load(usize::from(args.clients) * usize::from(args.in_flight));
     let progress = ProgressLog { clock: Clock::new(), to_stderr: args.json };

@@ -1,6 +1,6 @@
 //! The load of `demo` for a service that has random requests and no check of its own.
 //!
-//! The nodes record all calls that change the state ([`Recorded`]). After the load, a new copy of the
+//! The nodes record all calls that change the state (`Recorded`). After the load, a new copy of the
 //! service executes them again. At the same place of the log, it must give the reply that the client
 //! got. No operation may have its place before one that had ended before it began. Both together
 //! prove that the history is linearizable, and need no model of the service.
@@ -8,241 +8,17 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{AgreedClock, Effects, Reply, SessionEnd, StateMachine, UnixTime, decode, encode};
-use hovercraft_core::{Class, ClientId, Context, QueryContext};
+use bytes::{Buf, Bytes};
+use hovercraft_core::service::decode;
 use hovercraft_runtime::client::Kind;
 use r2p2::Instant;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use serde::{Deserialize, Serialize};
 
-use super::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
+use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
+use super::recorded::{Call, Executed, HEAD_LEN, OPERATION, Place, RECORD, Replica, join, split};
 use crate::output::Failure;
 use crate::workload::Draw;
-
-/// First byte of a request of a client. The number of the operation and the request follow.
-const OPERATION: u8 = 0;
-/// First byte of a request for the recorded writes. The number of the first one follows.
-const RECORD: u8 = 1;
-/// Length of the first byte and the number.
-const HEAD_LEN: usize = 9;
-/// Upper limit for the length of a [`Place`] in a reply.
-const PLACE_LEN_MAX: usize = 80;
-
-/// The context in which the nodes called the service.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Place {
-    index: u64,
-    now: u64,
-    version: u32,
-    seed: u64,
-    client: Option<ClientId>,
-    /// The two values of an [`AgreedClock`].
-    clock: (UnixTime, UnixTime),
-}
-
-impl Place {
-    fn of(at: &QueryContext) -> Self {
-        let clock = (at.clock().zero, at.clock().floor);
-        let (index, now, version, seed) = (at.index(), at.now().as_nanos(), at.version(), at.seed());
-        Self { index, now, version, seed, client: at.client(), clock }
-    }
-
-    fn context(self) -> QueryContext {
-        let (zero, floor) = self.clock;
-        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now));
-        let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
-        self.client.map_or(at, |client| at.with_client(client))
-    }
-}
-
-/// A call that changed the state.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Executed {
-    place: Place,
-    call: Call,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-enum Call {
-    Write {
-        /// Number of the operation.
-        number: u64,
-        request: Vec<u8>,
-    },
-    Timer(u64),
-    SessionOpened(ClientId),
-    SessionClosed(ClientId, SessionEnd),
-}
-
-/// A service that remembers all calls that change its state. Only for the duration of a demo: the record
-/// grows with each of them, and the clients limit their number.
-pub(crate) struct Recorded<M> {
-    machine: M,
-    executed: Vec<Executed>,
-}
-
-impl<M> Recorded<M> {
-    pub(crate) fn new(machine: M) -> Self {
-        Self { machine, executed: Vec::new() }
-    }
-
-    fn record(&mut self, at: &QueryContext, call: Call) {
-        self.executed.push(Executed { place: Place::of(at), call });
-    }
-
-    /// Writes as many of the recorded calls as fit, from number `first` on.
-    fn report(&self, first: u64, reply: &mut Reply) {
-        let first = usize::try_from(first).unwrap_or(usize::MAX);
-        for executed in self.executed.iter().skip(first) {
-            let bytes = encode(executed);
-            if bytes.len() + 4 > reply.remaining() {
-                break;
-            }
-            reply.write(&(bytes.len() as u32).to_be_bytes());
-            reply.write(&bytes);
-        }
-    }
-}
-
-/// Splits a request into its kind, its number and its body.
-fn split(request: &[u8]) -> Option<(u8, u64, &[u8])> {
-    let (head, body) = request.split_first_chunk::<HEAD_LEN>()?;
-    let [kind, number @ ..] = *head;
-    Some((kind, u64::from_be_bytes(number), body))
-}
-
-fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
-    let mut request = BytesMut::with_capacity(HEAD_LEN + body.len());
-    request.put_u8(kind);
-    request.put_u64(number);
-    request.put_slice(body);
-    request.freeze()
-}
-
-/// Lets a service write its reply, and adds the place to it.
-fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
-    let mut own = Reply::new(reply.remaining().saturating_sub(PLACE_LEN_MAX));
-    execute(&mut own);
-    if own.failed() {
-        reply.fail(&String::from_utf8_lossy(own.as_bytes()));
-    } else if own.overflowed() {
-        // Overflows in turn.
-        reply.write(&vec![0; reply.remaining() + 1]);
-    } else {
-        reply.write(&encode(&(Place::of(at), own.as_bytes())));
-    }
-}
-
-impl<M: StateMachine> StateMachine for Recorded<M> {
-    const VERSION: u32 = M::VERSION;
-
-    fn classify(request: &[u8]) -> Class {
-        match split(request) {
-            Some((OPERATION, _, body)) => M::classify(body),
-            _ => Class::Read,
-        }
-    }
-
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        let Some((OPERATION, number, body)) = split(request) else {
-            return reply.fail("only `demo` uses this cluster");
-        };
-        let at = **context;
-        self.record(&at, Call::Write { number, request: body.to_vec() });
-        let body = request.slice(HEAD_LEN..);
-        reply_at(&at, reply, |reply| self.machine.apply(context, &body, reply));
-    }
-
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        match split(request) {
-            Some((OPERATION, ..)) => {
-                let body = request.slice(HEAD_LEN..);
-                reply_at(context, reply, |reply| self.machine.query(context, &body, reply));
-            }
-            Some((RECORD, first, _)) => self.report(first, reply),
-            _ => reply.fail("only `demo` uses this cluster"),
-        }
-    }
-
-    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.record(context, Call::Timer(id));
-        self.machine.timer(id, context);
-    }
-
-    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.record(context, Call::SessionOpened(client));
-        self.machine.session_opened(client, context);
-    }
-
-    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.record(context, Call::SessionClosed(client, reason));
-        self.machine.session_closed(client, reason, context);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.machine.state_hash()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        encode(&(&self.executed, self.machine.snapshot())).into()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        let (executed, machine): (_, Vec<u8>) = decode(snapshot)?;
-        self.executed = executed;
-        self.machine.restore(&machine)
-    }
-}
-
-/// A copy of the service that executes the record again.
-pub(crate) trait Replica {
-    /// Returns the reply to a write; the reply to any other call is empty.
-    fn execute(&mut self, executed: &Executed) -> Reply;
-    fn query(&self, at: QueryContext, request: &Bytes) -> Reply;
-}
-
-/// The replica of a state machine.
-pub(crate) struct NewCopy<M> {
-    machine: M,
-    effects: Effects,
-}
-
-impl<M> NewCopy<M> {
-    pub(crate) fn new(machine: M) -> Self {
-        Self { machine, effects: Effects::default() }
-    }
-}
-
-/// Longest reply of a replica; no cluster allows longer ones.
-const REPLY_MAX: usize = 16 << 20;
-
-impl<M: StateMachine> Replica for NewCopy<M> {
-    fn execute(&mut self, executed: &Executed) -> Reply {
-        let mut reply = Reply::new(REPLY_MAX);
-        if let Call::Timer(id) = executed.call {
-            self.effects.timers.cancel(id);
-        }
-        let mut context = Context::new(executed.place.context(), &mut self.effects);
-        match &executed.call {
-            Call::Write { request, .. } => {
-                self.machine.apply(&mut context, &Bytes::copy_from_slice(request), &mut reply);
-            }
-            Call::Timer(id) => self.machine.timer(*id, &mut context),
-            Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
-            Call::SessionClosed(client, reason) => self.machine.session_closed(*client, *reason, &mut context),
-        }
-        self.effects.messages.clear();
-        reply
-    }
-
-    fn query(&self, at: QueryContext, request: &Bytes) -> Reply {
-        let mut reply = Reply::new(REPLY_MAX);
-        self.machine.query(&at, request, &mut reply);
-        reply
-    }
-}
 
 /// Load and check of one demo.
 pub(crate) struct Replay {
@@ -450,7 +226,11 @@ impl Replay {
 mod tests {
     use std::sync::Arc;
 
+    use hovercraft_core::service::{Effects, Reply, StateMachine};
+    use hovercraft_core::{Class, Context, QueryContext};
+
     use super::*;
+    use crate::checked::recorded::{NewCopy, Recorded};
 
     /// Adds the requested number, and returns the sum.
     #[derive(Default)]

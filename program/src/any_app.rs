@@ -1,0 +1,78 @@
+//! A service as the commands see it: without its type.
+
+use bytes::Bytes;
+use hovercraft_core::NodeId;
+use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::node::{RunningNode, StartError};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use simulator::Simulation;
+
+use crate::checked::CheckedLoad;
+use crate::workload::{Draw, Workload};
+
+/// A command of the program that serves clients on a TCP port.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FrontEnd {
+    pub(crate) command: &'static str,
+    /// Returns the command line of a client for this port.
+    pub(crate) client: fn(u16) -> String,
+}
+
+/// Creates the load of `demo` for clients that together keep this many operations in flight.
+pub(crate) type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
+
+/// Requests to a counter that the service has under some name. `bench failover` counts with them
+/// whether a write was lost or executed twice.
+#[derive(Clone, Debug)]
+pub struct CounterRequests {
+    /// The write that adds one. Its reply is the new value.
+    pub increment: Bytes,
+    /// The read of the value.
+    pub read: Bytes,
+    /// Decodes a reply to either. `None` if it is no value.
+    pub value: fn(&Bytes) -> Option<i128>,
+}
+
+/// Starts a node with a new copy of the service.
+pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
+
+/// An [`App`](crate::App) without its type.
+pub(crate) struct AnyApp {
+    pub(crate) name: String,
+    pub(crate) about: String,
+    pub(crate) suggestion: Option<String>,
+    /// Draws a request to suggest.
+    pub(crate) sample: Option<Draw>,
+    pub(crate) show_request: fn(&[u8]) -> Option<String>,
+    pub(crate) workloads: Vec<Box<dyn Workload>>,
+    pub(crate) checked: Option<NewCheckedLoad>,
+    pub(crate) counter: Option<fn(&str) -> CounterRequests>,
+    pub(crate) simulation: Option<Box<dyn Simulation>>,
+    pub(crate) configure: fn(&mut ClusterConfig),
+    pub(crate) front_end: Option<FrontEnd>,
+    pub(crate) start: Start,
+    /// Starts a node that records all writes, if `demo` needs such nodes.
+    pub(crate) start_recording: Option<Start>,
+    pub(crate) kind: fn(&Bytes) -> Kind,
+    pub(crate) parse: fn(&[u8]) -> Result<Bytes, String>,
+    pub(crate) show_reply: fn(&Bytes) -> Result<Bytes, String>,
+    pub(crate) show_event: fn(&Bytes) -> Result<Bytes, String>,
+    pub(crate) with_key: fn(&[u8], &str) -> Option<Bytes>,
+    pub(crate) schemas: fn() -> [serde_json::Value; 3],
+    pub(crate) media_type: &'static str,
+}
+
+impl AnyApp {
+    /// Arguments of a command to try with a new cluster.
+    pub(crate) fn suggest(&self) -> String {
+        let sample = || {
+            let (_, request) = self.sample.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);
+            let text = (self.show_request)(&request).filter(|text| text.len() < 100 && !text.contains('\''))?;
+            let is_word = text.chars().all(char::is_alphanumeric);
+            Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
+        };
+        self.suggestion.clone().or_else(sample).unwrap_or_else(|| "status".to_owned())
+    }
+}
