@@ -19,6 +19,22 @@ pub(crate) fn followers_fetch_a_body_that_only_the_leader_received() {
     assert_eq!([n2, n3].map(|id| s.counters(id).bodies_fetched), [1, 1]);
 }
 
+/// §7.2: a follower that is far behind gets short bodies with their entries. It fetches only those
+/// of the last burst.
+#[test]
+fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.burst_entries_max = 16).registers();
+    let [_, _, away] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").to(away);
+    let appends = s.lose("append").to(away);
+    s.client(0).begin_many(100, Add(1, 1));
+    s.client(0).end(100);
+    s.stop(&appends);
+    s.converge();
+    assert!(s.counters(away).bodies_fetched <= 16, "{}", s.counters(away).bodies_fetched);
+}
+
 /// §7.1 [overload: bodies expire on followers while still queued at the leader]
 ///
 /// 1. The leader receives no acknowledgements for 180 ms, so most of 100 requests wait there.
