@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use hovercraft_core::admin::MembersReport;
+use hovercraft_core::membership::HostName;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, explain, name};
@@ -48,11 +49,12 @@ fn table(report: &MembersReport) -> Table {
     for (id, member) in &report.membership.members {
         let addresses = member.addresses;
         let group_requests = addresses.group_requests.map_or_else(|| "-".to_owned(), |address| address.to_string());
+        let host = report.membership.names.get(id).map(|host| format!(" ({})", host.as_str())).unwrap_or_default();
         table.row([
             name(*id),
             member.role.name().to_owned(),
             addresses.requests.to_string(),
-            addresses.peers.to_string(),
+            format!("{}{host}", addresses.peers),
             group_requests,
         ]);
     }
@@ -69,6 +71,7 @@ pub(super) fn to_json(report: &MembersReport) -> Value {
             "requests": member.addresses.requests,
             "group_requests": member.addresses.group_requests,
             "peers": member.addresses.peers,
+            "host": report.membership.names.get(id).map(HostName::as_str),
         })
     });
     let removed = report.membership.removed.iter();

@@ -1,12 +1,16 @@
 //! Report of the members of a group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message as _;
 
 use crate::id::{ClusterId, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
+
+/// Maximum length of a report with host names, in bytes. A client gets the report before it has proved its
+/// address, so the names must not make it more than three times as long as the padded question.
+const WITH_NAMES_MAX: usize = 700;
 
 /// The members of a group, according to the latest committed membership that the answering node
 /// knows.
@@ -26,17 +30,21 @@ pub struct MembersReport {
 }
 
 impl MembersReport {
-    /// Encodes the report as protobuf, because programs of other versions read it.
+    /// Encodes the report as protobuf, because programs of other versions read it. A report of more
+    /// than 700 bytes loses its host names.
     pub fn encode(&self) -> Bytes {
         let leader = self.leader.map_or(0, |leader| leader.0.into());
         let lived = self.lived.iter().map(|id| id.raft()).collect();
-        let message = ReportMessage {
+        let mut message = ReportMessage {
             membership: self.membership.emit(),
             leader,
             term: self.term,
             lived,
             cluster: self.cluster.0,
         };
+        if message.encoded_len() > WITH_NAMES_MAX {
+            message.membership = Membership { names: BTreeMap::new(), ..self.membership.clone() }.emit();
+        }
         message.encode_to_vec().into()
     }
 
@@ -84,7 +92,7 @@ mod tests {
 
     use super::*;
     use crate::id::Incarnation;
-    use crate::membership::Addresses;
+    use crate::membership::{Addresses, HostName};
 
     fn addresses(node: u8) -> Addresses {
         let at = |port| Address::v4(Ipv4Addr::new(10, 0, 0, node), port);
@@ -103,6 +111,16 @@ mod tests {
             leader: Some(NodeId(2)),
             term: 4,
             lived: BTreeSet::new(),
+        }
+    }
+
+    #[test]
+    fn only_a_short_report_has_the_names() {
+        for (len, kept) in [(100, 3), (250, 0)] {
+            let (mut report, name) = (report(|_, _| {}), HostName::parse(&vec![b'a'; len]));
+            let names = report.membership.voters().map(|id| (id, name.as_ref()));
+            report.membership = report.membership.with_names(names).unwrap();
+            assert_eq!(MembersReport::decode(&report.encode()).unwrap().membership.names.len(), kept);
         }
     }
 

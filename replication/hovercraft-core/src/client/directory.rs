@@ -42,12 +42,14 @@ pub(super) struct Directory {
     seeds: Vec<Address>,
     /// Other addresses, in the order in which they were learnt.
     learnt: VecDeque<Address>,
+    /// Host names and ports of the members.
+    names: Vec<String>,
 }
 
 impl Directory {
     pub(super) fn new(epoch: u64, nodes: Vec<(NodeId, Address)>, group: Receivers, group_stays: bool) -> Self {
         let seeds = nodes.iter().map(|(_, address)| *address).collect();
-        Self { epoch, nodes, group, group_stays, seeds, learnt: VecDeque::new() }
+        Self { epoch, nodes, group, group_stays, seeds, learnt: VecDeque::new(), names: Vec::new() }
     }
 
     /// Adopts a membership if it is newer. Returns whether it was.
@@ -58,6 +60,12 @@ impl Directory {
         self.epoch = membership.epoch;
         let address = |id| membership.get(id).map(|member| member.addresses.requests);
         self.nodes = membership.voters().filter_map(|id| Some((id.node(), address(id)?))).collect();
+        let names = membership.names.iter().filter_map(|(id, name)| {
+            let at = membership.get(*id)?.addresses;
+            // The name is that of `peers`, which may be in another network.
+            (at.requests.ip() == at.peers.ip()).then(|| name.with_port(at.requests.port()))
+        });
+        self.names = names.collect();
         let all = membership.members.values().map(|member| member.addresses);
         if let Receivers::Unicast(members) = &mut self.group
             && !self.group_stays
@@ -88,6 +96,10 @@ impl Directory {
         self.learnt.retain(|known| !seeds.contains(known));
         self.seeds = seeds;
         true
+    }
+
+    pub(super) fn names(&self) -> &[String] {
+        &self.names
     }
 
     pub(super) fn seeds(&self) -> &[Address] {

@@ -116,6 +116,11 @@ impl Endpoint {
         self.directory.seeds()
     }
 
+    /// The members that have a host name, as `name:port`. Their addresses are for [`Self::set_seeds`].
+    pub fn member_names(&self) -> &[String] {
+        self.directory.names()
+    }
+
     /// Handles a new address of the gateway or router, if the client uses one.
     pub fn set_frontend(&mut self, frontend: Address) {
         self.directory.set_frontend(frontend);

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use prost::Message;
 use r2p2::Address;
 
-use super::{Addresses, MEMBERS_MAX, Member, MemberRole, Membership};
+use super::{Addresses, HostName, MEMBERS_MAX, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
 
 /// Maximum number of nodes whose last incarnation is remembered: all possible node ids.
@@ -38,6 +38,8 @@ struct MemberProto {
     /// The IPv6 addresses among those three, 16 bytes each.
     #[prost(bytes = "vec", tag = "6")]
     ipv6: Vec<u8>,
+    #[prost(string, optional, tag = "7")]
+    name: Option<String>,
 }
 
 const ROLES: [MemberRole; 5] = [
@@ -57,6 +59,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
         requests: address_word(member.addresses.requests),
         group_requests: member.addresses.group_requests.map(address_word),
         ipv6: member.addresses.all().filter(|at| at.ipv4().is_none()).flat_map(|at| at.ipv6().octets()).collect(),
+        name: membership.names.get(id).map(|name| name.as_str().to_owned()),
     });
     MembershipProto {
         epoch: membership.epoch,
@@ -91,6 +94,9 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
         };
         if membership.of_node(id.node()).is_some() {
             return None;
+        }
+        if let Some(name) = &member.name {
+            membership.names.insert(id, HostName::parse(name.as_bytes())?);
         }
         membership.members.insert(id, Member { role, addresses });
     }

@@ -20,6 +20,7 @@
 
 mod codec;
 mod error;
+mod host_name;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use std::collections::BTreeMap;
 use r2p2::Address;
 
 pub use error::ChangeError;
+pub use host_name::HostName;
 pub use steps::MEMBERS_MAX;
 
 use crate::id::{Incarnation, MemberId, NodeId};
@@ -41,6 +43,8 @@ pub struct Membership {
     pub members: BTreeMap<MemberId, Member>,
     /// Last incarnation of each removed node. If the node joins again, it gets a later one.
     pub removed: BTreeMap<NodeId, Incarnation>,
+    /// Host names of the members that have one. Each stands for the IP address in [`Addresses::peers`].
+    pub names: BTreeMap<MemberId, HostName>,
 }
 
 /// Role and addresses of a member.
@@ -112,7 +116,7 @@ impl Membership {
     /// Creates the first membership of a group.
     pub fn of_voters(voters: impl IntoIterator<Item = (MemberId, Addresses)>) -> Self {
         let member = |(id, addresses)| (id, Member { role: MemberRole::Voter, addresses });
-        Self { epoch: 1, members: voters.into_iter().map(member).collect(), removed: BTreeMap::new() }
+        Self { epoch: 1, members: voters.into_iter().map(member).collect(), ..Self::default() }
     }
 
     /// The member with this identity.
@@ -183,12 +187,12 @@ impl Membership {
         }
     }
 
-    /// The membership as it is sent to `node`: without the removed nodes, except for `node` itself.
-    /// This bounds its length, so that it fits a datagram.
+    /// The membership as it is sent to `node`: without names, and without removed nodes other than
+    /// `node`. This bounds its length, so that it fits a datagram.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
-        Self { epoch: self.epoch, members: self.members.clone(), removed }
+        Self { epoch: self.epoch, members: self.members.clone(), removed, names: BTreeMap::new() }
     }
 
     /// Encodes the membership.

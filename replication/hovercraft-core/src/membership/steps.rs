@@ -1,7 +1,7 @@
 //! The possible steps from one membership to the next. Each returns a complete membership with the
 //! next epoch.
 
-use super::{Addresses, ChangeError, Member, MemberRole, Membership};
+use super::{Addresses, ChangeError, HostName, Member, MemberRole, Membership};
 use crate::id::{Incarnation, MemberId, NodeId};
 
 /// Maximum number of members of a group, including learners. It bounds the length of an encoded
@@ -105,6 +105,21 @@ impl Membership {
         Ok(next)
     }
 
+    /// Sets or removes the host names of members. `None` if that changes nothing, or if a change is in
+    /// progress.
+    pub fn with_names<'a>(&self, names: impl Iterator<Item = (MemberId, Option<&'a HostName>)>) -> Option<Self> {
+        self.is_settled().ok()?;
+        let mut next = None;
+        for (id, name) in names.filter(|(id, name)| self.names.get(id) != *name && self.members.contains_key(id)) {
+            let names = &mut next.get_or_insert_with(|| self.next()).names;
+            match name {
+                Some(name) => names.insert(id, name.clone()),
+                None => names.remove(&id),
+            };
+        }
+        next
+    }
+
     /// Completes the change of a joint membership. `None` if no change is in progress.
     pub fn settled(&self) -> Option<Self> {
         if !self.is_joint() {
@@ -182,6 +197,7 @@ impl Membership {
 
     fn bury(&mut self, id: MemberId) {
         self.members.remove(&id);
+        self.names.remove(&id);
         self.removed.insert(id.node(), id.incarnation());
     }
 }

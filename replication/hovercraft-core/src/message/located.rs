@@ -4,15 +4,17 @@ use network_roles::message::Writer;
 use r2p2::Address;
 
 use super::{MessageError, Reader};
-use crate::membership::Addresses;
+use crate::membership::{Addresses, HostName};
 
 /// A member's proof that it receives messages at a new address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Located {
     /// The number that was sent to the address.
     pub proof: u64,
     /// The addresses at which others reach the member.
     pub addresses: Addresses,
+    /// Its host name, if its configuration has one.
+    pub name: Option<HostName>,
 }
 
 impl Located {
@@ -22,12 +24,19 @@ impl Located {
         for address in [peers, requests, group_requests.unwrap_or(Address::NONE)] {
             to.bytes(&address.to_bytes());
         }
+        let name = self.name.as_ref().map_or("", HostName::as_str);
+        to.u8(name.len() as u8);
+        to.bytes(name.as_bytes());
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let proof = from.u64()?;
         let [peers, requests, group] = [from.array()?, from.array()?, from.array()?].map(Address::from_bytes);
         let addresses = Addresses { peers, requests, group_requests: (group != Address::NONE).then_some(group) };
-        Ok(Self { proof, addresses })
+        let name = match from.u8()? {
+            0 => None,
+            len => Some(HostName::parse(from.slice(len.into())?).ok_or(MessageError::BadValue("host name"))?),
+        };
+        Ok(Self { proof, addresses, name })
     }
 }

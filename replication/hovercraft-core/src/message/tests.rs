@@ -298,7 +298,8 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
             let at = Address::new(ip, 7400);
             let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };
-            Message::Located(Located { proof, addresses })
+            let name = crate::membership::HostName::parse(&b"node"[..proof as usize % 4]);
+            Message::Located(Located { proof, addresses, name })
         }),
         number().prop_map(|index| Message::Receiving(Receiving { index })),
         (number(), number()).prop_map(|(index, term)| Message::Installed(Installed { index, term })),

@@ -7,8 +7,10 @@
 //! later members learn them.
 //!
 //! The other direction needs a hint: a member that neither talks nor hears may be found at the address
-//! that the configuration or a name server states now ([`Node::handle_address`]).
+//! that the configuration or a name server states now ([`Node::handle_address`]). The log has the
+//! host names too, because a configuration lacks the members that have joined later.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 
 use r2p2::{Address, Instant, Recurring};
@@ -17,14 +19,17 @@ use siphasher::sip::SipHasher13;
 use super::Node;
 use super::output::Destination;
 use crate::id::{MemberId, NodeId};
-use crate::membership::Addresses;
+use crate::membership::{Addresses, HostName};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
 
-/// Timers of this module.
+/// State of this module.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     check_at: Instant,
     conflict: Recurring,
+    own_name: Option<HostName>,
+    /// The names that members have told this leader lately. They repeat them until the log has them.
+    told_names: BTreeMap<MemberId, Option<HostName>>,
 }
 
 impl Node {
@@ -39,6 +44,12 @@ impl Node {
         } else {
             self.roster.set_hints(node, addresses.iter().map(|of| of.peers).collect());
         }
+    }
+
+    /// Sets the host name of this node, which the group writes into its membership. The driver should look
+    /// up the [names](crate::Membership::names) of the other members for [`Self::handle_address`].
+    pub fn set_host_name(&mut self, name: Option<HostName>) {
+        self.moves.own_name = name;
     }
 
     /// Whether this node misses a member, so that the driver should look up names more often.
@@ -68,11 +79,12 @@ impl Node {
                 self.look_for(member);
             }
         }
-        // The leader sees no new source if only the address for clients has changed.
+        // The leader sees no new source if only the name or the address for clients has changed.
+        let is_renamed = self.membership().names.get(&self.config.me) != self.moves.own_name.as_ref();
         if let (Some(addresses), Some(leader), None) = (self.config.addresses, self.consensus.leader(), &self.leading)
-            && self.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses)
+            && self.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses || is_renamed)
         {
-            self.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses }));
+            self.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses, name: None }));
         }
     }
 
@@ -126,7 +138,7 @@ impl Node {
     /// Proves to a node that this one receives messages where it has sent the number.
     pub(super) fn answer_locate(&mut self, node: NodeId, at: Address, proof: u64) {
         if let Some(addresses) = self.own_addresses() {
-            let located = Message::Located(Located { proof, addresses });
+            let located = Message::Located(Located { proof, addresses, name: self.moves.own_name.clone() });
             self.outbox.send(Destination::Peer { node, at }, 0, &located);
         }
     }
@@ -149,6 +161,9 @@ impl Node {
             let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
             return self.outbox.send(Destination::Peer { node: member.node(), at: from }, 0, &refused);
         }
+        if self.leading.is_some() {
+            self.moves.told_names.insert(member, located.name.clone());
+        }
         if self.roster.relocate(member, from, located.addresses) {
             tracing::warn!(
                 node = %self.config.me.node(),
@@ -159,8 +174,9 @@ impl Node {
         }
     }
 
-    /// As the leader: writes the addresses of a member that has moved into the log.
+    /// As the leader: writes new addresses and names of members into the log.
     pub(super) fn record_moves(&mut self, now: Instant) {
+        let told = std::mem::take(&mut self.moves.told_names);
         if mutated!(MovesNotRecorded) || self.may_change().is_err() {
             return;
         }
@@ -170,6 +186,10 @@ impl Node {
             |(id, at): &(MemberId, Addresses)| membership.get(*id).is_some_and(|known| known.addresses != *at);
         let moves: Vec<_> = self.roster.relocated().chain(own).filter(has_moved).collect();
         if moves.is_empty() {
+            let names = told.iter().chain([(&self.config.me, &self.moves.own_name)]);
+            if let Some(next) = membership.with_names(names.map(|(id, name)| (*id, name.as_ref()))) {
+                _ = self.propose_membership(now, &next);
+            }
             return;
         }
         // Members that have swapped addresses need one entry. A conflict must not hold up the others.

@@ -13,7 +13,7 @@ use hovercraft_core::client::Endpoint;
 use r2p2::{Address, Instant};
 
 use super::ClientOptions;
-use crate::network::Names;
+use crate::network::{Names, host};
 
 /// Least time between two looks.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -47,12 +47,14 @@ impl Surroundings {
         if now >= self.next && (has_timed_out || !core.core().unreached().is_empty()) {
             (self.next, self.timeouts) = (now + INTERVAL, core.counters().timeouts);
             self.attachment.iter_mut().for_each(Attachment::renew);
-            if has_timed_out && self.look_up.is_none() && !self.names.is_empty() {
+            if has_timed_out && self.look_up.is_none() && !(self.names.is_empty() && core.member_names().is_empty()) {
+                let members = self.names.others(core.member_names());
                 let (names, mut seeds) = (self.names.clone(), self.fixed.clone());
                 let work = move || {
                     let found = names.look_up();
                     seeds.extend(found.nodes.values().flatten().map(|of| of.requests));
                     seeds.extend(names.discover().unwrap_or_default());
+                    seeds.extend(members.iter().flat_map(|name| host::look_up_all(name).unwrap_or_default()));
                     seeds.sort();
                     seeds.dedup();
                     (seeds, found.gateway.or(found.router))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hovercraft_core::id::NodeId;
-use hovercraft_core::membership::Addresses;
+use hovercraft_core::membership::{Addresses, HostName, Membership};
 use r2p2::Address;
 use toml::{Table, Value};
 
@@ -59,6 +59,31 @@ impl Names {
 
     pub(crate) fn of_node(&self, node: NodeId) -> Option<&NodeNames> {
         self.nodes.iter().find(|names| names.node == node)
+    }
+
+    /// Returns the host name at which other nodes reach a node.
+    pub(crate) fn host_of(&self, node: NodeId) -> Option<HostName> {
+        let name = Some(&self.of_node(node)?.peers).filter(|text| host::is_name(text))?;
+        HostName::parse(host::split(name).ok()?.0.as_bytes())
+    }
+
+    /// Adds the names of those members for which the file has none, except that of `me`.
+    pub(crate) fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
+        let missing = membership.names.iter().filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
+        let learnt = missing.filter_map(|(id, name)| {
+            let Addresses { peers, requests, group_requests } = membership.get(*id)?.addresses;
+            let text = |at: Address| if at.ip() == peers.ip() { name.with_port(at.port()) } else { at.to_string() };
+            let group_requests = group_requests.map(text);
+            Some(NodeNames { node: id.node(), requests: text(requests), group_requests, peers: text(peers) })
+        });
+        let mut all = self.clone();
+        all.nodes.extend(learnt);
+        all
+    }
+
+    /// Returns those names for requests that the file does not have.
+    pub(crate) fn others(&self, names: &[String]) -> Vec<String> {
+        names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
     }
 
     /// Returns the name for which an address is the placeholder.

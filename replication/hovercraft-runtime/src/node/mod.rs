@@ -201,6 +201,7 @@ fn start_machine<S: StateMachine>(
     for entry in &config.nodes {
         core.handle_address(entry.node(), &[entry.addresses()]);
     }
+    core.set_host_name(config.names.host_of(node));
     let surroundings = Surroundings::spawn(config, entry, attached).map_err(StartError::Thread)?;
     let disk = storage
         .map(|storage| Disk::spawn(storage, sockets.waker(), node, config.realtime))

@@ -14,7 +14,7 @@ use r2p2::{Address, Instant};
 
 use super::sockets::Sockets;
 use crate::cluster::{ClusterConfig, NodeEntry};
-use crate::network::{Found, Periodic};
+use crate::network::{Found, Names, Periodic};
 
 /// Number of intervals between two look-ups while no member is missed.
 const LOOK_UP_EVERY: u32 = 8;
@@ -23,6 +23,8 @@ const LOOK_UP_EVERY: u32 = 8;
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,
+    /// Those of the configuration and of the membership.
+    names: Names,
     misses_a_member: bool,
     found: Option<Found>,
     machine: Option<Machine>,
@@ -52,11 +54,13 @@ pub(super) struct Surroundings {
 impl Surroundings {
     pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
         let peers = config.nodes.iter().map(|entry| entry.peers).collect();
-        let (shared, mut threads) = (Arc::new(Mutex::new(Shared { peers, ..Shared::default() })), Vec::new());
-        if !config.names.is_empty() {
-            let (shared, names, mut turns) = (Arc::clone(&shared), config.names.clone(), (0..LOOK_UP_EVERY).cycle());
+        let names = config.names.clone();
+        let (shared, mut threads) = (Arc::new(Mutex::new(Shared { peers, names, ..Shared::default() })), Vec::new());
+        if !config.names.is_empty() || config.leaves_this_machine() {
+            let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_UP_EVERY).cycle());
             let look = move || {
                 if turns.next() == Some(0) || lock(&shared).misses_a_member {
+                    let names = lock(&shared).names.clone();
                     let found = names.look_up();
                     lock(&shared).found = Some(found);
                 }
@@ -92,6 +96,7 @@ impl Surroundings {
             let mut shared = lock(&self.shared);
             let others = node.membership().members.iter().filter(|(id, _)| **id != node.me());
             shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
+            shared.names = self.config.names.with_members(node.membership(), self.entry.node());
             shared.misses_a_member = node.misses_a_member(now);
             (shared.found.take(), shared.machine.take())
         };
@@ -126,6 +131,9 @@ impl Surroundings {
                     }
                     continue;
                 }
+            } else if self.config.names.of_node(id).is_none() {
+                // The name is from the membership, and an address in the file remains a hint.
+                all.extend(self.config.entry(id).map(NodeEntry::addresses));
             }
             node.handle_address(id, &all);
         }
