@@ -193,6 +193,7 @@ impl<S: StateMachine> World<S> {
                         Work::Answer { .. }
                         | Work::Epoch(_)
                         | Work::AnswerAt(..)
+                        | Work::Redirect(_)
                         | Work::Forwarders(_)
                         | Work::Checkpoint
                         | Work::Snapshot(_)

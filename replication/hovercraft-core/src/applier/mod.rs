@@ -28,6 +28,7 @@ pub use crate::checkpoints::Checkpoint;
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
+use crate::redirects::Redirects;
 use crate::service::{AgreedClock, ClientId, Context, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
 use crate::session::{Admission, CachedReply, Lookup, Remembered, SessionTable, mix, mix_bytes};
 use crate::settings::Settings;
@@ -63,6 +64,7 @@ pub struct Applier<S> {
     forwarders: Vec<Address>,
     /// The latest [`Work::AnswerAt`].
     answer_at: (LogIndex, Address),
+    redirects: Redirects,
     /// Reused for every reply, so that its memory is allocated once.
     reply: Reply,
     /// The pending timers, which are replicated, and the messages of the present entry.
@@ -112,6 +114,7 @@ impl<S: StateMachine> Applier<S> {
             me: config.me,
             packet_max: config.packet_max,
             answer_at: (0, Address::NONE),
+            redirects: Redirects::default(),
             epoch: config.epoch,
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders,
@@ -145,6 +148,15 @@ impl<S: StateMachine> Applier<S> {
     /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
+        // The node tells a redirect only once, so a halted applier takes it too.
+        if let Work::Redirect(redirect) = work {
+            self.redirects.set(redirect);
+        } else if !self.redirects.is_empty() {
+            let redirects = std::mem::take(&mut self.redirects);
+            let effect = self.handle(work, &mut |to, packet| send(redirects.destination(to, &packet), packet));
+            self.redirects = redirects;
+            return effect;
+        }
         if matches!(work, Work::Reset) {
             return Ok(self.reset());
         }
@@ -163,6 +175,7 @@ impl<S: StateMachine> Applier<S> {
                 self.answer_at = (index, address);
                 Ok(Effect::Settings)
             }
+            Work::Redirect(_) => Ok(Effect::Settings),
             Work::Forwarders(forwarders) => {
                 self.forwarders = forwarders;
                 Ok(Effect::Settings)

@@ -3,17 +3,33 @@
 //! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
 //! another port, and passes only that node's answers to it. So a replier prefers the source of its own
 //! copy of the request. This never touches replicated state.
+//!
+//! A copy from a gateway states the port that the gateway has seen. So a client's probe names an operation,
+//! and the node compares the sources of the two.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use r2p2::wire::Extensions;
 use r2p2::{Address, Digest};
 
 use crate::entry::RequestHead;
 use crate::id::LogIndex;
+use crate::redirects::Redirect;
 
 /// Number of the latest requests for a session that are remembered. An earlier one costs a client behind
 /// a symmetric NAT one retransmission.
 const OPENINGS_MAX: usize = 256;
+/// Number of slots in which probes and forwarded requests wait for each other. A client sends both at once.
+const SIGHTINGS: u64 = 1021;
+
+/// A probe, or a request from a gateway.
+#[derive(Clone, Copy, Debug)]
+struct Sighting {
+    /// Client key, session and seq.
+    operation: (u32, u64, u64),
+    from: Address,
+    is_probe: bool,
+}
 
 /// The addresses that differ from those in the log.
 #[derive(Debug, Default)]
@@ -21,9 +37,29 @@ pub(super) struct ReturnPaths {
     /// At most one for each entry that this node has yet to answer.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
     openings: VecDeque<RequestHead>,
+    /// By a hash of the operation. Empty without a gateway.
+    sightings: Vec<Option<Sighting>>,
 }
 
 impl ReturnPaths {
+    /// Notes any request to a node that has a gateway. Returns the port of its client, if it shows that.
+    pub(super) fn sight(&mut self, from: Address, extensions: &Extensions) -> Option<Redirect> {
+        let key = extensions.key.map_or(0, |key| key.number);
+        let is_direct = extensions.forwarded.is_none();
+        let pair = extensions.session.filter(|_| extensions.admin == is_direct).and_then(|session| {
+            let new = Sighting { operation: (key, session.client, session.seq), from, is_probe: is_direct };
+            self.sightings.resize(SIGHTINGS as usize, None);
+            let slot = (session.client.rotate_left(32) ^ session.seq) % SIGHTINGS;
+            let old = self.sightings[slot as usize].replace(new)?;
+            // The client has proved only the IP address that the gateway names.
+            let is_pair = old.operation == new.operation && old.is_probe != new.is_probe && old.from.ip() == from.ip();
+            is_pair.then_some(if is_direct { (old.from, from) } else { (from, old.from) })
+        });
+        // An address from which this node hears the client needs no redirect.
+        let (named, heard) = pair.or(is_direct.then_some((from, from)))?;
+        Some(Redirect { key, named, port: heard.port() })
+    }
+
     /// Notes a request for a session. Its identity covers the port, so it may differ from the leader's.
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {

@@ -10,7 +10,7 @@ use simulator::{Party, Scenario};
 /// §7.16: no request of a client behind NAT times out, from the first one on and whichever node answers.
 #[test]
 pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
-    for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true)] {
+    for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true), (Nat::Symmetric, true)] {
         let mut s = Scenario::cluster(3)
             .clients(4)
             .with(|config| {
@@ -30,6 +30,23 @@ pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
         assert!(s.counters(follower).replies_assigned > 0);
         s.run_for(Duration::from_millis(300));
         assert_eq!(s.counters(leader).requests_ordered, 4 * 41, "each client has opened one session");
+    }
+}
+
+/// §7.16: the NAT forgets its mappings, and the first answer is lost. The client cannot go around the gateway.
+#[test]
+fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default())))
+        .registers();
+    s.elect();
+    s.lose("request")
+        .from(Party::Client(0))
+        .not_to(Party::Gateway)
+        .which(|flight| !flight.packet.ends_with(b"members"));
+    for (count, nat) in (1..).zip([Some(Nat::Symmetric), Some(Nat::Symmetric), Some(Nat::Cone), None]) {
+        s.set_nat(0, nat);
+        assert_eq!(s.client(0).value(Add(1, 1)), count);
     }
 }
 

@@ -13,7 +13,7 @@ use super::Client;
 use super::config::ClientConfig;
 use super::outcome::Target;
 use crate::message::{MessageHead, write_packets};
-use crate::wire::{Extensions, MessageType, Policy};
+use crate::wire::{Extensions, MessageType, Policy, Session};
 use crate::{Address, Instant};
 
 /// Least time between two probes to the group, and the time that a node has to answer one.
@@ -51,11 +51,16 @@ impl Paths {
     /// Forgets which paths work. Each node gets copies until it answers a probe.
     pub(super) fn doubt(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
-        self.open_at = self.open_at.min(self.opened + INTERVAL);
+        self.reopen();
         if config.probing.as_ref().is_some_and(|probing| probing.multicast) {
             self.awaited.clear();
             self.unreached.clone_from(&config.nodes);
         }
+    }
+
+    /// Makes the probes to each node due soon, because a NAT may have forgotten this client.
+    pub(super) fn reopen(&mut self) {
+        self.open_at = self.open_at.min(self.opened + INTERVAL);
     }
 
     /// Handles an answer that belongs to no operation. Returns whether it is that of a probe.
@@ -90,12 +95,13 @@ impl Client {
         self.config.probing.as_ref().is_some_and(|probing| probing.multicast)
     }
 
-    /// Sends the probes that are due, after a request has gone to the group.
-    pub(super) fn probe_paths(&mut self, now: Instant) {
+    /// Sends the probes that are due, after a request has gone to the group. They name its `operation`,
+    /// so that a node behind a gateway learns at which port it reaches this client.
+    pub(super) fn probe_paths(&mut self, now: Instant, operation: Option<Session>) {
         if self.config.remote && now >= self.paths.open_at {
             (self.paths.opened, self.paths.open_at) = (now, now + OPEN_EVERY);
             for at in 0..self.config.nodes.len() {
-                self.send_probe(Target::Address(self.config.nodes[at]));
+                self.send_probe(Target::Address(self.config.nodes[at]), operation);
             }
         }
         self.paths.requests = self.paths.requests.saturating_add(self.config.remote.into());
@@ -109,15 +115,15 @@ impl Client {
         if !paths.unreached.is_empty() || paths.requests >= REQUESTS_MIN {
             paths.awaited.clone_from(&self.config.nodes);
             (paths.requests, paths.probe_at) = (0, now + INTERVAL);
-            self.paths.rid = self.send_probe(Target::Group);
+            self.paths.rid = self.send_probe(Target::Group, None);
         }
     }
 
-    fn send_probe(&mut self, target: Target) -> Option<u16> {
+    fn send_probe(&mut self, target: Target, session: Option<Session>) -> Option<u16> {
         let request = &self.config.probing.as_ref()?.request;
         // Nodes of other clusters may receive the same multicast address.
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
-        let extensions = Extensions { admin: true, cluster, ..Extensions::default() };
+        let extensions = Extensions { admin: true, cluster, session, ..Extensions::default() };
         let head =
             MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: self.rids.skip()?, extensions };
         write_packets(&head, request, self.config.packet_max, &mut |packet| self.transmits.push_back((target, packet)))

@@ -109,7 +109,7 @@ impl Client {
         let wait = operation.wait;
         self.wake_after(now, ticket, wait);
         if target == Target::Group && (self.config.remote || !self.unreached().is_empty()) {
-            self.probe_paths(now);
+            self.probe_paths(now, session);
         }
     }
 
@@ -191,6 +191,7 @@ impl Client {
         }
         if !operation.backing_off {
             self.counters.timeouts += 1;
+            self.paths.reopen();
             if !matches!(operation.role, Role::Admin { .. } | Role::Update { .. }) {
                 self.rtt.timed_out(operation.wait);
             }
