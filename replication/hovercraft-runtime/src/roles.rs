@@ -14,13 +14,13 @@ use r2p2::Address;
 use r2p2_seal::SocketRole;
 use r2p2_udp::{Clock, SocketOptions};
 
-use crate::bind::{BindError, bind};
+use crate::bind::BindError;
 use crate::cluster::{ClusterConfig, ConfigError, FanOut};
 use crate::entropy;
 use crate::keys::{KeyError, Keys};
 use crate::log_output;
 use crate::metrics::{MetricsError, MetricsServer, Subject, of_part};
-use crate::network::Periodic;
+use crate::network::{Periodic, RoleAddress};
 
 /// Reason why a network role cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -113,12 +113,14 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
     let no_section = RoleStartError::NoSection { section: "gateway" };
     let (Some(section), Some(gateway)) = (config.gateway, config.gateway_config()) else { return Err(no_section) };
-    let socket = bind("gateway.address", section.address)?;
+    let at = RoleAddress { advertised: section.address, name: config.names.gateway.clone(), listen: section.listen };
+    let socket = at.bind("gateway.address", "gateway.listen")?;
     config.request_fan_out().configure_sender(&socket, config.ttl)?;
     let guard = keys(config)?.map(|keys| keys.gateway(section.address, config.sessionless_clients)).transpose()?;
     let options = RoleOptions { guard, ..options(config, 0) };
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
-    start(config, Gateway::new(gateway, entropy::draw()), socket, Vec::new(), section.metrics, options)?.keep(attached)
+    start(config, Gateway::new(gateway, entropy::draw()), (socket, at), Vec::new(), section.metrics, options)?
+        .keep(attached)
 }
 
 /// Starts the router of `config` on a thread of this process.
@@ -129,11 +131,12 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     config.validate()?;
     let no_section = RoleStartError::NoSection { section: "router" };
     let (Some(section), Some(router)) = (&config.router, config.router_config()) else { return Err(no_section) };
-    let socket = bind("router.address", section.address)?;
+    let at = RoleAddress { advertised: section.address, name: config.names.router.clone(), listen: section.listen };
+    let socket = at.bind("router.address", "router.listen")?;
     let send_as_clients = !router.servers.is_empty();
     let guard = keys(config)?.map(|keys| keys.gateway(section.address, config.sessionless_clients)).transpose()?;
     let options = RoleOptions { send_as_clients, guard, ..options(config, 0) };
-    start(config, Router::new(router, entropy::draw()), socket, Vec::new(), section.metrics, options)
+    start(config, Router::new(router, entropy::draw()), (socket, at), Vec::new(), section.metrics, options)
 }
 
 /// Starts the aggregator of one or more groups on a thread of this process.
@@ -178,7 +181,12 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         }
         groups.push(group);
     }
-    let socket = bind("aggregator.address", first.aggregator.address)?;
+    let at = RoleAddress {
+        advertised: first.aggregator.address,
+        name: first.names.aggregator.clone(),
+        listen: first.aggregator.listen,
+    };
+    let socket = at.bind("aggregator.address", "aggregator.listen")?;
     let (mut joined, mut attached) = (Vec::new(), Vec::new());
     // With unicast, the nodes send the aggregator a copy of their messages.
     for config in configs.iter().filter(|config| config.fan_out == FanOut::Auto) {
@@ -197,7 +205,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let guard = keys(first)?.map(|keys| keys.aggregator(vec![own; joined.len() + 1])).transpose()?;
     let group = if configs.len() == 1 { first.group } else { 0 };
     let options = RoleOptions { group, guard, ..options(first, datagram_max) };
-    start(first, core, socket, joined, first.aggregator.metrics, options)?.keep(attached)
+    start(first, core, (socket, at), joined, first.aggregator.metrics, options)?.keep(attached)
 }
 
 /// Reads the key of a role, and warns if there is none.
@@ -224,15 +232,16 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,
-    own: UdpSocket,
+    (own, at): (UdpSocket, RoleAddress),
     joined: Vec<UdpSocket>,
     metrics: Option<Address>,
     options: RoleOptions,
 ) -> Result<StartedRole, RoleStartError> {
     let running = shell::start(core, Clock::new(), own, joined, options)?;
-    let subject = Subject::Role(running.address());
+    let subject = Subject::Role(at.internal());
+    let _names = at.follow(running.relocator()).map_err(shell::RoleStartError::Thread)?;
     let metrics = metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
-    Ok(StartedRole { running, metrics, interfaces: None })
+    Ok(StartedRole { running, metrics, interfaces: None, _names })
 }
 
 /// A network role that runs on threads of this process. Dropping it stops the role and waits for
@@ -242,6 +251,7 @@ pub struct StartedRole {
     running: RunningRole,
     metrics: Option<MetricsServer>,
     interfaces: Option<Periodic>,
+    _names: Option<Periodic>,
 }
 
 impl StartedRole {

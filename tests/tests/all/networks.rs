@@ -47,14 +47,14 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
     load.finish();
 }
 
-/// Node 3 has no name while the others start. Later the gateway and the aggregator return elsewhere.
+/// Node 3 has no name while the others start. Later the gateway and the aggregator move while they run.
 #[test]
 fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     let Some(mut site) = Site::enter(Network::NoMulticast) else { return };
     let names = fs::read_to_string(HOSTS).unwrap();
     fs::write(HOSTS, names.replace("n3.test", "xx.test")).unwrap();
-    let roles =
-        "mode = 'hovercraft++'\ngateway.address = 'gateway.test:7400'\naggregator.address = 'aggregator.test:7400'";
+    let roles = "mode = 'hovercraft++'\ngateway.address = 'gateway.test:7400'\naggregator.address = 'aggregator.test:7400'\n\
+         gateway.listen = '0.0.0.0'\naggregator.listen = '0.0.0.0'";
     site.start(&(roles.to_owned() + &named()), &[NODES[0], NODES[1], Host::Gateway, Host::Aggregator]);
     let load = load();
     load.answered(10);
@@ -70,9 +70,13 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     until("the status shows the copies", copies_are_shown);
     for role in [Host::Gateway, Host::Aggregator] {
         site.lab.move_host(role).unwrap();
-        site.run(role);
     }
-    until("the new processes work", copies_are_shown);
+    for (role, name) in [(0, "aggregator.appends_forwarded"), (1, "gateway.feedback_accepted")] {
+        let mut first = None;
+        until(&format!("{name} rises at the new address"), || {
+            status()["roles"][role]["counters"][name].as_u64().is_some_and(|count| count > *first.get_or_insert(count))
+        });
+    }
     sh("for at in n1 n2 n3 aggregator; do bridge link set dev v-$at mcast_flood on; done").unwrap();
     until("the copies end", || {
         let status = status();
@@ -80,6 +84,31 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
             && status["roles"][0]["gauges"]["aggregator.groups_without_multicast"] == 0
             && status["roles"][1]["gauges"]["gateway.nodes_without_multicast"] == 0
     });
+    load.finish();
+}
+
+/// The files of nodes 1 and 2 each lack the other one's name. Both move at once, so neither hears the other.
+#[test]
+fn members_find_each_other_by_the_names_in_the_membership() {
+    let Some(mut site) = Site::enter(Network::Bridge) else { return };
+    let file = |own| {
+        let host = |id| if id == own { format!("n{id}.test") } else { format!("10.77.0.{id}") };
+        "fan_out = 'unicast'".to_owned() + &nodes(|id| format!("listen = '0.0.0.0'\nadvertise = '{}:7400'", host(id)))
+    };
+    for id in 1..=2 {
+        configure(&file(id));
+        site.run(Host::Node(id));
+        until("the node has read its file", || status()["nodes"][usize::from(id) - 1]["reachable"] == true);
+    }
+    // The clients know no name at all.
+    site.start(&file(0), &[]);
+    until("the membership has both names", || members().matches(".test").count() == 2);
+    let load = load();
+    load.answered(100);
+    sh("ip link set v-n1 down").unwrap();
+    NODES[..2].iter().for_each(|host| _ = site.lab.move_host(*host).unwrap());
+    sh("ip link set v-n1 up").unwrap();
+    load.answered(100);
     load.finish();
 }
 
@@ -174,8 +203,7 @@ impl Site {
 
     /// Writes the configuration, starts processes, and waits for a leader.
     fn start(&mut self, keys: &str, hosts: &[Host]) {
-        let common = "key_file = '/run/key'\nruntime_dir = '/run/markers'\nclient.operation_timeout_ms = 60000";
-        fs::write(CONFIG, format!("{common}\n{keys}")).unwrap();
+        configure(keys);
         hosts.iter().for_each(|host| self.run(*host));
         until("a node leads", || status()["leader"].is_u64());
     }
@@ -198,6 +226,11 @@ impl Drop for Site {
             eprintln!("{}{}", status.stdout, status.stderr);
         }
     }
+}
+
+fn configure(keys: &str) {
+    let common = "key_file = '/run/key'\nruntime_dir = '/run/markers'\nclient.operation_timeout_ms = 60000";
+    fs::write(CONFIG, format!("{common}\n{keys}")).unwrap();
 }
 
 fn nodes(keys: impl Fn(u16) -> String) -> String {

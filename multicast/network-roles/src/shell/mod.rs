@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -98,7 +98,9 @@ pub fn start<R: Role>(
     }
     let (address, waker) = (datapath.local_address(OWN), datapath.waker());
     let asked = Arc::new(AtomicBool::new(false));
+    let (relocator, locations) = mpsc::sync_channel(1);
     let shell = Shell {
+        locations,
         core,
         clock,
         datapath: Guarded::new(datapath, options.guard.map(Guard::new)),
@@ -114,7 +116,16 @@ pub fn start<R: Role>(
     };
     let thread = thread::Builder::new().name(R::NAME.to_owned()).spawn(move || shell.run())?;
     tracing::info!(role = R::NAME, %address, "role started");
-    Ok(RunningRole { name: R::NAME, address, stopper: RoleStopper { asked, waker }, thread: Some(thread) })
+    Ok(RunningRole { name: R::NAME, address, relocator, stopper: RoleStopper { asked, waker }, thread: Some(thread) })
+}
+
+/// Where other processes reach a role whose socket is bound to another address, such as `0.0.0.0`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Location {
+    /// The addresses, first the advertised one.
+    pub addresses: Vec<Address>,
+    /// Source of its datagrams, or `None` if the routes choose it.
+    pub source: Option<IpAddr>,
 }
 
 /// A role that runs on a thread of this process. Dropping it stops the thread and waits for its
@@ -123,6 +134,7 @@ pub fn start<R: Role>(
 pub struct RunningRole {
     name: &'static str,
     address: Address,
+    relocator: mpsc::SyncSender<Location>,
     stopper: RoleStopper,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
@@ -137,6 +149,11 @@ impl RunningRole {
     /// Returns the address of the role.
     pub fn address(&self) -> Address {
         self.address
+    }
+
+    /// Returns a channel with room for one new location. The role adopts it before it reads the next packets.
+    pub fn relocator(&self) -> mpsc::SyncSender<Location> {
+        self.relocator.clone()
     }
 
     /// Asks the role to stop, and returns immediately.
@@ -240,6 +257,7 @@ struct Shell<R> {
     group: u32,
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
+    locations: mpsc::Receiver<Location>,
     /// Time of the core's next timeout.
     timeout: Instant,
     received: ReceiveBatch,
@@ -278,6 +296,12 @@ impl<R: Role> Shell<R> {
     fn turns(&mut self) -> Result<(), RoleError> {
         while !self.stop.load(Ordering::Acquire) {
             self.counters.iterations += 1;
+            if let Ok(Location { addresses, source }) = self.locations.try_recv() {
+                self.datapath.inner().sender().set_source(OWN, source);
+                if let Some(guard) = self.datapath.guard_mut() {
+                    guard.set_addresses(OWN.0, addresses);
+                }
+            }
             let mut more = false;
             self.received.clear();
             for socket in

@@ -22,6 +22,9 @@ pub struct GatewaySection {
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
+    /// Address at which the gateway opens its socket, if that is not `address`. With port 0, the port is the same.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
+    pub listen: Option<Address>,
     /// Address at which the gateway serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
     pub metrics: Option<Address>,
@@ -46,6 +49,7 @@ impl Default for GatewaySection {
         let gateway = GatewayConfig::default();
         Self {
             address: LocalPorts::default().gateway(),
+            listen: None,
             metrics: None,
             in_flight_max: gateway.in_flight_max,
             delay_target_us: None,
@@ -67,6 +71,9 @@ pub struct RouterSection {
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
+    /// Address at which the router opens its socket, if that is not `address`. With port 0, the port is the same.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
+    pub listen: Option<Address>,
     /// Address at which the router serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
     pub metrics: Option<Address>,
@@ -122,6 +129,7 @@ impl Default for RouterSection {
         let router = RouterConfig::default();
         Self {
             address: Address::v4(Ipv4Addr::LOCALHOST, LocalPorts::BASE_DEFAULT + 7),
+            listen: None,
             metrics: None,
             servers: Vec::new(),
             choice: RouterChoice::default(),

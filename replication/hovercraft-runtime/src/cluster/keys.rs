@@ -26,9 +26,19 @@ fn complete() -> Table {
         seed: Some(1),
         initial_nodes: Some(1),
         limits: LimitsSection { packet_max: Some(1), ..LimitsSection::default() },
-        aggregator: AggregatorSection { metrics: Some(EXAMPLE), ..AggregatorSection::default() },
-        gateway: Some(GatewaySection { metrics: Some(EXAMPLE), delay_target_us: Some(1), ..GatewaySection::default() }),
-        router: Some(RouterSection { metrics: Some(EXAMPLE), servers: vec![EXAMPLE], ..RouterSection::default() }),
+        aggregator: AggregatorSection { listen: Some(EXAMPLE), metrics: Some(EXAMPLE), ..AggregatorSection::default() },
+        gateway: Some(GatewaySection {
+            listen: Some(EXAMPLE),
+            metrics: Some(EXAMPLE),
+            delay_target_us: Some(1),
+            ..GatewaySection::default()
+        }),
+        router: Some(RouterSection {
+            listen: Some(EXAMPLE),
+            metrics: Some(EXAMPLE),
+            servers: vec![EXAMPLE],
+            ..RouterSection::default()
+        }),
         ..ClusterConfig::default()
     };
     for entry in &mut config.nodes {

@@ -242,6 +242,9 @@ pub struct AggregatorSection {
     /// Address at which the aggregator receives, and from which it sends.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
+    /// Address at which the aggregator opens its socket, if that is not `address`. With port 0, the port is the same.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
+    pub listen: Option<Address>,
     /// Address at which the aggregator serves its metrics over HTTP, under `/metrics`.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
     pub metrics: Option<Address>,
@@ -263,6 +266,7 @@ impl Default for AggregatorSection {
         let timing = Timing::default();
         Self {
             address: LocalPorts::default().aggregator(),
+            listen: None,
             metrics: None,
             forward_after_us: 100,
             deadline_min_us: micros(timing.aggregate_min),

@@ -3,8 +3,10 @@
 pub(crate) mod host;
 mod names;
 mod periodic;
+mod role_address;
 pub(crate) mod srv;
 
 pub use names::Names;
 pub(crate) use names::{Found, NodeNames};
 pub(crate) use periodic::Periodic;
+pub(crate) use role_address::RoleAddress;

@@ -149,7 +149,7 @@ fn join_or_start_empty(
     let _answering = Answering::start(entry.local(entry.peers), account, secrets).inspect_err(|error| {
         tracing::warn!(%node, %error, "cannot listen for TCP connections at {}, so no node can ask this one", entry.peers);
     });
-    let configured: Vec<Address> = config.nodes.iter().map(|entry| entry.peers).collect();
+    let host_names = config.names.with_members(&account.newest, node);
     let (clock, mut evidence, mut announced) = (Clock::new(), Evidence::default(), None);
     let end = clock.now() + Duration::from_millis(config.timing.join_timeout_ms);
     let mut operator = Operator::connect(&config.client_options())?;
@@ -158,6 +158,11 @@ fn join_or_start_empty(
             Ok(report) => return add(config, entry, last, &why, &mut operator, report),
             Err(error) => error,
         };
+        // Members that start at the same time may get their addresses only now.
+        let found = host_names.look_up().nodes;
+        let unnamed = config.nodes.iter().filter(|entry| !found.contains_key(&entry.node())).map(|entry| entry.peers);
+        let configured: Vec<Address> =
+            found.values().filter_map(|all| Some(all.first()?.peers)).chain(unnamed).collect();
         let survey = Survey::ask(account, entry.peers, &configured, secrets);
         let starter = evidence.add(clock.now(), &survey);
         if starter.is_some() && starter != announced {

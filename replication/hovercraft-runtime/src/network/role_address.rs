@@ -1,0 +1,60 @@
+//! The addresses of a gateway, router or aggregator, which can change while it runs.
+
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::mpsc::SyncSender;
+
+use network_roles::shell::Location;
+use r2p2::Address;
+
+use super::host;
+use super::periodic::Periodic;
+use crate::bind::{BindError, bind};
+
+/// Number of intervals between two look-ups of the name.
+const LOOK_UP_EVERY: u32 = 4;
+
+/// The configured addresses of a role.
+#[derive(Debug)]
+pub(crate) struct RoleAddress {
+    pub(crate) advertised: Address,
+    /// The host name and port for which `advertised` stands.
+    pub(crate) name: Option<String>,
+    pub(crate) listen: Option<Address>,
+}
+
+impl RoleAddress {
+    fn local(&self) -> Address {
+        let Some(listen) = self.listen else { return self.advertised };
+        Address::new(listen.ip(), if listen.port() == 0 { self.advertised.port() } else { listen.port() })
+    }
+
+    /// Opens the role's socket. The arguments are the keys of the configuration, for errors.
+    pub(crate) fn bind(&self, address: &'static str, listen: &'static str) -> Result<UdpSocket, BindError> {
+        bind(if self.listen.is_some() { listen } else { address }, self.local())
+    }
+
+    /// The address at which the role's own process always reaches it.
+    pub(crate) fn internal(&self) -> Address {
+        let local = self.local();
+        if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
+    }
+
+    /// Keeps telling a role its location, unless its socket is bound to the advertised address.
+    pub(crate) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
+        if self.listen.is_none() {
+            return Ok(None);
+        }
+        let mut turns = (1..=LOOK_UP_EVERY).cycle();
+        let look = move || {
+            if let Some(name) = self.name.as_ref().filter(|_| turns.next() == Some(LOOK_UP_EVERY)) {
+                self.advertised = host::look_up(name).unwrap_or(self.advertised);
+            }
+            // Nodes accept a role only from its advertised address.
+            let source =
+                Some(self.advertised.ip()).filter(|ip| self.local().ip().is_unspecified() && host::is_local(*ip));
+            _ = role.try_send(Location { addresses: vec![self.advertised, self.internal()], source });
+        };
+        Ok(Some(Periodic::spawn("names".to_owned(), look)?.detached()))
+    }
+}
