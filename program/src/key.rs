@@ -140,7 +140,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             let (rotation, next) = match step {
                 Step::Add => (Rotation::Add, "`hovercraft key replace use`"),
                 Step::Use => (Rotation::Use, "give new files to clients, and run `hovercraft key replace drop`"),
-                Step::Drop => (Rotation::Drop, "nothing is left to do: the old keys open nothing any more"),
+                Step::Drop => {
+                    (Rotation::Drop, "take a new backup: those from before `use` need the old file, or --trust")
+                }
             };
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(

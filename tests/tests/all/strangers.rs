@@ -13,11 +13,13 @@ use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
-use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
+use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_runtime::metrics::{MetricsServer, Subject};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session};
+use system_tests::load::Load;
+use system_tests::nodes::Nodes;
 use system_tests::{Scratch, Up, alive, counter, multicast_works, run, run_in, until};
 
 /// Time after which no answer is to be expected. The nodes answer within a millisecond.
@@ -237,6 +239,40 @@ fn a_key_gives_only_its_rights() {
     until("all nodes are members", || {
         up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len) == Some(3)
     });
+}
+
+/// The steps of `docs/operating.md`. Clients with old keys work until they are replaced by ones with new keys.
+#[test]
+fn keys_are_replaced_under_load() {
+    let ports = LocalPorts::free(3).expect("there are free ports");
+    let mut config =
+        ClusterConfig { durability: Durability::Os, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+    config.client.operation_timeout_ms = 60_000;
+    let mut cluster = Nodes::new(config);
+    let scratch = Scratch::new();
+    let (key, old_key, old) = (cluster.config.key_file.clone().unwrap(), scratch.path("key"), scratch.path("old.toml"));
+    std::fs::copy(&key, &old_key).unwrap();
+    std::fs::write(&old, ClusterConfig { key_file: Some(old_key.into()), ..cluster.config.clone() }.to_toml()).unwrap();
+    (1..=3).for_each(|id| cluster.start(id));
+    let (new, load) = (cluster.path(), Load::pipelined(&cluster.config.client_options(), 2, 2));
+    load.answered(10);
+    let mut take = |step, is_served: &dyn Fn()| {
+        run(["key", "replace", step, "--cluster", key.to_str().unwrap()]).good();
+        for id in 1..=3 {
+            cluster.stop(id);
+            cluster.start(id);
+            cluster.cluster(&["wait", &id.to_string(), "--timeout", "60"]).good();
+            is_served();
+        }
+    };
+    take("add", &|| load.answered(10));
+    take("use", &|| load.answered(10));
+    load.finish();
+    let increment = |config: &str, seconds: &str| run(["kv", "--config", config, "incr", "n", "--timeout", seconds]);
+    increment(&old, "60").good();
+    take("drop", &|| _ = increment(new.to_str().unwrap(), "60").good());
+    increment(&old, "1").bad(1);
+    assert_eq!(increment(new.to_str().unwrap(), "60").good(), "5");
 }
 
 /// Every user of a machine can connect to a loopback address.

@@ -29,9 +29,7 @@ pub(crate) struct Slot {
     highest: u32,
     /// Bit i stands for the number `highest` - i.
     seen: u64,
-    /// Time of the last challenge. It belongs to the slot, so two salts gain nothing by taking turns.
-    challenged: WallTime,
-    /// Bytes received since then.
+    /// Bytes received since the last challenge.
     received: usize,
     key: Option<(SaltId, Traffic)>,
     /// A second, and the number of challenges in it to hosts that a gateway has named.
@@ -78,11 +76,11 @@ impl Attempts {
 }
 
 impl Slot {
-    /// Whether to send a challenge: once a second, and whenever `price` bytes have arrived.
-    pub(crate) const fn affords(&mut self, now: WallTime, price: usize) -> bool {
-        let is_due = self.received >= price || now.abs_diff(self.challenged) >= SECOND;
+    /// Whether to send a challenge: whenever `price` bytes have arrived.
+    pub(crate) const fn affords(&mut self, price: usize) -> bool {
+        let is_due = self.received >= price;
         if is_due {
-            (self.challenged, self.received) = (now, 0);
+            self.received = 0;
         }
         is_due
     }

@@ -100,7 +100,7 @@ pub fn is_equal(one: &[u8], other: &[u8]) -> bool {
 pub enum Purpose {
     /// Messages between nodes.
     Members = 1,
-    /// FEEDBACK of nodes to gateways and routers, and status requests to network roles.
+    /// Status requests to network roles, and their answers.
     Roles = 2,
     /// Requests of one client.
     Request = 3,
@@ -110,6 +110,10 @@ pub enum Purpose {
     Refusal = 5,
     /// Messages that the aggregator reads or writes.
     Aggregation = 6,
+    /// FEEDBACK about finished requests.
+    Feedback = 7,
+    /// FEEDBACK that names the members, or says whether its sender is a worker.
+    Announcement = 8,
 }
 
 impl Purpose {
@@ -121,6 +125,8 @@ impl Purpose {
             4 => Self::Answer,
             5 => Self::Refusal,
             6 => Self::Aggregation,
+            7 => Self::Feedback,
+            8 => Self::Announcement,
             _ => return None,
         })
     }
@@ -130,7 +136,8 @@ impl Purpose {
         use MessageType::{Ack, Drop, Event, Feedback, RaftMessage, Request, Response};
         let kinds: &[MessageType] = match self {
             Self::Members | Self::Aggregation => &[RaftMessage],
-            Self::Roles => &[Feedback, Request, Response],
+            Self::Roles => &[Request, Response],
+            Self::Feedback | Self::Announcement => &[Feedback],
             Self::Request => &[Request],
             Self::Answer => &[Response, Event, Ack, Drop],
             Self::Refusal => &[Drop],
@@ -143,9 +150,9 @@ impl Purpose {
     /// recognise old ones by their numbers.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
-            Self::Members | Self::Aggregation | Self::Request => true,
+            Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
             Self::Roles => kind == MessageType::Request as u8,
-            Self::Answer | Self::Refusal => false,
+            Self::Answer | Self::Refusal | Self::Feedback => false,
         }
     }
 }

@@ -9,8 +9,8 @@
 //! # Guarantees
 //!
 //! - A guard passes on only packets that the owner of an accepted key has sealed.
-//! - It passes on each request and each message of a member at most once, and none from before its own
-//!   start. So a recorded one has no effect, also after a restart.
+//! - It passes on each request, announcement and message of a member at most once, and none from before
+//!   its own start. So a recorded one has no effect, also after a restart.
 //! - A packet that costs more than the check of its tags has a seal that the owner of a key has written.
 //!   The guard allocates nothing for any other packet.
 //! - A node answers a request with at most one short message until the client has proved that it

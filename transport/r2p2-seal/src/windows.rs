@@ -49,6 +49,8 @@ pub(crate) struct Windows {
     /// Packets under salts up to this time may have been accepted and forgotten, perhaps by an earlier
     /// process. It never decreases, so a clock that is set back makes no recorded packet new.
     horizon: WallTime,
+    /// When a node has last proved an announcement whose salt shows a wrong clock.
+    wrong_clock_at: Option<WallTime>,
 }
 
 impl Windows {
@@ -58,6 +60,7 @@ impl Windows {
             by_age: VecDeque::new(),
             counts: HashMap::with_hasher(hash),
             horizon: started + CLOCK_TOLERANCE,
+            wrong_clock_at: None,
         }
     }
 
@@ -75,6 +78,11 @@ impl Windows {
         salt.time() > self.horizon && salt.is_young(now)
     }
 
+    /// Whether a running node can be sealing FEEDBACK under this salt.
+    pub(crate) fn is_plausible(&self, now: WallTime, salt: Salt) -> bool {
+        salt.is_young(now) || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
+    }
+
     /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns `false`
     /// if there is no room.
     pub(crate) fn insert(
@@ -85,6 +93,9 @@ impl Windows {
         all_before: bool,
     ) -> bool {
         let Sealed { seal, name, .. } = sealed;
+        if name.purpose == Purpose::Announcement && !seal.salt().is_young(now) {
+            self.wrong_clock_at = Some(now);
+        }
         let is_client = name.purpose == Purpose::Request;
         let (owner, limit) = if is_client {
             (Some((name.purpose, name.number())), CLIENT_SALTS_MAX.saturating_sub(self.len()))

@@ -16,6 +16,7 @@ use r2p2_seal::{Guard, GuardConfig};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
 
+use crate::message::MEMBERS_MAX;
 use crate::{CounterValue, Output, Role, RoleStatus};
 
 #[cfg(test)]
@@ -81,8 +82,10 @@ pub fn start<R: Role>(
     let mut builder = UdpDatapath::builder(clock);
     builder.spin(options.spin);
     assert_eq!(builder.socket(own, options.socket), OWN);
+    let mut guard = options.guard.map(Guard::new);
     for socket in joined {
-        builder.socket(socket, options.socket);
+        let socket = builder.socket(socket, options.socket);
+        guard.iter_mut().for_each(|guard| guard.set_audience(socket.0, MEMBERS_MAX + 1));
     }
     let raw = match options.send_as_clients {
         true => {
@@ -103,7 +106,7 @@ pub fn start<R: Role>(
         locations,
         core,
         clock,
-        datapath: Guarded::new(datapath, options.guard.map(Guard::new)),
+        datapath: Guarded::new(datapath, guard),
         raw,
         group: options.group,
         process_counters: options.process_counters,
@@ -262,8 +265,8 @@ struct Shell<R> {
     timeout: Instant,
     received: ReceiveBatch,
     outgoing: TransmitBatch,
-    /// Senders and rids of the status requests in this iteration.
-    questions: Vec<(Address, u16)>,
+    /// Senders, rids and nonces of the status requests in this iteration.
+    questions: Vec<(Address, u16, Option<u64>)>,
     counters: ShellCounters,
 }
 
@@ -326,7 +329,7 @@ impl<R: Role> Shell<R> {
                     Some(Question::Status { .. }) if self.questions.len() >= ADMIN_MAX => {
                         self.counters.admin_requests_dropped_full += 1;
                     }
-                    Some(Question::Status { rid }) => self.questions.push((received.from, rid)),
+                    Some(Question::Status { rid, nonce }) => self.questions.push((received.from, rid, nonce)),
                 }
             }
             if now >= self.timeout {
@@ -365,8 +368,8 @@ impl<R: Role> Shell<R> {
         }
         self.counters.admin_requests_answered += self.questions.len() as u64;
         let report = self.status().encode_to_vec();
-        let extensions = Extensions { admin: true, ..Extensions::default() };
-        for (to, rid) in self.questions.drain(..) {
+        for (to, rid, nonce) in self.questions.drain(..) {
+            let extensions = Extensions { admin: true, entry_index: nonce, ..Extensions::default() };
             let outgoing = &mut self.outgoing;
             let written = write_response(rid, extensions, &report, BASE_PACKET_MAX - SEAL_LEN, &mut |packet| {
                 outgoing.push(OWN, to, packet);
@@ -410,6 +413,8 @@ enum Question {
     Status {
         /// The client's number for the request.
         rid: u16,
+        /// The answer repeats it, so that a recorded one does not count.
+        nonce: Option<u64>,
     },
     /// Another request, which only nodes support.
     InvalidCommand,
@@ -432,7 +437,9 @@ impl Question {
         }
         let header = Header::parse(&packet).ok()?;
         match packet.payload() {
-            b"" | b"status" if header.first && header.last => Some(Self::Status { rid: header.rid }),
+            b"" | b"status" if header.first && header.last => {
+                Some(Self::Status { rid: header.rid, nonce: header.extensions.entry_index })
+            }
             _ => Some(Self::InvalidCommand),
         }
     }

@@ -176,7 +176,7 @@ fn an_invalid_report_is_ignored() {
     world.open(1, 1);
     world.answer_all(1, 2);
     let question = world.take_question();
-    world.respond(1, &question, Extensions { admin: true, ..Extensions::default() }, b"hello");
+    world.respond(1, &question, question.header.extensions, b"hello");
     let counters = *world.endpoint.search_counters();
     assert_eq!((counters.unreadable, counters.found), (1, 0));
     assert_eq!((world.endpoint.epoch(), ids(&world)), (1, vec![1, 2, 3]));
@@ -388,7 +388,7 @@ impl World {
         let (cluster, leader) = self.cluster;
         let report = MembersReport { cluster, membership, leader, term: 1, lived: BTreeSet::new() }.encode();
         let question = self.take_question();
-        let extensions = Extensions { admin: true, epoch: Some(epoch), ..Extensions::default() };
+        let extensions = Extensions { epoch: Some(epoch), ..question.header.extensions };
         self.respond(from, &question, extensions, &report);
     }
 }

@@ -33,8 +33,8 @@ pub enum BackupSignatureError {
     Exposed(PathBuf),
     /// The backup is not the one that the cluster has written. The message does not say what differs.
     #[error(
-        "{} is not signed with this key; name the key file of the cluster that was backed up with --key, or use --trust \
-         if nobody else could write to the directory",
+        "{} is not signed with this key; name the key file that the cluster had at the time of the backup with --key, \
+         or use --trust if nobody else could write to the directory",
         path.display()
     )]
     Foreign {
@@ -46,7 +46,7 @@ pub enum BackupSignatureError {
 impl Keys {
     /// Returns whether this is the key file of the cluster, which alone signs backups.
     pub fn can_sign_backups(&self) -> bool {
-        self.archive.is_some()
+        !self.members.is_empty()
     }
 
     /// Signs a snapshot that this process has just written into the directory of a backup. Does nothing
@@ -55,7 +55,7 @@ impl Keys {
     /// # Errors
     /// If a file cannot be read or written, or if another user could have replaced it.
     pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
-        let Some(secret) = self.backups() else { return Ok(()) };
+        let Some(secret) = self.backups().next() else { return Ok(()) };
         check_backup_path(directory)?;
         let path = directory.join(file_name(snapshot));
         let (text, path) = (to_hex(&tag(&secret, &path)?), signature_path(&path));
@@ -80,8 +80,8 @@ impl Keys {
         for path in snapshots(directory)? {
             check_backup_path(&path)?;
             let signed = fs::read(signature_path(&path)).unwrap_or_default();
-            let expected = self.backups().map(|secret| tag(&secret, &path)).transpose()?;
-            if !expected.is_some_and(|tag| is_equal(to_hex(&tag).as_bytes(), &signed)) {
+            let expected = self.backups().map(|secret| tag(&secret, &path)).collect::<Result<Vec<_>, _>>()?;
+            if !expected.iter().any(|tag| is_equal(to_hex(tag).as_bytes(), &signed)) {
                 return Err(BackupSignatureError::Foreign { path });
             }
         }

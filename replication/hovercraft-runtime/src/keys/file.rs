@@ -144,6 +144,8 @@ pub(super) struct KeyFile {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) roles: Vec<Numbered>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) feedback: Vec<Numbered>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) aggregation: Vec<Numbered>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) refusals: Vec<Numbered>,
@@ -171,6 +173,7 @@ impl KeyFile {
             members: Vec::new(),
             clients: Vec::new(),
             roles: Vec::new(),
+            feedback: Vec::new(),
             aggregation: Vec::new(),
             refusals: Vec::new(),
             gates: Vec::new(),

@@ -97,6 +97,7 @@ pub fn create_gateway(cluster: &Path, path: &Path) -> Result<(), KeyError> {
     let gates = gates.into_iter().map(|(epoch, gates)| NumberedGates { epoch, secret: Hex(*gates.bytes()) });
     KeyFile {
         roles: numbered(&keys.roles),
+        feedback: numbered(&keys.feedback),
         refusals: numbered(&refusals),
         gates: gates.collect(),
         ..KeyFile::new(Owner::Gateway)

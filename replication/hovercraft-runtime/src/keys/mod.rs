@@ -5,9 +5,9 @@
 //!
 //! | secret | protects | held by |
 //! |---|---|---|
-//! | `members` | messages between nodes, their connections, and traffic with network roles | nodes |
+//! | `members` | messages between nodes, their connections, traffic with network roles, and backups | nodes |
 //! | `clients` | requests and answers | nodes |
-//! | `archive` | the identity of requests in the log, address tokens and backups. It never changes | nodes |
+//! | `archive` | the identity of requests in the log, and address tokens. It never changes | nodes |
 //!
 //! Clients, gateways and aggregators get files of their own, from which the secrets cannot be computed.
 
@@ -83,6 +83,7 @@ pub struct Keys {
     members: Vec<(u8, Secret)>,
     clients: Vec<(u8, Secret)>,
     roles: Vec<(u8, Secret)>,
+    feedback: Vec<(u8, Secret)>,
     aggregation: Vec<(u8, Secret)>,
     refusals: Vec<(u8, Secret)>,
     gates: Vec<(u8, Gates)>,
@@ -137,6 +138,7 @@ impl Keys {
             members: numbered(file.members),
             clients: numbered(file.clients),
             roles: numbered(file.roles),
+            feedback: numbered(file.feedback),
             aggregation: numbered(file.aggregation),
             refusals: numbered(file.refusals),
             gates: file.gates.into_iter().map(|one| (one.epoch, Gates::new(one.secret.0))).collect(),
@@ -153,7 +155,8 @@ impl Keys {
                     Some(ClientKeys::derive(clients, ClientKey::OWNER, ClientKey::WRITE | ClientKey::OPERATE, 0));
                 let derive =
                     |label| keys.members.iter().map(|(epoch, secret)| (*epoch, secret.derive(label))).collect();
-                (keys.roles, keys.aggregation) = (derive("roles"), derive("aggregation"));
+                (keys.roles, keys.feedback, keys.aggregation) =
+                    (derive("roles"), derive("feedback"), derive("aggregation"));
             }
             Owner::Client => {
                 let key = |hex: Option<Hex<{ Key::LEN }>>| hex.and_then(|hex| Key::parse(&hex.0));
@@ -165,6 +168,9 @@ impl Keys {
             }
             Owner::Gateway if keys.roles.is_empty() || keys.gates.is_empty() || keys.refusals.is_empty() => {
                 return Err(invalid("a secret is missing"));
+            }
+            Owner::Gateway if keys.feedback.is_empty() => {
+                return Err(invalid("it lacks the secret `feedback`, which `hovercraft key gateway` writes"));
             }
             Owner::Gateway | Owner::Aggregator => {}
         }
@@ -181,7 +187,8 @@ impl Keys {
     /// # Errors
     /// If the key file is not that of the cluster.
     pub fn node(&self, sockets: Vec<SocketRole>, permits_plain: bool) -> Result<GuardConfig, KeyError> {
-        let (Some(members), Some(archive), Some(roles)) = (self.members.first(), &self.archive, self.roles.first())
+        let (Some(members), Some(archive), Some(feedback)) =
+            (self.members.first(), &self.archive, self.feedback.first())
         else {
             return Err(self.wrong("node", "the key file of the cluster"));
         };
@@ -189,13 +196,15 @@ impl Keys {
             (Purpose::Members, &self.members),
             (Purpose::Request, &self.clients),
             (Purpose::Aggregation, &self.aggregation),
+            (Purpose::Announcement, &self.feedback),
         ];
         Ok(GuardConfig {
             sockets,
             accepted: accepted.into_iter().flat_map(|(purpose, secrets)| accept(purpose, secrets)).collect(),
             aggregation: self.aggregation(is_for_aggregator, may_come_from_aggregator),
             messages: Some(shared(Purpose::Members, members)),
-            feedback: Some(shared(Purpose::Roles, roles)),
+            feedback: Some(shared(Purpose::Feedback, feedback)),
+            announcements: Some(shared(Purpose::Announcement, feedback)),
             clients: Some((Purpose::Answer, sources(&self.clients))),
             // A request has one token for all nodes, also while they replace their keys one by one.
             addresses: Some(archive.derive("addresses")),
@@ -240,9 +249,12 @@ impl Keys {
             }
         };
         accepted.extend(gates.into_iter().map(|(epoch, gates)| Accepted::Unopened(Purpose::Request, epoch, gates)));
+        accepted
+            .extend([Purpose::Feedback, Purpose::Announcement].into_iter().flat_map(|of| accept(of, &self.feedback)));
+        let announcements = self.feedback.first().map(|secret| shared(Purpose::Announcement, secret));
         let clients = Some((Purpose::Refusal, sources(&refusals)));
         let sockets = vec![SocketRole { address, answers: 0 }];
-        Ok(GuardConfig { sockets, accepted, clients, permits_plain, ..new_role(key) })
+        Ok(GuardConfig { sockets, accepted, announcements, clients, permits_plain, ..new_role(key) })
     }
 
     /// Configuration of the guard of an aggregator. `sockets` are its sockets, by index.
@@ -283,9 +295,9 @@ impl Keys {
         self.members.iter().map(|(_, secret)| secret.derive("connections")).collect()
     }
 
-    /// Secret that authenticates backups.
-    fn backups(&self) -> Option<Secret> {
-        self.archive.as_ref().map(|archive| archive.derive("backups"))
+    /// Secret that authenticates backups, for all accepted epochs. The first is in use.
+    fn backups(&self) -> impl Iterator<Item = Secret> {
+        self.members.iter().map(|(_, secret)| secret.derive("backups"))
     }
 
     /// Numbers of the keys of the client `name`, one for each accepted epoch. Empty unless this is the key

@@ -129,3 +129,42 @@ fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     }
     fs::remove_dir_all(&directory).unwrap();
 }
+
+#[test]
+fn an_aggregator_cannot_send_feedback() {
+    let directory = directory();
+    let [cluster, gateway, aggregator] = ["cluster", "gateway", "aggregator"].map(|name| directory.join(name));
+    create_cluster(&cluster).unwrap();
+    create_gateway(&cluster, &gateway).unwrap();
+    create_aggregator(&cluster, &aggregator).unwrap();
+    let [cluster, gateway, aggregator] = [cluster, gateway, aggregator].map(|path| Keys::read(&path).unwrap());
+    let (at, now): (Address, _) = ("127.0.0.1:1".parse().unwrap(), wall_time());
+    let reaches = |from: GuardConfig| {
+        let members = r2p2::wire::write_nodes(1, u64::MAX, 0, std::iter::empty());
+        let sealed = Guard::new(from).seal(Batch { now, random: 0 }, 0, at, &members, false).unwrap();
+        let mut to = Guard::new(GuardConfig { started: 0, ..gateway.gateway(at, false).unwrap() });
+        to.open(now, 0, at, &mut sealed.to_vec()).is_some()
+    };
+    assert!(reaches(cluster.node(Vec::new(), false).unwrap()));
+    for secret in aggregator.roles.iter().chain(&aggregator.aggregation).chain(&aggregator.feedback) {
+        for purpose in [Purpose::Roles, Purpose::Aggregation, Purpose::Feedback, Purpose::Announcement] {
+            assert!(!reaches(GuardConfig { announcements: Some(shared(purpose, secret)), ..new_guard() }));
+        }
+    }
+    fs::remove_dir_all(&directory).unwrap();
+}
+
+#[test]
+fn a_removed_node_cannot_sign_backups() {
+    let directory = directory();
+    let path = directory.join("key");
+    create_cluster(&path).unwrap();
+    let snapshot = hovercraft_core::snapshot::SnapshotInfo { id: 1, index: 1, term: 1, len: 5 };
+    fs::write(directory.join(crate::archive::file_name(&snapshot)), "state").unwrap();
+    Keys::read(&path).unwrap().sign_backup(&directory, &snapshot).unwrap();
+    for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
+        rotate(&path, step).unwrap();
+        assert_eq!(Keys::read(&path).unwrap().verify_backup(&directory).is_ok(), step != Rotation::Drop);
+    }
+    fs::remove_dir_all(&directory).unwrap();
+}

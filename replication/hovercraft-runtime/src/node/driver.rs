@@ -363,6 +363,7 @@ impl Driver {
                 Output::Members(members) => {
                     self.settings.set_members(self.node.me(), &members);
                     self.watch.set_members(&members);
+                    self.sockets.set_members(members.members.len());
                     if let Some(record) = &self.record {
                         record.set(members);
                     }

@@ -183,6 +183,16 @@ impl Sockets {
         }
     }
 
+    /// Tells the guard how many members receive the multicast of this group.
+    pub(super) fn set_members(&mut self, count: usize) {
+        let has_multicast = self.udp().socket_count() > PEER_GROUP.0;
+        if let Some(guard) = self.datapath.guard_mut().filter(|_| has_multicast) {
+            guard.set_audience(GROUP_REQUESTS.0, count);
+            // An aggregator may listen too.
+            guard.set_audience(PEER_GROUP.0, count + 1);
+        }
+    }
+
     /// See [`UdpDatapath::defer`].
     pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
         match self.datapath.inner_mut() {

@@ -74,8 +74,10 @@ pub struct GuardConfig {
     pub messages: Option<Key>,
     /// Key for messages to and from the aggregator.
     pub aggregation: Option<Aggregation>,
-    /// Key for FEEDBACK.
+    /// Key for FEEDBACK about finished requests.
     pub feedback: Option<Key>,
+    /// Key for all other FEEDBACK, and for the challenges to it.
+    pub announcements: Option<Key>,
     /// Key for requests.
     pub requests: Option<Key>,
     /// Key for answers whose requests were not sealed with the key of a client.
@@ -102,6 +104,7 @@ impl GuardConfig {
             messages: None,
             aggregation: None,
             feedback: None,
+            announcements: None,
             requests: None,
             answers: None,
             clients: None,

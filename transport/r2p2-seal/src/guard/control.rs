@@ -41,6 +41,8 @@ enum Message {
     Proof(Purpose, u64),
     /// A request, and the number of this repetition.
     Request(Bytes, u8),
+    /// The last announcement.
+    Announcement,
 }
 
 /// The values that this process demands as proofs. It stores none of them.
@@ -95,6 +97,7 @@ impl Guard {
                     let options = Options { flags: PROOF, token, ..Options::default() };
                     self.sealer_towards(purpose).and_then(|sealer| sealer.seal(batch, &HEADER, options))
                 }
+                Message::Announcement => self.seal_announcement(batch),
                 Message::Request(packet, repetition) => {
                     self.seal_request(batch, socket, to, &packet, false, repetition)
                 }
@@ -130,6 +133,10 @@ impl Guard {
     /// Reacts to the body of a message of another guard. That of a proof is empty.
     pub(super) fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
         let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
+        // The answer is longer than the challenge, so it must not go to a victim.
+        if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
+            return None;
+        }
         let (salt, mut rest) = body.split_first_chunk().map(|(salt, rest)| (Salt(*salt), rest))?;
         let (number, value, theirs) = (rest.try_get_u32().ok()?, rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
         let refused = self.recent.iter().rfind(|recent| recent.sealed_as == (salt, number)).cloned();
@@ -138,6 +145,9 @@ impl Guard {
             sealer.compare_clock(theirs);
             self.counters.challenges_answered += 1;
             self.push_control(socket, from, Message::Proof(purpose, value));
+            if purpose == Purpose::Announcement {
+                self.push_control(socket, from, Message::Announcement);
+            }
         } else if refused.is_none() {
             // It is late, or a recorded one.
             return None;

@@ -9,6 +9,7 @@ mod sealing;
 use std::collections::VecDeque;
 
 use ahash::RandomState;
+use bytes::Bytes;
 use r2p2::Address;
 
 use crate::attempts::Attempts;
@@ -34,6 +35,9 @@ pub struct Guard {
     messages: Option<Sealer>,
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
+    announcements: Option<Sealer>,
+    /// The gateway or router of this node, and the last announcement to it, which follows a proof again.
+    announced: Option<(Option<Address>, Bytes)>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,
     clients: Option<ClientSealer>,
@@ -56,12 +60,14 @@ pub struct Guard {
 struct Socket {
     source: u64,
     receivers: Vec<u32>,
+    /// Number of processes that a datagram to this socket reaches.
+    audience: usize,
 }
 
 impl Socket {
     fn new(addresses: &[Address]) -> Self {
         let receivers = addresses.iter().copied().map(receiver).collect();
-        Self { source: addresses.first().copied().map_or(0, fingerprint), receivers }
+        Self { source: addresses.first().copied().map_or(0, fingerprint), receivers, audience: 1 }
     }
 }
 
@@ -80,6 +86,8 @@ impl Guard {
             messages: sealer(config.messages.as_ref(), "messages"),
             aggregation: sealer(config.aggregation.as_ref().map(|aggregation| &aggregation.key), "aggregation"),
             feedback: sealer(config.feedback.as_ref(), "feedback"),
+            announcements: sealer(config.announcements.as_ref(), "announcements"),
+            announced: None,
             requests: sealer(config.requests.as_ref(), "requests"),
             answers: sealer(config.answers.as_ref(), "answers"),
             clients: config.clients.clone().map(clients),
@@ -103,7 +111,15 @@ impl Guard {
             // Other members have bound the present salt to the old source.
             self.messages.iter_mut().chain(&mut self.aggregation).for_each(Sealer::end_salt);
         }
-        *known = new;
+        *known = Socket { audience: known.audience, ..new };
+    }
+
+    /// Sets the number of processes in the multicast group of a socket. Together they answer recorded
+    /// packets with at most three times their bytes.
+    pub fn set_audience(&mut self, socket: usize, processes: usize) {
+        if let Some(socket) = self.sockets.get_mut(socket) {
+            socket.audience = processes;
+        }
     }
 
     /// Sets the new address of the gateway or router, if this client sends to one.
@@ -127,8 +143,14 @@ impl Guard {
             Purpose::Members => self.messages.as_mut(),
             Purpose::Aggregation => self.aggregation.as_mut(),
             Purpose::Answer | Purpose::Refusal | Purpose::Roles => self.requests.as_mut(),
-            Purpose::Request => None,
+            Purpose::Announcement => self.announcements.as_mut(),
+            Purpose::Request | Purpose::Feedback => None,
         }
+    }
+
+    /// The address of the gateway or router in front of this node, unless it has none or both.
+    fn forwarder(&self) -> Option<Address> {
+        self.announced.as_ref()?.0
     }
 
     /// The token of this client for packets from `socket` to `peer`; 0 without one.

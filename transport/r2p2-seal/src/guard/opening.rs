@@ -13,6 +13,9 @@ use crate::key::Purpose;
 use crate::packet::{CHALLENGE, Malformed, PROOF, Sealed, Traffic, fingerprint, forwarded, inspect};
 use crate::salt::{SECOND, WallTime};
 
+/// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000 §8.
+const AMPLIFICATION_MAX: usize = 3;
+
 /// When, where and from where a packet has arrived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival {
@@ -154,17 +157,20 @@ impl Guard {
         if seal.has(PROOF) && !self.challenges.is_proof(now, seal) {
             return refuse(&mut self.counters.packets_refused_unproved);
         }
+        if name.purpose == Purpose::Feedback && !self.windows.is_plausible(now, seal.salt()) {
+            return refuse(&mut self.counters.packets_refused_copies);
+        }
         let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
         let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
         if !may_answer || is_doubtful && !seal.has(CHALLENGE | PROOF) {
-            let is_at_source = seal.token() == fingerprint(arrival.from);
-            let Some(attempt) = self.attempts.note(sealed, (may_answer && sealed.forwarded.is_none(), is_at_source))
-            else {
+            // Seals that a gateway invents must not make those of their client look like copies.
+            let is_forwarder = self.forwarder().is_some_and(|at| at.ip() == arrival.from.ip());
+            let source = (is_forwarder, seal.token() == fingerprint(arrival.from));
+            let Some(attempt) = self.attempts.note(sealed, (may_answer && sealed.forwarded.is_none(), source)) else {
                 return refuse(&mut self.counters.packets_refused_copies);
             };
-            // Nine nodes together return at most three times the bytes of an old recording.
-            let is_rationed = seal.receiver() == 0 && !seal.salt().is_young(now);
-            if (!is_rationed || attempt.affords(now, 3 * CHALLENGE_LEN))
+            let audience = self.sockets.get(arrival.socket).map_or(1, |socket| socket.audience);
+            if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
                 && sealed.forwarded.is_none_or(|client| self.attempts.may_disturb(now, client.ip()))
             {
                 self.challenge(arrival, sealed);

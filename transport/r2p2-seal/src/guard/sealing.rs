@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use r2p2::Address;
-use r2p2::wire::{KEY_LEN, MessageType};
+use r2p2::wire::{Answered, KEY_LEN, MessageType, Packet};
 
 use super::Guard;
 use crate::packet::{FORWARDABLE, Options, find_key, receiver};
@@ -45,6 +45,10 @@ impl Guard {
             None if is(MessageType::Request) && self.requests.is_some() => {
                 self.seal_request(batch, socket, to, packet, shared, 0)
             }
+            None if is(MessageType::Feedback) && is_announcement(packet) => {
+                self.announced = Some(((!shared).then_some(to), packet.clone()));
+                self.seal_announcement(batch)
+            }
             None if is(MessageType::Feedback) => {
                 self.feedback.as_mut().and_then(|sealer| sealer.seal(batch, packet, Options::default()))
             }
@@ -59,6 +63,10 @@ impl Guard {
             None => self.counters.packets_unsealable += 1,
         }
         sealed
+    }
+
+    pub(super) fn seal_announcement(&mut self, batch: Batch) -> Option<Bytes> {
+        self.announcements.as_mut()?.seal(batch, &self.announced.as_ref()?.1, Options::default())
     }
 
     /// Seals a packet for the client whose key the extension at `key_at` names.
@@ -108,4 +116,10 @@ impl Guard {
             Options { receiver: receiver(to), ..Options::default() }
         }
     }
+}
+
+/// Whether a FEEDBACK tells more than finished requests. Only the network thread of a node sends those.
+fn is_announcement(packet: &[u8]) -> bool {
+    let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
+    !matches!(answered, Ok(Some(Answered { registers: false, leaves: false, .. })))
 }

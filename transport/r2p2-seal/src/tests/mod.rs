@@ -1,5 +1,6 @@
 //! Attacks on guards. Each test is about one way to break a promise of the [contract](crate).
 
+mod feedback;
 mod recordings;
 mod seals;
 

@@ -94,12 +94,44 @@ fn a_recording_gets_few_bytes_and_uses_up_no_challenges() {
     let recorded: Vec<_> = (0..2000).map(|_| carry(&mut client, CLIENT, &mut before, &write).1).collect();
     let later = NOW + 60 * SECOND;
     let mut node = node(1, 2, later);
+    node.set_audience(REQUESTS, 9);
     let sent: usize = recorded.iter().map(Bytes::len).sum();
     assert!(9 * replay(&mut node, later, &recorded) <= 3 * sent);
     assert_eq!((replay(&mut node, later, &recorded), node.salts(), node.counters().keys_derived), (0, 0, 0));
-    let sealed = client.seal(at(later), 0, node_address(1, REQUESTS), &write, true).unwrap();
+    for host in 0..20 {
+        open(&mut node, later, REQUESTS, node_address(host, REQUESTS), &recorded[0]);
+    }
+    assert!(!node.has_control(), "another source does not make a recording new");
+    let sealed = client.seal(at(later), 0, node_address(1, REQUESTS), &request(Some(3), &[0; 300]), true).unwrap();
     assert_eq!(open(&mut node, later, REQUESTS, CLIENT, &sealed), None);
     assert_eq!(settle(&mut client, &mut node, later).len(), 1);
+}
+
+/// The bound holds from the first packet on, and also for a salt that its client still uses.
+#[test]
+fn all_nodes_together_return_at_most_three_times_the_bytes() {
+    for (nodes, now) in (1..=16).flat_map(|nodes| [(nodes, NOW), (nodes, NOW + 60 * SECOND)]) {
+        let (mut client, mut node, mut sent, mut returned) = (client(5), node(1, 1, NOW), 0, 0);
+        node.set_audience(REQUESTS, nodes);
+        for _ in 0..20 {
+            let recorded = client.seal(at(NOW), 0, GATEWAY, &request(Some(3), b""), true).unwrap();
+            sent += recorded.len();
+            returned += nodes * replay(&mut node, now, &[recorded]);
+            assert!(returned <= 3 * sent && (returned > 0 || nodes > 3), "{nodes} nodes: {returned} for {sent}");
+        }
+        assert!(returned > 0);
+    }
+}
+
+/// A gateway has the gate keys, so it can write a seal with a client's salt and any number.
+#[test]
+fn a_high_number_from_the_gateway_does_not_block_a_client() {
+    let (mut client, mut node, write) = (client(5), node(1, 1, NOW), request(Some(3), b"add 1"));
+    let sealed = [(); 100].map(|()| client.seal(at(NOW), 0, node_address(1, REQUESTS), &write, false).unwrap());
+    node.seal(at(NOW), REQUESTS, VICTIM, &r2p2::wire::write_nodes(9, 1, 0, std::iter::empty()), false);
+    replay(&mut node, NOW, &sealed[99..]);
+    assert_eq!(open(&mut node, NOW, REQUESTS, CLIENT, &sealed[0]), None);
+    assert_eq!(settle(&mut client, &mut node, NOW).len(), 1);
 }
 
 #[test]

@@ -24,9 +24,7 @@ impl Client {
             Role::Session { client, seq } => session.is_some_and(|s| (s.client, s.seq) == (client, seq)),
             Role::Update { client, .. } => session.is_some_and(|s| (s.client, s.seq) == (client, 0)),
             Role::Plain { .. } => session.is_none(),
-            Role::Admin { nonce, .. } => {
-                session.is_none() && header.extensions.entry_index.is_none_or(|repeated| repeated == nonce)
-            }
+            Role::Admin { nonce, .. } => session.is_none() && header.extensions.entry_index == Some(nonce),
         });
         let Some((ticket, _)) = operation.filter(|_| belongs) else {
             if header.extensions.admin && self.paths.probe_answered(header.rid, from) {

@@ -130,13 +130,10 @@ fn admin_requests_go_only_to_their_node() {
         world.fire("retransmit request");
     }
     let sent = world.only_sent();
-    let recorded = Extensions { entry_index: Some(!world.client.admin_nonce), ..sent.head.extensions };
-    world.answer_with(
-        &sent,
-        NODES[2],
-        MessageHead { extensions: recorded, ..reply(&sent) },
-        b"answer to an earlier question",
-    );
+    for entry_index in [Some(!world.client.admin_nonce), None] {
+        let extensions = Extensions { entry_index, ..sent.head.extensions };
+        world.answer_with(&sent, NODES[2], MessageHead { extensions, ..reply(&sent) }, b"recorded answer");
+    }
     world.answer_with(&sent, NODES[2], MessageHead { extensions: sent.head.extensions, ..reply(&sent) }, b"fine");
     let done = world.only_done();
     assert_eq!((done.ticket, done.outcome), (ticket, Outcome::Ok("fine".into())));

@@ -1,0 +1,65 @@
+//! A stranger repeats FEEDBACK to a gateway or router.
+
+use r2p2::wire::{Answered, write_answered, write_nodes};
+
+use super::*;
+
+/// Old members, or a worker that leaves, would send requests to the wrong place.
+#[test]
+fn a_restarted_gateway_ignores_recorded_announcements() {
+    for announcement in [write_nodes(9, 1, 0, std::iter::empty()), answered(true)] {
+        let (mut node, mut gateway) = (guard(1, START), guard(2, NOW));
+        let recorded = node.seal(at(NOW), 0, GATEWAY, &announcement, false).unwrap();
+        assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &recorded), None);
+        assert_eq!(round_trip(&mut node, (&mut gateway, GATEWAY), NOW), [announcement], "the node proves itself");
+        for now in [NOW, NOW + 60 * SECOND] {
+            assert_eq!(open(&mut gateway, now, 0, CLIENT, &recorded), None);
+        }
+    }
+}
+
+#[test]
+fn a_challenge_from_another_address_gets_no_announcement() {
+    let (mut node, mut gateway) = (guard(1, START), guard(2, NOW));
+    open(&mut gateway, NOW, 0, CLIENT, &node.seal(at(NOW), 0, GATEWAY, &answered(true), false).unwrap());
+    open(&mut node, NOW, 0, VICTIM, &gateway.poll_control(at(NOW)).unwrap().2);
+    assert!(!node.has_control());
+}
+
+#[test]
+fn recorded_feedback_returns_no_credit() {
+    let (mut node, mut gateway) = (guard(1, START), guard(2, START));
+    let recorded = node.seal(at(NOW), 0, GATEWAY, &answered(false), false).unwrap();
+    let passes = (0..100).filter(|age| open(&mut gateway, NOW + age * SECOND, 0, CLIENT, &recorded).is_some());
+    assert_eq!(passes.collect::<Vec<_>>(), [0]);
+}
+
+#[test]
+fn a_node_with_a_wrong_clock_returns_credits() {
+    for wrong in [NOW - 3600 * SECOND, NOW + 3600 * SECOND] {
+        let (mut node, mut gateway) = (guard(1, wrong), guard(2, START));
+        for _ in 0..3 {
+            let sealed = node.seal(at(wrong), 0, GATEWAY, &answered(true), false).unwrap();
+            open(&mut gateway, NOW, 0, CLIENT, &sealed);
+            while let Some((.., challenge)) = gateway.poll_control(at(NOW)) {
+                open(&mut node, wrong, 0, GATEWAY, &challenge);
+            }
+            while let Some((.., packet)) = node.poll_control(at(wrong)) {
+                open(&mut gateway, NOW, 0, CLIENT, &packet);
+            }
+        }
+        let sealed = node.seal(at(wrong), 0, GATEWAY, &answered(false), false).unwrap();
+        assert!(open(&mut gateway, NOW, 0, CLIENT, &sealed).is_some());
+    }
+}
+
+fn guard(thread: u64, started: WallTime) -> Guard {
+    let (source, purposes) = (Source::new(&secret("feedback")), [Purpose::Feedback, Purpose::Announcement]);
+    let [feedback, announcements] = purposes.map(|purpose| Some(source.key(KeyName::shared(purpose, 1))));
+    let accepted = purposes.map(|purpose| Accepted::Of(purpose, 1, source.clone())).to_vec();
+    Guard::new(GuardConfig { accepted, feedback, announcements, ..GuardConfig::new(seed(thread), started) })
+}
+
+fn answered(leaves: bool) -> Bytes {
+    write_answered(&Answered { epoch: 1, count: 0, registers: false, leaves }, [].iter())
+}
