@@ -38,6 +38,15 @@ impl Shares {
         }
     }
 
+    /// Notes that an amount which `key` has taken becomes another one.
+    #[inline]
+    pub fn change(&mut self, key: u32, before: usize, after: usize) {
+        match &mut self.first {
+            Some((first, held)) if *first == key => *held = *held - before + after,
+            _ => self.set_other(key, self.held(key) - before + after),
+        }
+    }
+
     fn set_other(&mut self, key: u32, held: usize) {
         let before = if held == 0 { self.others.remove(&key) } else { self.others.insert(key, held) };
         self.of_others = self.of_others + held - before.unwrap_or(0);

@@ -49,7 +49,8 @@ pub struct Reassembler {
     /// Number of slots of each client key.
     shares: Shares,
     next_serial: Serial,
-    bytes: usize,
+    /// Bytes of each client key.
+    bytes: Shares,
     counters: ReassemblyCounters,
 }
 
@@ -81,7 +82,7 @@ impl Reassembler {
             by_peer: BTreeMap::new(),
             shares: Shares::default(),
             next_serial: 0,
-            bytes: 0,
+            bytes: Shares::default(),
             counters: ReassemblyCounters::default(),
         }
     }
@@ -140,8 +141,8 @@ impl Reassembler {
     }
 
     /// Returns the bytes held for incomplete messages, including bookkeeping. At most `bytes_max`.
-    pub const fn held_bytes(&self) -> usize {
-        self.bytes
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.total()
     }
 
     /// Returns the limits after replacing values that are too small.
@@ -228,7 +229,7 @@ impl Reassembler {
             self.counters.evicted_slots_per_peer += 1;
         }
         if self.slots.len() >= self.limits.slots_max
-            && let Some(oldest) = self.dispensable(self.next_serial)
+            && let Some(oldest) = self.dispensable(self.next_serial, &self.shares)
         {
             self.remove(oldest);
             self.counters.evicted_slots += 1;
@@ -237,7 +238,7 @@ impl Reassembler {
         self.next_serial += 1;
         self.make_room(serial, 0, SLOT_COST);
         let slot = Slot::new(key, now);
-        self.bytes += slot.charge();
+        self.bytes.add(key.client_key, slot.charge());
         self.slots.insert(serial, slot);
         self.by_key.insert(key, serial);
         self.shares.add(key.client_key, 1);
@@ -272,7 +273,7 @@ impl Reassembler {
         };
         if let Some(reject) = too_long {
             slot.refuse_rest();
-            self.bytes = self.bytes - before + slot.charge();
+            self.bytes.change(slot.key.client_key, before, slot.charge());
             return Err(reject);
         }
 
@@ -281,7 +282,7 @@ impl Reassembler {
         slot.insert(piece, limit);
         debug_assert!(slot.charge() <= needed, "charge_with is an upper bound on the charge after insert");
         let complete = slot.complete();
-        self.bytes = self.bytes - before + slot.charge();
+        self.bytes.change(slot.key.client_key, before, slot.charge());
 
         let Some((head, body)) = complete else {
             return Ok(if piece.header.first { Progress::Started } else { Progress::Partial });
@@ -295,8 +296,8 @@ impl Reassembler {
     /// Drops other messages, oldest first, until the slot `serial` may grow from `before` to
     /// `needed` bytes.
     fn make_room(&mut self, serial: Serial, before: usize, needed: usize) {
-        while self.bytes - before + needed > self.limits.bytes_max {
-            let Some(oldest) = self.dispensable(serial) else {
+        while self.bytes.total() - before + needed > self.limits.bytes_max {
+            let Some(oldest) = self.dispensable(serial, &self.bytes) else {
                 debug_assert!(needed > self.limits.bytes_max, "all held bytes belong to slots");
                 break;
             };
@@ -305,10 +306,10 @@ impl Reassembler {
         }
     }
 
-    /// The message to drop for `spared`: the oldest one, if possible of a client key that has many.
-    fn dispensable(&self, spared: Serial) -> Option<Serial> {
+    /// The message to drop for `spared`: the oldest one, if possible of a key that has much of `scarce`.
+    fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
-        let heavy = others.clone().find(|(_, slot)| self.shares.is_heavy(slot.key.client_key));
+        let heavy = others.clone().find(|(_, slot)| scarce.is_heavy(slot.key.client_key));
         heavy.or_else(|| others.next()).map(|(serial, _)| *serial)
     }
 
@@ -317,7 +318,7 @@ impl Reassembler {
             debug_assert!(false, "callers pass serials of existing slots");
             return;
         };
-        self.bytes -= slot.charge();
+        self.bytes.remove(slot.key.client_key, slot.charge());
         self.by_key.remove(&slot.key);
         self.shares.remove(slot.key.client_key, 1);
         if let Some(peer) = self.by_peer.get_mut(&slot.key.from) {

@@ -158,3 +158,21 @@ fn counter_names_are_unique() {
     let names: BTreeSet<_> = ReassemblyCounters::default().iter().map(|(name, _)| name).collect();
     assert_eq!(names.len(), ReassemblyCounters::default().iter().count());
 }
+
+#[test]
+fn few_long_messages_evict_no_short_ones_of_another_key() {
+    let limits = ReassemblyLimits { message_max: 20_000, bytes_max: 100_000, ..ReassemblyLimits::default() };
+    let mut world = World::new(limits);
+    let mut begin = |key, seq, len| {
+        let mut head = session(1, seq);
+        head.extensions.key = crate::wire::ClientKey::of_answer(key);
+        let mut packets = cut(&head, &numbered(len), 300);
+        let last = packets.pop().unwrap();
+        packets.iter().for_each(|packet| assert_eq!(world.accept(packet), Ok(None)));
+        last
+    };
+    let short: Vec<_> = (0..10).map(|seq| begin(1, seq, 300)).collect();
+    (0..10).for_each(|seq| _ = begin(2, seq, 19_000));
+    assert!(world.0.counters().evicted_bytes > 0);
+    assert!(short.iter().all(|last| world.accept(last).unwrap().is_some()));
+}

@@ -321,8 +321,8 @@ impl World {
     /// Checks that the tables agree with each other and are within their limits.
     fn check(&self) {
         let Reassembler { limits, slots, by_key, by_peer, bytes, .. } = &self.0;
-        assert_eq!(*bytes, slots.values().map(Slot::charge).sum::<usize>());
-        assert!(*bytes <= limits.bytes_max);
+        assert_eq!(bytes.total(), slots.values().map(Slot::charge).sum::<usize>());
+        assert!(bytes.total() <= limits.bytes_max);
         assert!(slots.len() <= limits.slots_max);
         assert!(by_peer.values().all(|serials| !serials.is_empty() && serials.len() <= limits.slots_per_peer));
         assert_eq!(by_peer.values().map(BTreeSet::len).sum::<usize>(), slots.len());
