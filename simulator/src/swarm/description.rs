@@ -71,7 +71,7 @@ impl fmt::Display for Options {
         writeln!(
             f,
             "faults     for {:?}, interval unit {:?}: partitions (splits {}, one-way {}, partial {}), pauses {}, at \
-             most {} kills, forgeries {}, moves {}, multicast failures {}, NATs {}, invalid messages {}",
+             most {} kills, forgeries {}, keys {}, moves {}, multicast failures {}, NATs {}, invalid messages {}",
             self.fault_time,
             self.fault_every,
             self.splits,
@@ -80,6 +80,7 @@ impl fmt::Display for Options {
             self.pauses,
             self.kills,
             self.forgeries,
+            self.keys,
             self.moves,
             self.multicast_failures,
             self.nats,

@@ -64,6 +64,7 @@ impl Options {
             moves: draw.chance("moves", 0.2),
             multicast_failures: draw.chance("multicast failures", 0.15),
             nats: draw.chance("nats", 0.15),
+            keys: draw.chance("keys", 0.3),
             forgeries: draw.chance("forgeries", if mode == Mode::Unreplicated || has_gateway { 0.7 } else { 0.2 }),
             imposters: if draw.chance("imposters", 0.4) { 0.03 } else { 0.0 },
             gateway_crashes: draw.chance("gateway crashes", 0.5),

@@ -3,6 +3,7 @@
 //!
 //! It claims that requests are answered, that a member has persisted everything, that all entries
 //! are committed, and that the group has new addresses. None of that may have any effect.
+//! If the nodes have keys, it also lies from the aggregator's address, with the tags that it has seen.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -85,9 +86,9 @@ impl Forger {
     }
 
     /// Sends forged messages, based on those that it observed.
-    pub(super) fn forge<S: StateMachine>(&self, world: &mut World<S>, rng: &mut SmallRng) {
+    pub(super) fn forge<S: StateMachine>(&self, world: &mut World<S>, has_keys: bool, rng: &mut SmallRng) {
         let heard = self.0.borrow();
-        let mut forged = Vec::new();
+        let (mut forged, mut captured) = (Vec::new(), Vec::new());
         for &RpcId { client, rid } in &heard.requests {
             forged.push((gateway_address(), write_feedback(&Feedback { rid, client })));
         }
@@ -107,8 +108,12 @@ impl Forger {
             said.members.iter_mut().for_each(|figures| figures.matched = heard.last);
             let packet = internal(envelope, &Message::AggCommit(said));
             forged.extend(nodes(world).map(|at| (at, packet.clone())));
+            captured.extend(nodes(world).filter(|_| has_keys).map(|at| (at, packet.clone())));
         }
         drop(heard);
+        for (to, packet) in captured {
+            world.send_raw(aggregator_address(), to, packet);
+        }
         for (to, packet) in forged {
             world.send_raw(STRANGER, to, packet);
         }

@@ -207,7 +207,7 @@ impl Injector {
                     }
                 }
             }
-            FaultKind::Forgery => self.forger.forge(world, rng),
+            FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
                 if let Some(id) = victim(world, rng) {
                     self.paths.start(options, world, fault.id, id, rng);

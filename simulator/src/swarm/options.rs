@@ -50,6 +50,8 @@ pub struct Options {
     pub gateway_cuts: bool,
     /// Whether a process outside the group sends forged messages.
     pub forgeries: bool,
+    /// Whether the nodes have keys. The forger has then captured the aggregator.
+    pub keys: bool,
     /// Whether nodes get other addresses.
     pub moves: bool,
     /// Whether multicast fails at times.
@@ -316,6 +318,9 @@ impl Options {
         config.ends = self.ends;
         let node = &mut config.node;
         node.mode = self.mode;
+        if self.keys {
+            node.digest_key = r2p2::DigestKey::new([7; 16]);
+        }
         node.replier_choice = self.replier_choice;
         node.early_commit = self.early_commit;
         node.fold_single = self.fold_single;

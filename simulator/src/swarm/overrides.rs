@@ -67,6 +67,7 @@ pub const FEATURES: &[Feature] = &[
         o.router_draw = None;
         o.set_mode(o.mode);
     }),
+    feature("keys", |o| o.keys = false),
     feature("forgeries", |o| o.forgeries = false),
     feature("moves", |o| o.moves = false),
     feature("multicast-failures", |o| o.multicast_failures = false),

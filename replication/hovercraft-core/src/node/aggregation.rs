@@ -479,6 +479,7 @@ impl Node {
             self.take_notice(commit.commit);
         } else {
             self.counters.agg_commit_indexes_ignored_unproved += 1;
+            self.following.unproved = Some(commit.clone());
         }
     }
 

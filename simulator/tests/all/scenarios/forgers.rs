@@ -122,6 +122,22 @@ fn tags_prove_what_an_honest_aggregator_says() {
     }
 }
 
+/// The leader sends no notice after an AggCommit, so a replier would wait for the next heartbeat.
+#[test]
+fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
+    let mut s = aggregated(false);
+    let [leader, late, ..] = s.cast::<5>();
+    let appends = listen(&mut s, "append");
+    s.lose("append|heartbeat|commit_notice").from(leader).to(late);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(1));
+    assert!(s.commit(late) < s.commit(leader));
+    s.lose("agg_commit");
+    s.send_raw(peer_address(leader), peer_address(late), appends.take().remove(0).2);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.commit(late), s.commit(leader));
+}
+
 /// Two of five nodes have an entry. The aggregator invents the third acknowledgement from all that it has
 /// seen, and changes the Append that it passes on.
 #[test]

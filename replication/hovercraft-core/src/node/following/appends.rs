@@ -113,7 +113,9 @@ impl Node {
             self.following.arm = arm;
         }
         self.commit_early();
-        self.take_notice(0);
+        let overtaking = self.following.unproved.as_ref().filter(|said| self.is_proved(said)).map(|said| said.commit);
+        self.following.unproved.take_if(|_| overtaking.is_some());
+        self.take_notice(overtaking.unwrap_or(0));
         true
     }
 

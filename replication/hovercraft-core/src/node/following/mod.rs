@@ -11,7 +11,7 @@ use r2p2::Instant;
 use super::Node;
 use crate::consensus::Role;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::message::{AppendAck, Heartbeat, Hint, Message, Reject};
+use crate::message::{AggCommit, AppendAck, Heartbeat, Hint, Message, Reject};
 use crate::request_index::RequestIndex;
 
 /// Maximum number of entries by which a follower may be behind its leader when it hints at
@@ -29,6 +29,8 @@ pub(super) struct Following {
     heard_group: bool,
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
+    /// The last AggCommit of this term that had no proof. It may have overtaken its Append.
+    pub(super) unproved: Option<AggCommit>,
     /// Highest index that the leader of this term has reported persisted.
     pub(super) leader_persisted: LogIndex,
     /// Entries given to the applier and not reported applied yet, of which this node is the
@@ -61,6 +63,7 @@ impl Following {
             heartbeat_ack_due: false,
             heard_group: false,
             notice: 0,
+            unproved: None,
             leader_persisted: 0,
             owed: VecDeque::new(),
             unreported: 0,
