@@ -113,3 +113,16 @@ fn every_rule_has_a_finder() {
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
+
+#[test]
+fn every_attack_in_the_table_of_attackers_names_its_tests() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the repository");
+    let document = std::fs::read_to_string(root.join("docs/security.md")).expect("the document exists");
+    let mut tests = BTreeSet::new();
+    functions(root, &mut tests);
+    let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();
+    assert_eq!(cells.first(), Some(&"tests"));
+    for name in cells[1..].iter().flat_map(|cell| cell.split(", ")) {
+        assert!(name.len() > 2 && tests.contains(name.trim_matches('`')), "there is no test '{name}'");
+    }
+}

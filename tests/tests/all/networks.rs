@@ -105,9 +105,9 @@ fn members_find_each_other_by_the_names_in_the_membership() {
     until("the membership has both names", || members().matches(".test").count() == 2);
     let load = load();
     load.answered(100);
-    sh("ip link set v-n1 down").unwrap();
+    // Node 2 stays unplugged until it has moved too.
+    sh("ip link set v-n2 down").unwrap();
     NODES[..2].iter().for_each(|host| _ = site.lab.move_host(*host).unwrap());
-    sh("ip link set v-n1 up").unwrap();
     load.answered(100);
     load.finish();
 }
