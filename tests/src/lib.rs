@@ -20,7 +20,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use fan_out::{Group, Interface, PROBE_PATIENCE};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use serde_json::Value;
@@ -190,6 +190,37 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
+/// Lengthens the timeouts so that a stall of one second causes no election and expires no request.
+/// The first election then takes 2 to 4 seconds.
+pub fn tolerate_stalls(config: &mut ClusterConfig) {
+    config.timing.tick_ms = 100;
+    config.timing.acknowledged_within_ms = 2000;
+    config.timing.order_age_max_ms = 2000;
+    config.timing.multicast_check_ms = 10_000;
+    config.timing.hang_timeout_ms = 60_000;
+}
+
+/// Returns a long `--timeout`, unless `args` has one. A busy machine can exceed the defaults.
+fn long_timeout(args: &[&str]) -> Option<&'static OsStr> {
+    (!args.contains(&"--timeout")).then_some(OsStr::new("--timeout=30"))
+}
+
+/// Output of `hovercraft status --json`. `processes` has the id and process id of each node.
+///
+/// A dead node costs the whole timeout, so only a running node gets a second, longer one.
+fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
+    let config = config.to_str().expect("the path is valid UTF-8");
+    let ask = |timeout: &str| -> Value {
+        let finished = run(["status", "--json", "--timeout", timeout, "--config", config]);
+        serde_json::from_str(&finished.stdout).expect("`status` prints JSON")
+    };
+    let status = ask("1");
+    let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+    let has_answered = |id: u16| nodes.iter().any(|node| node["node"] == id && node["reachable"] == true);
+    let is_complete = processes.iter().all(|&(id, pid)| has_answered(id) || !alive(pid));
+    if is_complete { status } else { ask("5") }
+}
+
 /// Whether multicast works on the loopback interface. Prints a line if it does not.
 pub fn multicast_works(test: &str) -> bool {
     let group = Group::Multicast {
@@ -243,6 +274,17 @@ impl Drop for Scratch {
     }
 }
 
+/// A process that is killed when dropped, so that a failed test does not slow down later ones.
+#[derive(Debug)]
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
 /// A running `hovercraft up` that is ready. Dropping it kills the process and all its nodes.
 #[derive(Debug)]
 pub struct Up {
@@ -266,6 +308,26 @@ impl Up {
         let mut command = Command::new(program());
         command.arg("up").arg("--json").arg("--dir").arg(&directory).args(args);
         Self::spawn(command, directory)
+    }
+
+    /// Starts three nodes that keep their leader on a busy machine; see [`tolerate_stalls`].
+    ///
+    /// # Panics
+    /// If the cluster does not become ready.
+    #[track_caller]
+    pub fn with_stable_leader(fan_out: FanOut) -> Self {
+        let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
+        config.fan_out = fan_out;
+        if config.fan_out_works().is_err() {
+            config.fan_out = FanOut::Unicast;
+        }
+        tolerate_stalls(&mut config);
+        let scratch = Scratch::new();
+        let path = scratch.path("cluster.toml");
+        std::fs::write(&path, config.to_toml()).expect("the file can be written");
+        let up = Self::start(&["--config", &path]);
+        up.cluster(&["wait"]).good();
+        up
     }
 
     /// Starts a cluster without options, with `temporary` as the directory for temporary files.
@@ -356,6 +418,7 @@ impl Up {
     pub fn kv_with_input(&self, args: &[&str], input: &[u8]) -> Finished {
         let config = self.config_path();
         let mut all: Vec<&OsStr> = vec!["kv".as_ref(), "--config".as_ref(), config.as_os_str()];
+        all.extend(long_timeout(args));
         all.extend(args.iter().map(OsStr::new));
         run_with_input(all, input)
     }
@@ -365,15 +428,15 @@ impl Up {
         let config = self.config_path();
         let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
         all.extend(args.iter().map(OsStr::new));
+        all.extend(long_timeout(args));
         all.extend(["--config".as_ref(), config.as_os_str()]);
         run(all)
     }
 
     /// Output of `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let config = self.config_path();
-        let all: [&OsStr; 4] = ["status".as_ref(), "--json".as_ref(), "--config".as_ref(), config.as_os_str()];
-        serde_json::from_str(&run(all).stdout).expect("`status` prints JSON")
+        let processes: Vec<_> = self.ids().into_iter().map(|id| (id, self.pid(id))).collect();
+        status_of(&self.config_path(), &processes)
     }
 
     /// Id of the leader. Waits until there is one.

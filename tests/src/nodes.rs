@@ -11,7 +11,7 @@ use hovercraft_runtime::cluster::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 
-use crate::{Finished, fresh_directory, program, run, signal, until};
+use crate::{Finished, fresh_directory, long_timeout, program, run, signal, status_of, until};
 
 /// Node processes. Dropping this value kills them.
 #[derive(Debug)]
@@ -161,15 +161,15 @@ impl Nodes {
         let config = self.path();
         let mut all: Vec<&OsStr> = vec!["cluster".as_ref()];
         all.extend(arguments.iter().map(OsStr::new));
+        all.extend(long_timeout(arguments));
         all.extend(["--config".as_ref(), config.as_os_str()]);
         run(all)
     }
 
     /// Output of `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let config = self.path();
-        let all: [&OsStr; 4] = ["status".as_ref(), "--json".as_ref(), "--config".as_ref(), config.as_os_str()];
-        serde_json::from_str(&run(all).stdout).expect("`status` prints JSON")
+        let processes: Vec<_> = self.running.iter().map(|(id, node)| (*id, node.id())).collect();
+        status_of(&self.path(), &processes)
     }
 
     /// Counter of a node; 0 if the node does not answer.
@@ -206,7 +206,12 @@ impl Nodes {
     /// Removes a node from the group, and waits until its process has ended.
     #[track_caller]
     pub fn remove(&mut self, id: u16) {
-        self.cluster(&["remove", &NodeId(id).to_string()]).good();
+        until("the leader accepts the removal", || {
+            let removal = self.cluster(&["remove", &NodeId(id).to_string()]);
+            // The leader must refuse while the remaining voters stall for an election timeout.
+            assert!(removal.code == Some(0) || removal.stderr.contains("which is no majority"), "{removal:?}");
+            removal.code == Some(0)
+        });
         self.ended(id);
     }
 }

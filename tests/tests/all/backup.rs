@@ -25,7 +25,8 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
         for n in 1..=20 {
             old.kv(&["set", &format!("key-{n}"), &"x".repeat(n * 100)]).good();
         }
-        let follower = old.ids().into_iter().find(|id| *id != old.leader()).expect("there is a follower").to_string();
+        let leader = old.leader();
+        let follower = old.ids().into_iter().find(|id| *id != leader).expect("there is a follower").to_string();
         for from in [None, Some(follower)] {
             let arguments = [vec!["backup", &backup, "--json"], from.iter().flat_map(|id| ["--from", id]).collect()];
             assert!(old.cluster(&arguments.concat()).json()["bytes"].as_u64() > Some(20_000));

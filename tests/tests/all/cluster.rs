@@ -1,6 +1,7 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
-use system_tests::{Up, alive, counter, fresh_directory, run, run_in, signal, until};
+use hovercraft_runtime::cluster::FanOut;
+use system_tests::{KillOnDrop, Up, alive, counter, fresh_directory, run, run_in, signal, until};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.
 fn run_kv_commands(nodes: &str) {
@@ -175,7 +176,7 @@ fn without_a_majority_outcomes_are_unknown() {
         assert_eq!(unknown.stdout, "", "an unknown outcome prints no value");
     }
     let config = up.config_path();
-    let status = run(["status".as_ref(), "--config".as_ref(), config.as_os_str()]);
+    let status = run(["status".as_ref(), "--timeout=3".as_ref(), "--config".as_ref(), config.as_os_str()]);
     assert_eq!(status.code, Some(1));
     assert_eq!(status.stdout.matches("unreachable").count(), 2, "{status:?}");
 
@@ -200,12 +201,13 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
             .arg(&config)
             .args(["--id", &id])
             .spawn()
+            .map(KillOnDrop)
             .expect("the process can be started")
     };
     let mut again = start();
     until("the node is a voter again", || {
         // A busy machine may make the node give up joining. Start it again, as a supervisor would.
-        if again.try_wait().expect("the process can be started").is_some() {
+        if again.0.try_wait().expect("the process can be started").is_some() {
             again = start();
         }
         let members = up.cluster(&["members", "--json"]).json();
@@ -214,8 +216,8 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
         back.is_some_and(|member| member["incarnation"].as_u64() >= Some(2) && member["role"] == "voter")
     });
     up.kv(&["set", "still", "here"]).good();
-    signal(again.id(), libc::SIGKILL);
-    again.wait().expect("the process can be waited for");
+    signal(again.0.id(), libc::SIGKILL);
+    again.0.wait().expect("the process can be waited for");
 
     // Without its marker files the node starts as it did at first, but the other nodes know that it
     // has run before.
@@ -240,7 +242,7 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
     use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 
     const OPERATIONS: u64 = 3000;
-    let up = Up::start(&[]);
+    let up = Up::with_stable_leader(FanOut::Auto);
     let executed = |name: &str| -> Vec<u64> {
         let status = up.status();
         up.ids().into_iter().map(|id| counter(&status, id, name)).collect()
@@ -301,9 +303,12 @@ fn commands_find_the_running_cluster_without_options() {
     let temporary = fresh_directory();
     std::fs::create_dir(&temporary).expect("the directory can be created");
     let up = Up::start_in(&temporary);
-    run_in(&temporary, ["kv", "set", "greeting", "hello"]).good();
-    assert_eq!(run_in(&temporary, ["kv", "get", "greeting"]).good(), "hello");
-    assert!(run_in(&temporary, ["status"]).good().contains("leader"));
+    run_in(&temporary, ["kv", "--timeout=30", "set", "greeting", "hello"]).good();
+    assert_eq!(run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"]).good(), "hello");
+    until("`status` shows a leader", || {
+        let status = run_in(&temporary, ["status"]);
+        status.code == Some(0) && status.stdout.contains("leader")
+    });
 
     // Files of a killed `up` do not prevent the next one from starting.
     signal(up.own_pid(), libc::SIGKILL);
@@ -313,7 +318,10 @@ fn commands_find_the_running_cluster_without_options() {
     std::mem::forget(up);
     assert!(directory.exists());
     let up = Up::start_in(&temporary);
-    assert!(run_in(&temporary, ["kv", "get", "greeting"]).bad(1).contains("no value"), "a new cluster is empty");
+    assert!(
+        run_in(&temporary, ["kv", "--timeout=30", "get", "greeting"]).bad(1).contains("no value"),
+        "a new cluster is empty"
+    );
     signal(up.own_pid(), libc::SIGTERM);
     assert_eq!(up_ended(up).0, Some(0));
     assert_eq!(

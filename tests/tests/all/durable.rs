@@ -5,7 +5,7 @@ use std::path::Path;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{Scratch, Up, program, run, signal, until};
+use system_tests::{KillOnDrop, Scratch, Up, program, run, signal, until};
 
 fn start(scratch: &Scratch, more: &[&str]) -> Up {
     Up::start(&[&["--data", &scratch.path("data")], more].concat())
@@ -105,9 +105,10 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
         .args(["--id", &leader.to_string()])
         .env("RUST_LOG", "error")
         .spawn()
+        .map(KillOnDrop)
         .expect("the process can be started");
     until("the node has caught up", || {
-        assert_eq!(node.try_wait().expect("the process state can be read"), None);
+        assert_eq!(node.0.try_wait().expect("the process state can be read"), None);
         let status = up.status();
         let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
         let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();
@@ -117,8 +118,8 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let other = up.ids().into_iter().find(|id| *id != leader).expect("there is another node");
     up.kill(other);
     count(&up, 3);
-    signal(node.id(), libc::SIGTERM);
-    assert!(node.wait().expect("the process can be waited for").success());
+    signal(node.0.id(), libc::SIGTERM);
+    assert!(node.0.wait().expect("the process can be waited for").success());
 }
 
 #[test]

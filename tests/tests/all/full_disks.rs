@@ -117,8 +117,15 @@ fn a_node_without_room_for_a_snapshot_goes_on() {
     cluster.start(3);
     let config = cluster.nodes.path();
     let value = "x".repeat(20_000);
-    let set =
-        ["kv".as_ref(), "--config".as_ref(), config.as_os_str(), "set".as_ref(), "large".as_ref(), value.as_ref()];
+    let set = [
+        "kv".as_ref(),
+        "--timeout=30".as_ref(),
+        "--config".as_ref(),
+        config.as_os_str(),
+        "set".as_ref(),
+        "large".as_ref(),
+        value.as_ref(),
+    ];
     run(set).good();
     // A snapshot from before this value would fit.
     until("node 3 has the large value", || cluster.nodes.counter(3, "applier.writes_applied") > 0);

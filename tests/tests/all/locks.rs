@@ -154,7 +154,7 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
     let scratch = Scratch::new();
     let file = scratch.path("pid");
     let script = "echo $$ > \"$0\"; exec sleep 1000";
-    let mut holder = start(&up, &["--lease", "0.5", "a", "--", "sh", "-c", script, &file]);
+    let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", script, &file]);
     let pid = read_pid(&file);
     holder.kill().expect("the process runs");
     holder.wait().expect("the process can be waited for");

@@ -2,9 +2,9 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
+use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
 use serde_json::Value;
-use system_tests::{Up, fresh_directory, run, until};
+use system_tests::{KillOnDrop, Up, fresh_directory, run, until};
 
 fn nodes(members: &Value) -> Vec<u64> {
     let members = members["members"].as_array().expect("`members` is a list");
@@ -13,7 +13,7 @@ fn nodes(members: &Value) -> Vec<u64> {
 
 #[test]
 fn members_and_status_list_roles_addresses_and_dead_nodes() {
-    let up = Up::start(&["--fan-out", "unicast"]);
+    let up = Up::with_stable_leader(FanOut::Unicast);
     let leader = u64::from(up.leader());
     let members = up.cluster(&["members", "--json"]).json();
     assert_eq!((members["epoch"].as_u64(), members["leader"].as_u64()), (Some(1), Some(leader)));
@@ -29,7 +29,13 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
 
     let victim = up.ids().into_iter().find(|id| u64::from(*id) != leader).expect("there is a follower");
     up.kill(victim);
-    let status = up.cluster(&["status", "--json"]).json();
+    let mut status = Value::Null;
+    // The command waits only 500 ms for each member.
+    until("both running members answer", || {
+        status = up.cluster(&["status", "--json"]).json();
+        let members = status["members"].as_array().expect("`members` is a list");
+        members.iter().all(|member| member["node"] == victim || member["reachable"] == true)
+    });
     for member in status["members"].as_array().expect("`members` is a list") {
         let is_dead = member["node"] == victim;
         assert_eq!(member["reachable"], !is_dead, "{member}");
@@ -41,7 +47,7 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
 
 #[test]
 fn leadership_can_be_transferred_to_any_node() {
-    let up = Up::start(&["--fan-out", "unicast"]);
+    let up = Up::with_stable_leader(FanOut::Unicast);
     for to in [2, 3, 1] {
         let led = up.cluster(&["transfer", &to.to_string(), "--json"]).json();
         assert_eq!(led["leader"], to);
@@ -57,7 +63,7 @@ fn leadership_can_be_transferred_to_any_node() {
 
 #[test]
 fn all_nodes_but_the_last_voter_can_be_removed() {
-    let up = Up::start(&["--fan-out", "unicast"]);
+    let up = Up::with_stable_leader(FanOut::Unicast);
     up.kv(&["set", "a", "1"]).good();
     // The leader can be removed too.
     let first = up.leader().to_string();
@@ -76,18 +82,18 @@ fn all_nodes_but_the_last_voter_can_be_removed() {
 
 #[test]
 fn a_node_that_is_needed_for_a_majority_cannot_be_removed() {
-    let up = Up::start(&["--fan-out", "unicast"]);
+    let up = Up::with_stable_leader(FanOut::Unicast);
     let leader = up.leader();
     let others: Vec<u16> = up.ids().into_iter().filter(|id| *id != leader).collect();
     up.kill(others[0]);
-    // The leader counts the killed node as alive until it notices the missing answers.
+    // The leader counts the killed node as alive for an election timeout, which is 2 s here.
     until("the leader has noticed the death of the node", || {
         let status = up.status();
         let nodes = status["nodes"].as_array().expect("`nodes` is a list");
         let peers = nodes.iter().find(|node| node["node"] == leader).map(|node| &node["peers"]);
         let peers = peers.and_then(Value::as_array).expect("the leader runs");
         let dead = peers.iter().find(|peer| peer["node"] == others[0]).expect("the killed node is still a member");
-        dead["heard_us_ago"].as_u64().is_none_or(|us| us > 500_000)
+        dead["heard_us_ago"].as_u64().is_none_or(|us| us > 2_500_000)
     });
     let refused = up.cluster(&["remove", &others[1].to_string()]);
     assert!(refused.bad(1).contains("no majority"), "{refused:?}");
@@ -170,6 +176,7 @@ fn a_voter_and_a_learner_can_be_added() {
                 .args(["node", "--config", file, "--id", &id.to_string()])
                 .stderr(std::process::Stdio::null())
                 .spawn()
+                .map(KillOnDrop)
                 .expect("the process can be started")
         })
         .into();
@@ -183,8 +190,8 @@ fn a_voter_and_a_learner_can_be_added() {
     });
     up.kv(&["set", "a", "2"]).good();
     for node in &mut started {
-        node.kill().expect("the process can be killed");
-        node.wait().expect("the process can be waited for");
+        node.0.kill().expect("the process can be killed");
+        node.0.wait().expect("the process can be waited for");
     }
     assert_eq!(up.kv(&["get", "a"]).good(), "2", "three of four voters still run");
 }

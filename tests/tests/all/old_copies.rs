@@ -10,7 +10,7 @@ use system_tests::{run, until};
 fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
     let config = cluster.path();
     let config = config.to_str().expect("the path is valid UTF-8");
-    let finished = run(["kv", "--config", config, "--timeout", "1"].iter().chain(arguments));
+    let finished = run(["kv", "--config", config, "--timeout", "15"].iter().chain(arguments));
     (finished.code, finished.stdout.trim().to_owned())
 }
 

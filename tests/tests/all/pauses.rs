@@ -27,6 +27,7 @@ fn a_resumed_leader_serves_no_stale_reads_in_mode_hovercraft() {
 fn pause_the_leader_with_pending_reads(mode: Mode) {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     (config.mode, config.fan_out) = (mode, FanOut::Unicast);
+    config.client.operation_timeout_ms = 60_000;
     let mut cluster = Nodes::new(config);
     for id in 1..=3 {
         cluster.start(id);

@@ -13,7 +13,7 @@ fn another_program_runs_the_nodes_and_its_requests_are_json() {
     let up = Up::start(&["--exec", book().to_str().expect("the path is valid UTF-8")]);
     assert_eq!(up.ready["app"], "book");
     let config = up.config_path().to_string_lossy().into_owned();
-    let call = |request: &str| run_book(&temporary, ["call", "--config", &config, request]);
+    let call = |request: &str| run_book(&temporary, ["call", "--timeout=30", "--config", &config, request]);
     assert_eq!(call(r#"{"Add": {"item": "bolt", "count": 3}}"#).json(), json!({ "Left": 3 }));
     assert_eq!(call(r#"{"Take": {"item": "bolt", "count": 4}}"#).json(), json!({ "NotEnough": 3 }));
     assert_eq!(call("Show").json(), json!({ "Stock": { "bolt": 3 } }));

@@ -13,7 +13,7 @@ fn config(nodes: usize) -> ClusterConfig {
 fn kv(cluster: &Nodes, arguments: &[&str]) -> Option<i32> {
     let config = cluster.path();
     let config = config.to_str().expect("the path is valid UTF-8");
-    run(["kv", "--config", config, "--timeout", "1"].iter().chain(arguments)).code
+    run(["kv", "--config", config, "--timeout", "15"].iter().chain(arguments)).code
 }
 
 #[test]

@@ -31,6 +31,7 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode) {
     let mut config = ClusterConfig { durability, mode, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
     // Only a busy machine makes operations take this long.
     config.client.operation_timeout_ms = 60_000;
+    config.timing.join_timeout_ms = 60_000;
     config.limits.snapshot_entries = 500;
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));

@@ -60,7 +60,7 @@ fn terms(up: &Up) -> Vec<u64> {
 /// messages that remove nodes or ask for votes, commands of operators, and requests that claim a key.
 #[test]
 fn a_stranger_changes_nothing_and_gets_no_answer() {
-    let up = Up::start(&["--fan-out", "unicast"]);
+    let up = Up::with_stable_leader(FanOut::Unicast);
     up.kv(&["set", "balance", "100"]).good();
     let (config, before) = (up.config(), terms(&up));
     let socket = stranger(&config);
@@ -222,20 +222,20 @@ fn a_key_gives_only_its_rights() {
         path
     };
     let (reader, writer) = (config_with("reader", &["--read"]), config_with("writer", &[]));
-    assert_eq!(run(["kv", "--config", &reader, "get", "a"]).good(), "1");
-    let refused = run(["kv", "--config", &reader, "set", "a", "2"]);
+    assert_eq!(run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(), "1");
+    let refused = run(["kv", "--timeout=30", "--config", &reader, "set", "a", "2"]);
     assert!(refused.bad(1).contains("permits only reads"), "{refused:?}");
-    run(["kv", "--config", &writer, "set", "a", "3"]).good();
-    assert_eq!(run(["kv", "--config", &reader, "get", "a"]).good(), "3");
+    run(["kv", "--timeout=30", "--config", &writer, "set", "a", "3"]).good();
+    assert_eq!(run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(), "3");
     let refused = run(["cluster", "remove", "3", "--config", &writer]);
     assert!(refused.bad(1).contains("no right to operate"), "{refused:?}");
     let refused = run(["node", "--id", "1", "--config", &writer]);
     assert!(refused.code != Some(0) && refused.stderr.contains("use the key file of the cluster"), "{refused:?}");
     up.cluster(&["revoke", "writer"]).good();
     run(["kv", "--config", &writer, "set", "a", "4", "--timeout", "1"]).bad(1);
-    assert_eq!(run(["kv", "--config", &reader, "get", "a"]).good(), "3");
+    assert_eq!(run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(), "3");
     up.cluster(&["revoke", "writer", "--undo"]).good();
-    run(["kv", "--config", &writer, "set", "a", "5"]).good();
+    run(["kv", "--timeout=30", "--config", &writer, "set", "a", "5"]).good();
     until("all nodes are members", || {
         up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len) == Some(3)
     });

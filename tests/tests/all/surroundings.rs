@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
-use system_tests::{Scratch, Up, program, signal, until};
+use system_tests::{KillOnDrop, Scratch, Up, program, signal, until};
 
 fn config() -> ClusterConfig {
     let ports = LocalPorts::free(3).expect("there are free ports");
@@ -52,16 +52,17 @@ fn up_continues_without_a_reader() {
     drop(reader);
     let mut up = Command::new(program());
     up.args(["up", "--dir", &directory]).stdin(Stdio::null()).stdout(full).stderr(errors);
-    let mut up = up.spawn().expect("the program can be started");
+    let mut up = up.spawn().map(KillOnDrop).expect("the program can be started");
     let config = format!("{directory}/default.toml");
     until("the cluster is ready", || system_tests::run(["cluster", "wait", "--config", &config]).code == Some(0));
-    let status = system_tests::run(["status", "--json", "--config", &config]).json();
-    let leader = status["leader"].as_u64().expect("there is a leader");
-    system_tests::run(["cluster", "transfer", "--config", &config]).good();
-    assert_ne!(leader, 0);
-    assert!(up.try_wait().expect("the process can be waited for").is_none(), "`up` has ended");
-    signal(up.id(), libc::SIGTERM);
-    let code = up.wait().expect("the process can be waited for").code();
+    until("there is a leader", || {
+        let status = system_tests::run(["status", "--json", "--config", &config]);
+        status.code == Some(0) && status.json()["leader"].as_u64() > Some(0)
+    });
+    system_tests::run(["cluster", "transfer", "--timeout=30", "--config", &config]).good();
+    assert!(up.0.try_wait().expect("the process can be waited for").is_none(), "`up` has ended");
+    signal(up.0.id(), libc::SIGTERM);
+    let code = up.0.wait().expect("the process can be waited for").code();
     assert_eq!(code, Some(1), "the ready line could not be written");
 }
 
@@ -72,8 +73,8 @@ fn commands_report_output_that_cannot_be_written() {
     let config = up.config_path();
     let config = config.to_str().expect("the path is valid UTF-8");
     for arguments in [
-        &["kv", "--config", config, "get", "x"][..],
-        &["status", "--config", config],
+        &["kv", "--timeout=30", "--config", config, "get", "x"][..],
+        &["status", "--timeout=30", "--config", config],
         &["--version"],
         &["kv", "--help"],
     ] {

@@ -9,7 +9,7 @@ use fan_out::TTL_DEFAULT;
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
 use r2p2::Address;
-use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, until};
+use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, tolerate_stalls, until};
 
 /// A single-packet request as the C implementation sends it: a header of 8 bytes, then the body.
 fn c_request(policy: u8, rid: u16, body: &[u8]) -> Vec<u8> {
@@ -28,9 +28,12 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     std::fs::create_dir(&directory).expect("the directory can be created");
     let path = directory.join("plain.toml");
     let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
-    let config = ClusterConfig { sessionless_clients: true, ..config };
+    let mut config = ClusterConfig { sessionless_clients: true, ..config };
+    // This client never retransmits, so an election could lose its request.
+    tolerate_stalls(&mut config);
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
-    let _up = Up::start(&["--config", path.to_str().expect("the path is text")]);
+    let up = Up::start(&["--config", path.to_str().expect("the path is text")]);
+    up.cluster(&["wait"]).good();
     let group = config.request_fan_out();
     let socket = group.sender_socket(TTL_DEFAULT).expect("the socket can be opened");
     socket.set_read_timeout(Some(HANG)).expect("the timeout is valid");

@@ -48,6 +48,7 @@ impl Cluster {
         let mut config = config(nodes);
         config.threads = Threads::One;
         config.client.operation_timeout_ms = GUARD.as_millis() as u64;
+        config.timing.join_timeout_ms = 60_000;
         config.runtime_dir = Some(directory.0.clone());
         let key = directory.0.join("cluster.key");
         create_cluster(&key).unwrap();
@@ -142,6 +143,16 @@ impl Cluster {
 
 pub(crate) fn config(nodes: usize) -> ClusterConfig {
     ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("this machine has free ports"))
+}
+
+/// Lengthens the timeouts so that a stall of one second causes no election and expires no request.
+/// The first election then takes 2 to 4 seconds.
+pub(crate) fn tolerate_stalls(config: &mut ClusterConfig) {
+    config.timing.tick_ms = 100;
+    config.timing.acknowledged_within_ms = 2000;
+    config.timing.order_age_max_ms = 2000;
+    config.timing.multicast_check_ms = 10_000;
+    config.timing.hang_timeout_ms = 60_000;
 }
 
 pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {

@@ -91,10 +91,7 @@ fn a_node_without_its_data_is_refused_even_after_its_peers_restarted() {
 /// §7.5: a node in memory mode loses its data when it stops, so it returns as a new incarnation.
 #[test]
 fn a_memory_mode_node_returns_as_a_new_incarnation() {
-    let mut cluster = Cluster::start(3, |config| {
-        config.fan_out = FanOut::Unicast;
-        config.timing.join_timeout_ms = 2000;
-    });
+    let mut cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
     let mut client = cluster.client();
     assert_eq!(number(client.write(b"add a 1")), 1);
     for (node, voters) in [(2, [(1, 1), (2, 1), (3, 2)]), (0, [(1, 2), (2, 1), (3, 2)]), (2, [(1, 2), (2, 1), (3, 3)])]
@@ -111,6 +108,7 @@ fn a_memory_mode_node_returns_as_a_new_incarnation() {
 
     // Two of three nodes have lost their data, so there is no majority that could add a node.
     cluster.stop(2);
+    cluster.config.timing.join_timeout_ms = 3000;
     let error = node::start(&cluster.config, NodeId(3), "ledger", Ledger::default()).unwrap_err();
     assert!(matches!(error, StartError::JoinGroup(_)), "{error}");
     for part in ["has already run as incarnation 3", "§7.5", "majority"] {

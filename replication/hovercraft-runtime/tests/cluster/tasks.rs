@@ -32,6 +32,7 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
         let limit = options.request_max;
         assert_eq!(client.write(&vec![b'x'; limit + 1]).await, Outcome::TooLarge { limit });
     });
+    cluster.converge();
     let opened: u64 = counter(&cluster.status(0), "applier.sessions_opened");
     assert_eq!(opened, 1, "all tasks use one session");
 }
