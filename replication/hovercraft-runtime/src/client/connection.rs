@@ -218,7 +218,7 @@ impl Connection {
         }
         // Handle timeouts only after all received datagrams, so that a reply that has already
         // arrived does not count as late.
-        if !more && now >= self.timeout {
+        if budget > 0 && !more && now >= self.timeout {
             self.core.handle_timeout(now);
         }
         if let Some(frontend) = self.surroundings.follow(now, &mut self.core)
