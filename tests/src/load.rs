@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_runtime::client::{ClientOptions, Completion, Kind, Outcome, PipelinedClient, Ticket};
+use r2p2::Instant;
 use r2p2_udp::Clock;
 use simulator::History;
 use simulator::history;
@@ -24,8 +25,12 @@ use crate::until;
 /// linearizability check fast.
 const OPERATIONS_PER_KEY: u64 = 400;
 
+/// Maximum mean rate of a client, in operations per second. Unlimited clients use up all processors. Then
+/// a restarted node has no time left to catch up, and other tests stall.
+const RATE_MAX: f64 = 500.0;
+
 /// Maximum time of one wait for answers.
-const PATIENCE: Duration = Duration::from_millis(20);
+const PATIENCE: Duration = Duration::from_millis(2);
 
 /// Running clients.
 #[derive(Debug)]
@@ -59,8 +64,17 @@ impl Load {
         Self::pipelined(options, clients, 1)
     }
 
-    /// Starts clients with `in_flight` operations in flight each.
+    /// Starts clients with up to `in_flight` operations in flight each, at a limited rate.
     pub fn pipelined(options: &ClientOptions, clients: u64, in_flight: usize) -> Self {
+        Self::with_rate(options, clients, in_flight, RATE_MAX)
+    }
+
+    /// Starts clients that have `in_flight` operations in flight at every moment.
+    pub fn saturating(options: &ClientOptions, clients: u64, in_flight: usize) -> Self {
+        Self::with_rate(options, clients, in_flight, f64::MAX)
+    }
+
+    fn with_rate(options: &ClientOptions, clients: u64, in_flight: usize, rate_max: f64) -> Self {
         let clock = Clock::new();
         let answered = (0..clients).map(|_| AtomicU64::new(0)).collect();
         let shared = Arc::new(Shared { stop: AtomicBool::new(false), answered, generation: AtomicU64::new(0) });
@@ -69,7 +83,7 @@ impl Load {
             let (last_generation, generation_receiver) = mpsc::channel();
             let work = move || {
                 let client = PipelinedClient::connect(&options).expect("a client socket can be opened");
-                let worker = Worker { id, clock, client, waiting: HashMap::new(), record: Record::default() };
+                let worker = Worker { id, rate_max, clock, client, waiting: HashMap::new(), record: Record::default() };
                 worker.run(&shared, in_flight, &generation_receiver)
             };
             (thread::spawn(work), last_generation)
@@ -123,6 +137,7 @@ impl Load {
 /// State of one client.
 struct Worker {
     id: u64,
+    rate_max: f64,
     clock: Clock,
     client: PipelinedClient,
     waiting: HashMap<Ticket, history::Ticket>,
@@ -134,7 +149,8 @@ impl Worker {
         let answered = &shared.answered[self.id as usize];
         let mut number = 0;
         while !shared.stop.load(Ordering::Relaxed) {
-            while self.waiting.len() < in_flight {
+            let permitted = (self.clock.now().since(Instant::ZERO).as_secs_f64() * self.rate_max) as u64;
+            while self.waiting.len() < in_flight && number <= permitted {
                 let generation = number * shared.answered.len() as u64 / OPERATIONS_PER_KEY;
                 shared.generation.fetch_max(generation, Ordering::Relaxed);
                 let (op, request) = choose(self.id, number, generation);

@@ -78,7 +78,7 @@ fn kill_all_nodes_repeatedly(change: impl FnOnce(&mut ClusterConfig)) -> Nodes {
     change(&mut config);
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));
-    let load = Load::pipelined(&cluster.config.client_options(), 3, 8);
+    let load = Load::saturating(&cluster.config.client_options(), 3, 8);
     for round in 0..5 {
         load.answered(200);
         cluster.kill_all();
