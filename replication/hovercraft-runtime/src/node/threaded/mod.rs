@@ -1,6 +1,7 @@
 //! Execution of requests on a second thread, the apply thread.
 
 mod apply;
+mod deferral;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
@@ -17,6 +18,7 @@ use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use self::apply::{ApplyThread, Item, Shared};
+use self::deferral::Deferral;
 use super::archive::ArchiveHandle;
 use super::error::NodeError;
 use super::execution::{Backlog, Execution, Job, OnPanic, Report};
@@ -36,6 +38,9 @@ pub(super) struct Threaded {
     /// Whether the channel was full at the last attempt. The apply thread wakes the network thread
     /// when it has made progress.
     is_full: bool,
+    /// `None` for a service without a pipeline.
+    deferral: Option<Deferral>,
+    clock: Clock,
     report: ReportRequest,
     to_apply: Option<Sender<Item>>,
     reports: Receiver<Report>,
@@ -79,6 +84,8 @@ impl Threaded {
         Ok(Self {
             backlog: Backlog::default(),
             is_full: false,
+            deferral: (S::IN_FLIGHT_MAX > 0).then(|| Deferral::new(clock.now())),
+            clock,
             report: ReportRequest::None,
             to_apply: Some(to_apply),
             reports,
@@ -113,6 +120,9 @@ impl Threaded {
 
 impl Execution for Threaded {
     fn push(&mut self, job: Job) {
+        if let Some(deferral) = &mut self.deferral {
+            deferral.add(&job.0, self.node);
+        }
         self.backlog.push(job);
     }
 
@@ -121,7 +131,7 @@ impl Execution for Threaded {
             self.report = ReportRequest::Sent;
         }
         self.is_full = false;
-        while !self.backlog.is_empty() {
+        while self.has_work() {
             let mut batch = self.returns.take().unwrap_or_default();
             batch.extend(std::iter::from_fn(|| self.backlog.pop()).take(BATCH_MAX));
             if let Err(item) = self.send(Item::Work(batch)) {
@@ -130,6 +140,9 @@ impl Execution for Threaded {
                 }
                 self.is_full = true;
                 break;
+            }
+            if let Some(deferral) = self.deferral.as_mut().filter(|_| self.backlog.is_empty()) {
+                *deferral = Deferral::new(self.clock.now());
             }
         }
         if self.shared.ended.load(Ordering::Acquire) {
@@ -157,7 +170,9 @@ impl Execution for Threaded {
     }
 
     fn has_work(&self) -> bool {
-        !self.is_full && !self.backlog.is_empty()
+        !self.is_full
+            && !self.backlog.is_empty()
+            && !self.deferral.as_ref().is_some_and(|it| it.holds(self.clock.now()))
     }
 
     fn may_sleep(&self) -> bool {

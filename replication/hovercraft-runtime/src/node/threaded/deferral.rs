@@ -1,0 +1,46 @@
+//! Lets entries that other nodes answer collect before the apply thread gets them.
+//!
+//! A service with a pipeline pays for each round trip to another process, however many entries it has.
+//! No client waits for this node to execute these entries. Any other work ends the wait at once. The
+//! limits keep its delay short. The wait needs no timer, because the network thread runs at every tick.
+
+use std::time::Duration;
+
+use hovercraft_core::applier::Work;
+use hovercraft_core::entry::EntryKind;
+use hovercraft_core::id::NodeId;
+use r2p2::Instant;
+
+/// Time after a handover at which the next one is due.
+const INTERVAL: Duration = Duration::from_millis(10);
+/// Number of entries, and bytes of writes, that end the wait.
+const ENTRIES_MAX: usize = 16;
+const BYTES_MAX: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct Deferral {
+    until: Instant,
+    entries: usize,
+    bytes: usize,
+}
+
+impl Deferral {
+    /// Begins a wait at a handover.
+    pub(super) fn new(now: Instant) -> Self {
+        Self { until: now + INTERVAL, entries: 0, bytes: 0 }
+    }
+
+    pub(super) fn add(&mut self, work: &Work, me: NodeId) {
+        match work {
+            Work::Apply(it) if it.entry.kind == EntryKind::Request && it.entry.replier != me => {
+                self.entries += 1;
+                self.bytes += if it.entry.read_only { 0 } else { it.body.len() };
+            }
+            _ => self.until = Instant::ZERO,
+        }
+    }
+
+    pub(super) fn holds(&self, now: Instant) -> bool {
+        now < self.until && self.entries < ENTRIES_MAX && self.bytes < BYTES_MAX
+    }
+}
