@@ -16,9 +16,12 @@ use measure::tcp::closed_loop;
 use measure::workload::Ycsb;
 use serde_json::Value;
 
-use super::ycsb::{FILL, Load, RECORD_LEN, RECORDS};
+use super::ycsb::{self, LIBRARY, Load, Workload};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// The share of the work that every node repeats, if 7 nodes do 4 times the work of one as in the paper.
+const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 
 /// Compare clusters with plain Redis, and with Redis that has two replicas and `WAIT 1`.
 ///
@@ -32,6 +35,12 @@ pub(super) struct Args {
     /// Number of connections, each with one operation in flight.
     #[arg(long, value_name = "N", default_value = "50")]
     clients: usize,
+    /// Number of connections for scans, which measure capacity. They have to keep all nodes busy.
+    #[arg(long, value_name = "N", default_value = "500")]
+    scan_clients: usize,
+    /// The workloads to run.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', default_value = "a,b,c,d,e,f,range,set")]
+    workloads: Vec<Workload>,
     /// Duration of each measurement.
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = clap::value_parser!(u64).range(1..=3600))]
     duration: u64,
@@ -41,6 +50,9 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<()> {
+    if args.chart.is_some() && !args.workloads.contains(&Workload::E) {
+        return Err("the chart shows YCSB-E; add `e` to --workloads".into());
+    }
     let directory = std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
     fs::create_dir(&directory)?;
     let result = compare(args, &directory);
@@ -52,10 +64,13 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     say("| system | workload | operations/s | busiest node, µs | front end, µs | all, µs |\n|---|---|---|---|---|---|");
     let (rate, cost) = System::redis(0, directory)?.measure("Redis", args)?;
     System::redis(2, directory)?.measure("Redis, WAIT 1", args)?;
-    let mut lines =
-        ["throughput, all on this machine", "capacity, from the cost at the busiest node", "the paper's result"]
-            .map(|name| Line { name: name.to_owned(), points: vec![(1.0, 1.0)] });
-    lines[2].points.push((7.0, 4.0));
+    let mut lines = [
+        "throughput, all on this machine",
+        "capacity, from the cost at the busiest node",
+        "the paper: Amdahl's law through its 4 times at 7 nodes",
+    ]
+    .map(|name| Line { name: name.to_owned(), points: vec![(1.0, 1.0)] });
+    lines[2].points.extend([3.0, 5.0, 7.0].map(|nodes| (nodes, nodes / (1.0 + (nodes - 1.0) * PAPER_SERIAL_SHARE))));
     for &nodes in &args.nodes {
         let (own_rate, own_cost) = System::cluster(nodes, directory)?.measure(&format!("{nodes} nodes"), args)?;
         lines[0].points.push((nodes.into(), own_rate / rate));
@@ -66,6 +81,12 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
         fs::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
+}
+
+/// Name of a program of Redis, or else of Valkey.
+fn program(kind: &str) -> String {
+    let name = format!("redis-{kind}");
+    if Command::new(&name).arg("--version").output().is_ok() { name } else { format!("valkey-{kind}") }
 }
 
 /// Running servers. They are stopped when this is dropped.
@@ -85,7 +106,7 @@ impl System {
         system.groups.push(Vec::new());
         for number in 0..=replicas {
             let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-            let mut command = Command::new("redis-server");
+            let mut command = Command::new(program("server"));
             command.current_dir(directory).args(["--bind", "127.0.0.1", "--save", "", "--port", &port.to_string()]);
             command.args(["--dbfilename", &format!("{number}.rdb")]);
             if number == 0 {
@@ -125,16 +146,16 @@ impl System {
 
     /// Prints a row for each workload. Returns the rate and the cost at the busiest node for YCSB-E.
     fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
-        let mut fill = Command::new("redis-cli");
-        fill.args(["-p", &self.port.to_string(), "eval", FILL, "0", &RECORDS.to_string(), &RECORD_LEN.to_string()]);
-        let waits = self.children.len() > 1;
-        self.spawn(&mut fill, "filled")?;
+        let (waits, port) = (self.children.len() > 1, self.port.to_string());
+        self.spawn(Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]), "ycsb")?;
+        self.spawn(Command::new(program("cli")).args(["-p", &port]).args(ycsb::fill().split(' ')), "filled")?;
         let (address, mut scans) = (SocketAddr::from(([127, 0, 0, 1], self.port)).into(), (0.0, 0.0));
-        for ycsb in [Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(Some).into_iter().chain([None]) {
-            let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(ycsb, waits));
-            // The replicas of Redis need up to a second to receive the records.
-            let warm_up = if ycsb == Some(Ycsb::A) { Duration::from_secs(2) } else { duration / 4 };
-            let report = closed_loop(&[address], args.clients, warm_up, duration, &[], &mut load, self)?;
+        for (at, &workload) in args.workloads.iter().enumerate() {
+            let clients = if workload.ycsb() == Some(Ycsb::E) { args.scan_clients } else { args.clients };
+            let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(workload, waits));
+            // Replicas need up to a second to get the records.
+            let warm_up = if at == 0 { Duration::from_secs(2) } else { duration / 4 };
+            let report = closed_loop(&[address], clients, warm_up, duration, &[], &mut load, self)?;
             let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
                 return Err("the run ended before the measurement was complete".into());
             };
@@ -143,13 +164,13 @@ impl System {
             };
             let costs: Vec<_> = end.iter().zip(start).map(cost).collect();
             let (rate, busiest) = (report.answered / args.duration, costs[1..].iter().copied().fold(0.0, f64::max));
-            let workload = ycsb.map_or_else(|| "SET".to_owned(), |ycsb| format!("YCSB-{ycsb:?}"));
             say(format!(
-                "| {name} | {workload} | {rate} | {busiest:.1} | {:.1} | {:.1} |",
+                "| {name} | {} | {rate} | {busiest:.1} | {:.1} | {:.1} |",
+                workload.name(),
                 costs[0],
                 costs.iter().sum::<f64>()
             ));
-            if ycsb == Some(Ycsb::E) {
+            if workload == Workload::E {
                 scans = (rate as f64, busiest);
             }
         }

@@ -6,33 +6,88 @@ use measure::keys::Popularity;
 use measure::tcp::RequestProtocol;
 use measure::workload::{Mix, Operation, Operations, Ycsb};
 
-pub(super) const RECORDS: u64 = 10_000;
-pub(super) const RECORD_LEN: usize = 1000;
+const RECORDS: u64 = 10_000;
+const RECORD_LEN: usize = 1000;
 /// Maximum number of records in a scan.
 const SCAN_MAX: u64 = 10;
+/// Number of fields in a record of YCSB-E.
+const FIELDS: usize = 10;
 
-/// Creates the records: as hashes, and for scans as the members of a sorted set.
-pub(super) const FILL: &str = "
-    for n = 0, ARGV[1] - 1 do
-        local record = n .. string.rep('x', ARGV[2])
-        redis.call('hset', 'user' .. n, 'field', record)
-        redis.call('zadd', 'records', n, record)
-    end
-    return 'filled'";
+/// `fill` creates the records of all workloads. `scan` takes the place of the module in the paper.
+pub(super) const LIBRARY: &str = "#!lua name=ycsb
+    redis.register_function('fill', function(_, args)
+        local value = string.rep('x', args[2] / args[3])
+        for n = 0, args[1] - 1 do
+            local record = n .. value:rep(args[3])
+            redis.call('hset', 'user' .. n, 'field', record)
+            redis.call('zadd', 'records', n, record)
+            local fields = {}
+            for field = 1, args[3] do fields[2 * field - 1], fields[2 * field] = 'field' .. field, value end
+            redis.call('hset', 'post' .. n, unpack(fields))
+        end
+        return 'filled'
+    end)
+    redis.register_function{function_name = 'scan', flags = {'no-writes'}, callback = function(_, args)
+        local records = {}
+        for n = args[1], args[2] do records[#records + 1] = table.concat(redis.call('hvals', 'post' .. n)) end
+        return records
+    end}";
+
+/// The command that creates the records.
+pub(super) fn fill() -> String {
+    format!("fcall fill 0 {RECORDS} {RECORD_LEN} {FIELDS}")
+}
+
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Workload {
+    A,
+    B,
+    C,
+    D,
+    /// A function scans up to 10 records of 10 fields.
+    E,
+    F,
+    /// YCSB-E with the cheapest scan: one ZRANGE.
+    Range,
+    /// SET with values of 24 bytes.
+    Set,
+}
+
+impl Workload {
+    pub(super) fn ycsb(self) -> Option<Ycsb> {
+        Some(match self {
+            Self::A => Ycsb::A,
+            Self::B => Ycsb::B,
+            Self::C => Ycsb::C,
+            Self::D => Ycsb::D,
+            Self::E | Self::Range => Ycsb::E,
+            Self::F => Ycsb::F,
+            Self::Set => return None,
+        })
+    }
+
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Range => "ZRANGE".into(),
+            Self::Set => "SET".into(),
+            ycsb => format!("YCSB-{ycsb:?}"),
+        }
+    }
+}
 
 pub(super) struct Load {
-    /// `None` for `SET` with values of 24 bytes.
-    ycsb: Option<Ycsb>,
+    workload: Workload,
     operations: Operations,
     /// Whether `WAIT 1` follows each write.
     waits: bool,
 }
 
 impl Load {
-    pub(super) fn new(ycsb: Option<Ycsb>, waits: bool) -> Self {
+    pub(super) fn new(workload: Workload, waits: bool) -> Self {
+        let ycsb = workload.ycsb();
         let mix = ycsb.map_or(Mix { update: 1.0, ..Mix::default() }, Ycsb::mix);
         let popularity = ycsb.map_or(Popularity::Uniform, Ycsb::popularity);
-        Self { ycsb, operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1), waits }
+        Self { workload, operations: Operations::new(mix, popularity, RECORDS, 1, 0, 1), waits }
     }
 }
 
@@ -45,7 +100,8 @@ impl RequestProtocol for Load {
         let number = match self.operations.draw() {
             Operation::Read(number) => return send(format!("HGET user{number} field")),
             Operation::Scan(first, count) => {
-                return send(format!("ZRANGE records {first} {}", first + count % SCAN_MAX));
+                let scan = if self.workload == Workload::E { "FCALL_RO scan 0" } else { "ZRANGE records" };
+                return send(format!("{scan} {first} {}", first + count % SCAN_MAX));
             }
             Operation::Write(number) => number,
             Operation::ReadModifyWrite(number) => {
@@ -53,10 +109,15 @@ impl RequestProtocol for Load {
                 number
             }
         };
-        send(match self.ycsb {
-            None => format!("SET key{number} {number:024}"),
-            Some(Ycsb::E) => format!("ZADD records {number} {number}{}", "y".repeat(RECORD_LEN)),
-            Some(_) => format!("HSET user{number} field {}", "y".repeat(RECORD_LEN)),
+        send(match self.workload {
+            Workload::Set => format!("SET key{number} {number:024}"),
+            Workload::E => {
+                let value = "y".repeat(RECORD_LEN / FIELDS);
+                (1..=FIELDS)
+                    .fold(format!("HSET post{number}"), |command, field| format!("{command} field{field} {value}"))
+            }
+            Workload::Range => format!("ZADD records {number} {number}{}", "y".repeat(RECORD_LEN)),
+            _ => format!("HSET user{number} field {}", "y".repeat(RECORD_LEN)),
         });
         if self.waits {
             send("WAIT 1 0".to_owned());
@@ -71,7 +132,7 @@ impl RequestProtocol for Load {
         let lines = match first.split_at_checked(1) {
             Some(("+" | ":", _)) => write,
             Some(("$", len)) => 1 + usize::from(len != "-1"),
-            Some(("*", _)) if self.ycsb == Some(Ycsb::F) => 3 + write,
+            Some(("*", _)) if self.workload == Workload::F => 3 + write,
             Some(("*", count)) => 1 + 2 * count.parse().unwrap_or(0),
             _ => return Err(format!("the server has answered {first}")),
         };
