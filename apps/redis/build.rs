@@ -11,7 +11,7 @@ fn main() {
     }
     let mut rustc = Command::new(variable("RUSTC"));
     rustc.args(["module/lib.rs", "--edition=2024", "--crate-type=cdylib", "--target", &variable("TARGET")]);
-    rustc.args(["-Cpanic=abort", "-Cstrip=symbols", "-Ctarget-feature=-crt-static"]);
+    rustc.args(["-Cpanic=abort", "-Ccodegen-units=1", "-Cstrip=symbols", "-Ctarget-feature=-crt-static"]);
     rustc.arg(if variable("PROFILE") == "release" { "-Copt-level=2" } else { "-Copt-level=1" });
     rustc.args(env::var("RUSTC_LINKER").map(|linker| format!("-Clinker={linker}")));
     let status = rustc.arg("-o").arg(variable("OUT_DIR") + "/module.so").status();

@@ -60,6 +60,11 @@ pub(crate) fn end_script() {
     SCRIPT.set(None);
 }
 
+/// A cheap check that comes before [`api::is_in_script`].
+pub(crate) fn may_be_in_script() -> bool {
+    SCRIPT.get().is_some()
+}
+
 /// Counts a command as work of the running script. Returns whether it starts a script instead.
 pub(crate) fn count_command(spec: &Spec) -> bool {
     let runs_lua = match spec.name {

@@ -4,12 +4,12 @@
 //! no event.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::LazyLock;
 
 use crate::api::{self, Context, Handle, ServerEvent, Value};
-use crate::event::{CHANNEL, Event, PATTERN, SHARD};
+use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, random, write};
 
 /// One of so many batches has a digest.
@@ -37,6 +37,11 @@ static MATCHES: LazyLock<Option<Matches>> = LazyLock::new(|| unsafe { api::symbo
 
 thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
+    static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
+    /// Bytes of the messages in this batch.
+    static PUBLISHED: Cell<usize> = const { Cell::new(0) };
+    /// The topics and names whose subscribers have missed a message of this batch.
+    static MISSED: RefCell<BTreeSet<(u8, Vec<u8>)>> = const { RefCell::new(BTreeSet::new()) };
     static EVENTS: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
     /// Number of subscribers by topic and name.
     static LISTENERS: RefCell<[BTreeMap<Vec<u8>, i64>; 3]> = RefCell::default();
@@ -57,16 +62,29 @@ pub(crate) fn is_writing() -> bool {
 
 pub(crate) fn enter(is_writing: bool) {
     IS_WRITING.set(is_writing);
-    EVENTS.with_borrow_mut(Vec::clear);
+    HAS_SCRIPT_WRITTEN.set(false);
+    PUBLISHED.set(0);
+    MISSED.take();
+    EVENTS.set(Vec::with_capacity(2048));
+}
+
+pub(crate) fn note_write() {
+    if !HAS_SCRIPT_WRITTEN.get() && api::is_in_script() {
+        HAS_SCRIPT_WRITTEN.set(true);
+    }
 }
 
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
-    if random::below(SAMPLED) == 0
+    // Lua code can keep state outside of the log, so its writes are the likeliest to differ.
+    if (HAS_SCRIPT_WRITTEN.get() || random::below(SAMPLED) == 0)
         && let Some(digest) = sample(context, &events)
     {
         // Other versions of the server may execute a command differently.
         Event::Digest(&[&api::version()[..2], digest.bytes()].concat()).emit(&mut events);
+    }
+    if HAS_SCRIPT_WRITTEN.get() {
+        Event::ScriptWrote.emit(&mut events);
     }
     context.select(0);
     events
@@ -143,19 +161,26 @@ pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
     LISTENERS.with_borrow(|listeners| {
         let mut receivers = 0;
         if let Some(count) = listeners[usize::from(topic)].get(channel) {
-            let message = &write::array(&[if topic == SHARD { b"smessage" } else { b"message" }, channel, payload]);
-            record(Event::Published { topic, name: channel, message });
+            record_message(topic, channel, &[if topic == SHARD { b"smessage" } else { b"message" }, channel, payload]);
             receivers += count;
         }
         for (name, count) in &listeners[usize::from(PATTERN)] {
             if topic == CHANNEL && matches(name, channel) {
-                let message = &write::array(&[b"pmessage", name, channel, payload]);
-                record(Event::Published { topic: PATTERN, name, message });
+                record_message(PATTERN, name, &[b"pmessage", name, channel, payload]);
                 receivers += count;
             }
         }
         receivers
     })
+}
+
+fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
+    PUBLISHED.set(PUBLISHED.get() + strings.iter().map(|string| string.len()).sum::<usize>());
+    if PUBLISHED.get() <= PUBLISHED_MAX {
+        record(Event::Published { topic, name, message: &write::array(strings) });
+    } else if MISSED.with_borrow_mut(|missed| missed.insert((topic, name.to_vec()))) {
+        record(Event::Published { topic, name, message: b"" });
+    }
 }
 
 /// Executes a subcommand of `PUBSUB`.

@@ -9,6 +9,7 @@
 //! | `hc.leave` | returns the events since `hc.enter` |
 //! | `hc.listeners TOPIC NAME COUNT` | sets the number of subscribers |
 //! | `hc.expired KEY` | publishes the notification that a key has expired |
+//! | `hc.refuse` | returns the error for a write whose reply is too long |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
 //! The time travels in the stream of commands. So it never changes during a command, and entries with
@@ -19,6 +20,7 @@ mod clock;
 #[path = "../src/event.rs"]
 mod event;
 mod events;
+mod files;
 mod ordered;
 mod process;
 mod random;
@@ -42,6 +44,7 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.leave", c"deny-script"),
         (c"hc.listeners", c"deny-script"),
         (c"hc.expired", c"deny-script"),
+        (c"hc.refuse", c"deny-script"),
         (c"hc.save", c"deny-script"),
         // These precede a command that the module executes. The server checks scripts by their flags.
         (c"hc.read", c"readonly"),
@@ -65,6 +68,9 @@ extern "C" fn on_filter(filter: Filter) {
         return filter.prepend("hc.read");
     }
     let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
+    if !spec.kind.is_read() && clock::may_be_in_script() {
+        events::note_write();
+    }
     if clock::count_command(spec) {
         random::seed_lua();
     }
@@ -98,6 +104,7 @@ fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
         [b"hc.leave"] => return Some(Value::String(events::leave(context))),
         [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
         [b"hc.expired", key] => events::notify_expired(context, key),
+        [b"hc.refuse"] => return Some(Value::error(write::TOO_LONG)),
         [b"hc.save", directory] => {
             let saved = process::save(context, str::from_utf8(directory).ok()?);
             return Some(saved.map_or_else(|error| Value::error(&format!("ERR {error}")), |()| Value::Null));

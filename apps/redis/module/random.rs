@@ -1,16 +1,11 @@
 //! Random numbers that are the same on all replicas.
 
 use std::cell::Cell;
-use std::ffi::{CStr, c_char};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::api::{self, Handle};
+use crate::{api, files};
 
 thread_local!(static STATE: Cell<u64> = const { Cell::new(0) });
-
-/// Whether the server has read the seed of its hash tables from the node's file.
-static IS_SEEDED: AtomicBool = AtomicBool::new(false);
 
 /// The server's function behind `math.randomseed`.
 static SEED_LUA: LazyLock<Option<extern "C" fn(i32)>> = LazyLock::new(|| {
@@ -20,7 +15,7 @@ static SEED_LUA: LazyLock<Option<extern "C" fn(i32)>> = LazyLock::new(|| {
 
 pub(crate) fn check() -> Result<(), &'static str> {
     SEED_LUA.ok_or("a way to seed the random numbers of Lua")?;
-    IS_SEEDED.load(Ordering::Relaxed).then_some(()).ok_or("a way to seed its hash tables through LD_PRELOAD")
+    files::is_seeded().then_some(()).ok_or("a way to seed its hash tables through LD_PRELOAD")
 }
 
 pub(crate) fn seed(seed: u64) {
@@ -42,20 +37,5 @@ pub(crate) fn below(bound: usize) -> usize {
 pub(crate) fn seed_lua() {
     if let Some(seed) = *SEED_LUA {
         seed(next() as i32);
-    }
-}
-
-/// Gives all servers of a cluster one seed for their hash tables. A cursor of `SCAN` is then valid on
-/// every replica.
-#[unsafe(no_mangle)]
-unsafe extern "C" fn fopen64(mut path: *const c_char, mode: *const c_char) -> Handle {
-    type Open = unsafe extern "C" fn(*const c_char, *const c_char) -> Handle;
-    // SAFETY: the caller passes the arguments of `fopen64`, and this is its type.
-    unsafe {
-        if !path.is_null() && CStr::from_ptr(path) == c"/dev/urandom" {
-            IS_SEEDED.store(true, Ordering::Relaxed);
-            path = c"seed".as_ptr();
-        }
-        api::symbol::<Open>(api::BEHIND, c"fopen64").expect("the C library opens files")(path, mode)
     }
 }

@@ -5,6 +5,9 @@ pub(crate) const CHANNEL: u8 = 0;
 pub(crate) const PATTERN: u8 = 1;
 pub(crate) const SHARD: u8 = 2;
 
+/// Bytes of messages that one entry may publish. With its replies they fit into the outbox of a session.
+pub(crate) const PUBLISHED_MAX: usize = 24 << 20;
+
 /// An effect of a write, which is the same on all replicas.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event<'a> {
@@ -15,12 +18,14 @@ pub(crate) enum Event<'a> {
     /// One or all databases were emptied.
     Flushed,
     Swapped(u8, u8),
-    /// A message, as a RESP array, for the subscribers of `name`.
+    /// A message, as a RESP array, for the subscribers of `name`. It is empty if it exceeds [`PUBLISHED_MAX`].
     Published {
         topic: u8,
         name: &'a [u8],
         message: &'a [u8],
     },
+    /// A script has called a write. Some writes, such as `XACK`, cause no other event.
+    ScriptWrote,
     /// Digest of a changed value.
     Digest(&'a [u8]),
 }
@@ -34,6 +39,7 @@ impl<'a> Event<'a> {
             Self::Flushed => ([1, 0, 0], [b"", b""]),
             Self::Swapped(one, other) => ([2, one, other], [b"", b""]),
             Self::Published { topic, name, message } => ([3, topic, 0], [name, message]),
+            Self::ScriptWrote => ([5, 0, 0], [b"", b""]),
             Self::Digest(digest) => ([4, 0, 0], [digest, b""]),
         };
         to.extend_from_slice(&head);
@@ -56,7 +62,8 @@ impl<'a> Event<'a> {
                 1 => Self::Flushed,
                 2 => Self::Swapped(one, other),
                 3 => Self::Published { topic: one, name: first, message: second },
-                _ => Self::Digest(first),
+                4 => Self::Digest(first),
+                _ => Self::ScriptWrote,
             })
         })
     }

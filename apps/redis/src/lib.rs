@@ -6,6 +6,7 @@
 
 mod event;
 mod front_end;
+mod notice;
 mod request;
 mod resp;
 mod server;

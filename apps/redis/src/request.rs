@@ -1,7 +1,7 @@
-//! Requests of a front end, and the notices with which the service answers.
+//! Requests of a front end.
 //!
 //! A request has parts of several connections, which thus share the cost of a log entry. A connection
-//! has at most one part in flight, and gets exactly one [`Notice::Done`] for it. That notice is in the
+//! has at most one part in flight, and gets exactly one `Notice::Done` for it. That notice is in the
 //! reply, or in a message if it comes later, is too long, or must keep its order with other messages.
 //!
 //! The transport sends a request or reply in one burst, and repeats all of it. One that exceeds the
@@ -28,10 +28,6 @@ pub(crate) const BURST_MAX: usize = 512 << 10;
 pub(crate) const PIECE: u8 = 2;
 /// Bytes in each piece. The last one is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
-
-/// The notices of an entry are cut into messages. The first byte of each has these flags.
-pub(crate) const FIRST: u8 = 1;
-pub(crate) const LAST: u8 = 2;
 
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) struct Request {
@@ -67,7 +63,7 @@ pub(crate) struct Mode {
 /// How the reply to a read travels if it exceeds [`BURST_MAX`].
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) enum Route {
-    /// The service answers with [`Notice::Long`] instead.
+    /// The service answers with `Notice::Long` instead.
     #[default]
     Undecided,
     /// The read is ordered as a write, because only a write can send messages.
@@ -99,30 +95,6 @@ pub(crate) struct Watched {
     pub(crate) key: Blob,
     pub(crate) index: u64,
     pub(crate) existed: bool,
-}
-
-#[derive(Serialize, Deserialize, Default, Debug)]
-pub(crate) struct Response {
-    pub(crate) notices: Vec<Notice>,
-    /// Digest of a sample of the written values. It is here because replicas compare their replies.
-    pub(crate) digest: Blob,
-}
-
-/// News for connections, which are named first.
-#[derive(Serialize, Deserialize, Debug)]
-pub(crate) enum Notice {
-    /// The replies to the first `answered` commands. Further ones had no effect, and are sent again.
-    Done { connection: u64, answered: usize, output: Blob },
-    /// The command waits. This notice is always a message, so `Done` cannot overtake it.
-    Blocked(u64),
-    /// The reply to the first read needs a [`Route`].
-    Long(u64),
-    /// The log index of `WATCH`, and whether each of its keys exists.
-    Watching(u64, u64, Vec<bool>),
-    /// Number of subscriptions of each kind.
-    Subscribed(u64, [usize; 3]),
-    /// A published message, as a RESP array.
-    Published(Vec<u64>, Blob),
 }
 
 /// Whether the service itself has to execute the command.

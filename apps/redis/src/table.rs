@@ -2,6 +2,7 @@
 //! nodes and the module treat a command alike.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::LazyLock;
 
 /// How a command is executed.
@@ -76,8 +77,22 @@ fn row(pieces: &[&[u8]]) -> Option<&'static Spec> {
     SPECS.get(&name[..len])
 }
 
-static SPECS: LazyLock<HashMap<&[u8], Spec>> = LazyLock::new(|| {
-    let mut specs = HashMap::new();
+/// FNV-1a. The table is fixed, so it needs no protection against chosen collisions.
+#[derive(Default)]
+struct NameHasher(u64);
+
+impl Hasher for NameHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().fold(self.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3));
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+static SPECS: LazyLock<HashMap<&[u8], Spec, BuildHasherDefault<NameHasher>>> = LazyLock::new(|| {
+    let mut specs = HashMap::default();
     for &(kind, rows) in ROWS {
         for row in rows.split_whitespace() {
             let (name, arity) = row.rsplit_once(':').unwrap_or((row, "-1"));

@@ -43,7 +43,7 @@ impl FrontEnd {
 
     /// The connections that `me` can see, including itself.
     fn visible<'a>(&'a self, me: &'a Connection) -> Vec<&'a Connection> {
-        let mut all: Vec<_> = self.connections.values().map(|other| &**other).chain([me]).collect();
+        let mut all: Vec<_> = self.connections.iter().chain([me]).collect();
         all.retain(|other| other.user == me.user);
         all.sort_by_key(|connection| connection.id);
         all
@@ -111,8 +111,8 @@ impl FrontEnd {
         let amend = |line: &str| {
             let name = line.split(':').next().unwrap_or_default();
             let value = match name {
-                "connected_clients" => self.connections.len() as u64 + 1,
-                "blocked_clients" => self.connections.values().filter(|it| it.phase == Phase::Blocked).count() as u64,
+                "connected_clients" => self.connections.len() as u64,
+                "blocked_clients" => self.connections.iter().filter(|it| it.phase == Phase::Blocked).count() as u64,
                 "maxclients" => self.connections_max as u64,
                 "maxmemory" => self.options.memory_max.unwrap_or(0),
                 "mem_clients_normal" => self.memory as u64,

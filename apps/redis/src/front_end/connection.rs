@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use bytes::BytesMut;
 use mio::net::TcpStream;
 use r2p2::Instant;
 
@@ -128,7 +127,7 @@ impl Connection {
         self.queued = if self.queue.is_empty() { 0 } else { self.queued + taken };
         // A short rest must not keep the memory of a long command.
         if taken > input.len() {
-            *input = BytesMut::from(&input[..]);
+            self.stream.shrink_input();
         }
     }
 

@@ -6,14 +6,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{decode, encode};
+use hovercraft_core::service::encode;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient, Ticket};
 use hovercraft_runtime::keys::KeySource;
 use network_roles::gateway::Pace;
 use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
 
-use crate::request::{FIRST, Job, LAST, Mode, Notice, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+use super::group_commit::{GroupCommit, Hold, Load};
+use crate::notice::{FIRST, LAST};
+use crate::request::{Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(20);
@@ -24,10 +26,8 @@ const COMMANDS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 1 << 20;
 /// Bytes up to which parts share a request.
 const SHARED_LEN_MAX: usize = 32 << 10;
-/// Number of parts in a read. One node executes them all, so small requests spread the load better.
-const READ_PARTS_MAX: usize = 16;
-/// Time after a request for which parts may wait for others, to share the cost of an entry.
-const GATHER_MAX: Duration = Duration::from_millis(1);
+/// Number of parts that are worth a read of their own. One node executes all parts of a read.
+const READ_PARTS_MIN: usize = 16;
 
 /// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
 ///
@@ -45,7 +45,7 @@ pub(super) struct Sent {
     pub(super) is_write: bool,
     /// The connections, each with the number of replies that it expects.
     pub(super) parts: Vec<(u64, usize)>,
-    len: usize,
+    load: Load,
     /// A long write, and the offset of its next piece.
     upload: Option<(Bytes, usize)>,
 }
@@ -59,10 +59,9 @@ pub(super) struct Link {
     /// Parts that wait for room; at most one for each connection.
     waiting: VecDeque<Part>,
     in_flight: BTreeMap<Ticket, Sent>,
-    commands: usize,
-    bytes: usize,
+    group: GroupCommit,
     pace: Pace,
-    last_sent: Instant,
+    pub(super) hold: Option<Hold>,
     /// The pieces of an entry's notices so far. `None` if the first one was missed.
     pub(super) pieces: Option<Vec<u8>>,
 }
@@ -89,10 +88,9 @@ impl Link {
             options,
             waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
-            commands: 0,
-            bytes: 0,
+            group: GroupCommit::new(delay_target),
             pace: Pace::new(delay_target, COMMANDS_MAX),
-            last_sent: Instant::ZERO,
+            hold: None,
             pieces: None,
         })
     }
@@ -102,6 +100,7 @@ impl Link {
     }
 
     pub(super) fn queue(&mut self, part: Part) {
+        self.group.queued(load(&part));
         self.waiting.push_back(part);
     }
 
@@ -113,40 +112,40 @@ impl Link {
     /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
         let at = self.waiting.iter().position(|part| part.connection == connection);
-        at.and_then(|at| self.waiting.remove(at)).is_some()
-    }
-
-    /// Time after which the link needs a turn although nothing has arrived.
-    pub(super) fn poll_after(&self) -> Duration {
-        self.client.poll_after().min(if self.waiting.is_empty() { Duration::MAX } else { GATHER_MAX })
+        at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.waiting -= load(part)).is_some()
     }
 
     /// Sends the waiting parts that the cluster can answer in time, the oldest first.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
-        // Group commit: a few parts wait while more than these are in flight.
-        let parts_in_flight: usize = self.in_flight.values().take(PARTS_MAX).map(|sent| sent.parts.len()).sum();
-        if self.waiting.len() < parts_in_flight.min(PARTS_MAX) && now < self.last_sent + GATHER_MAX {
+        self.hold = self.group.hold(now);
+        if self.hold.is_some() || self.waiting.is_empty() {
             return self.client.flush();
         }
+        // Every node gets an equal share of the reads.
+        let nodes = self.client.nodes().len().max(1);
+        let reads = self.waiting.iter().take(nodes * PARTS_MAX).filter(|part| !part.writes()).count();
+        let shares = (reads / READ_PARTS_MIN).clamp(1, nodes);
+        let read_parts_max = reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX);
         let shared_len_max = SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
         let mut open: [(Vec<Part>, Sent); 2] = Default::default();
-        while self.commands < self.pace.limit()
-            && self.bytes < BYTES_MAX
+        while self.group.in_flight.commands < self.pace.limit()
+            && self.group.in_flight.bytes < BYTES_MAX
             && self.in_flight.len() + open.iter().filter(|(parts, _)| !parts.is_empty()).count()
                 < self.options.outstanding_max
             && let Some(part) = self.waiting.pop_front()
         {
-            let (is_write, len) = (part.writes(), part.job.len());
-            let replies = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
+            let (is_write, load) = (part.writes(), load(&part));
             let (parts, sent) = &mut open[usize::from(!is_write)];
-            if sent.len + len > shared_len_max || parts.len() == if is_write { PARTS_MAX } else { READ_PARTS_MAX } {
+            if sent.load.bytes + load.bytes > shared_len_max
+                || parts.len() == if is_write { PARTS_MAX } else { read_parts_max }
+            {
                 self.submit(std::mem::take(parts), std::mem::take(sent))?;
             }
-            (sent.is_write, sent.len) = (is_write, sent.len + len);
-            sent.parts.push((part.connection, replies));
+            sent.is_write = is_write;
+            sent.load += load;
+            sent.parts.push((part.connection, load.commands));
             parts.push(part);
-            self.last_sent = now;
-            (self.commands, self.bytes) = (self.commands + replies, self.bytes + len);
+            self.group.sent(load, now);
         }
         open.into_iter().try_for_each(|(parts, sent)| self.submit(parts, sent))?;
         self.pace.wanted(now, !self.waiting.is_empty());
@@ -180,19 +179,23 @@ impl Link {
         if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
             return self.transmit(request, offset, sent).map(|()| None);
         }
-        let commands: usize = sent.parts.iter().map(|(_, replies)| replies).sum();
-        (0..commands).for_each(|_| self.pace.completed(now));
-        (self.commands, self.bytes) = (self.commands - commands, self.bytes - sent.len);
+        (0..sent.load.commands).for_each(|_| self.pace.completed(now));
+        self.group.answered(sent.load);
         Ok(Some(sent))
     }
 
     /// Adds a message. Returns the notices of an entry when they are complete.
-    pub(super) fn assemble(&mut self, message: &[u8]) -> Option<Vec<Notice>> {
+    pub(super) fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
             self.pieces = Some(Vec::new());
         }
         self.pieces.as_mut()?.extend_from_slice(piece);
-        decode(&self.pieces.take_if(|_| flags & LAST != 0)?).ok()
+        self.pieces.take_if(|_| flags & LAST != 0)
     }
+}
+
+fn load(part: &Part) -> Load {
+    let commands = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
+    Load { parts: 1, commands, bytes: part.job.len() }
 }

@@ -7,7 +7,9 @@
 
 mod clients;
 mod connection;
+mod connections;
 mod dispatch;
+mod group_commit;
 mod link;
 mod notices;
 mod scripts;
@@ -15,7 +17,7 @@ mod session;
 mod stream;
 mod transaction;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd as _;
@@ -34,6 +36,7 @@ use socket2::{SockRef, TcpKeepalive};
 use crate::request::{Job, Mode, OVERHEAD_MAX, Part};
 use crate::resp::{Command, write};
 use connection::{Connection, Phase};
+use connections::Connections;
 use link::Link;
 pub use link::password;
 use scripts::Scripts;
@@ -47,6 +50,9 @@ const MEMORY_MAX: usize = 256 << 20;
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 /// The number that such a question has in place of a connection.
 const PROBE: u64 = 0;
+/// While a group of commands arrives, clients wake the front end only at this interval. As with the
+/// interrupts of a network card, a wake-up for each would cost more than the command.
+const MODERATION: Duration = Duration::from_micros(50);
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
@@ -88,8 +94,7 @@ pub struct FrontEnd {
     listener: TcpListener,
     may_accept: bool,
     connections_max: usize,
-    /// All connections but the one that is being served.
-    connections: BTreeMap<u64, Box<Connection>>,
+    connections: Connections,
     /// Connections that may have work.
     ready: VecDeque<u64>,
     /// Sum of the memory of all connections in bytes.
@@ -139,7 +144,7 @@ impl FrontEnd {
             listener,
             may_accept: false,
             connections_max: descriptors_max().saturating_sub(32 + 8 * links.len()).min(CONNECTIONS_MAX),
-            connections: BTreeMap::new(),
+            connections: Connections::default(),
             ready: VecDeque::new(),
             memory: 0,
             scratch: vec![0; 64 << 10],
@@ -173,10 +178,11 @@ impl FrontEnd {
     pub fn run(mut self) -> io::Result<()> {
         let mut events = Events::with_capacity(1024);
         loop {
-            let links_due = self.links.iter().map(Link::poll_after).min().unwrap_or_default();
+            let links_due = self.links.iter().map(|link| link.client.poll_after()).min().unwrap_or_default();
+            let due = self.links.iter().filter_map(|link| Some(link.hold?.until)).fold(self.next_probe, Instant::min);
             let patience =
-                if self.ready.is_empty() { links_due.min(self.next_probe.since(self.now)) } else { Duration::ZERO };
-            match self.poll.poll(&mut events, Some(patience)) {
+                if self.ready.is_empty() { links_due.min(due.since(self.clock.now())) } else { Duration::ZERO };
+            match self.wait(&mut events, patience) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,
             }
@@ -197,6 +203,19 @@ impl FrontEnd {
         }
     }
 
+    fn wait(&mut self, events: &mut Events, mut patience: Duration) -> io::Result<()> {
+        if !patience.is_zero()
+            && let Some(link) = self.links.iter().find(|link| link.hold.is_some_and(|hold| hold.is_for_clients))
+        {
+            let pause = std::mem::take(&mut patience).min(MODERATION);
+            let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.subsec_nanos() as _ };
+            let mut cluster = libc::pollfd { fd: link.client.socket().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+            // SAFETY: the call accesses only these two structures.
+            unsafe { libc::ppoll(&raw mut cluster, 1, &raw const timeout, std::ptr::null()) };
+        }
+        self.poll.poll(events, Some(patience))
+    }
+
     fn turn(&mut self, has_news: bool) -> io::Result<()> {
         if has_news {
             (0..self.links.len()).try_for_each(|link| self.receive(link))?;
@@ -209,14 +228,15 @@ impl FrontEnd {
         while self.may_accept && self.version.is_some() {
             self.accept();
         }
-        for id in std::mem::take(&mut self.ready) {
-            let Some(mut connection) = self.connections.remove(&id) else { continue };
+        for _ in 0..self.ready.len() {
+            let Some(id) = self.ready.pop_front() else { break };
+            let Some(mut connection) = self.connections.take(id) else { continue };
             connection.is_ready = self.serve(&mut connection);
             self.ready.extend(connection.is_ready.then_some(id));
             connection.stream.flush();
             self.put_back(connection);
         }
-        self.links.iter_mut().try_for_each(|link| link.flush(self.now))
+        self.links.iter_mut().try_for_each(|link| link.flush(self.clock.now()))
     }
 
     fn accept(&mut self) {
@@ -225,11 +245,9 @@ impl FrontEnd {
         }) else {
             return;
         };
-        if self.connections.len() >= self.connections_max
-            && let Some(stranger) = self.connections.values().find(|connection| connection.user.is_none())
-        {
-            self.counters.evicted += 1;
-            self.close(stranger.id);
+        if self.connections.len() >= self.connections_max {
+            let stranger = self.connections.iter().find(|it| it.user.is_none()).map(|it| it.id);
+            stranger.into_iter().for_each(|id| self.evict(id));
         }
         let id = self.counters.accepted + 1;
         let interest = Interest::READABLE | Interest::WRITABLE;
@@ -240,7 +258,7 @@ impl FrontEnd {
             && self.poll.registry().register(&mut socket, Token(id as usize), interest).is_ok()
         {
             self.counters.accepted = id;
-            self.connections.insert(id, Box::new(Connection::new(id, socket, peer, self.initial_user(), self.now)));
+            self.connections.put(Box::new(Connection::new(id, socket, peer, self.initial_user(), self.now)));
             return;
         } else {
             "ERR max number of clients reached"
@@ -261,7 +279,7 @@ impl FrontEnd {
 
     /// Changes a connection, which is then served in this turn. Returns whether it exists.
     fn with(&mut self, id: u64, change: impl FnOnce(&mut Self, &mut Connection)) -> bool {
-        let Some(mut connection) = self.connections.remove(&id) else { return false };
+        let Some(mut connection) = self.connections.take(id) else { return false };
         change(self, &mut connection);
         if !std::mem::replace(&mut connection.is_ready, true) {
             self.ready.push_back(id);
@@ -273,20 +291,23 @@ impl FrontEnd {
     fn put_back(&mut self, mut connection: Box<Connection>) {
         let (id, memory, has_ended) = (connection.id, connection.memory(), connection.has_ended());
         self.memory = self.memory + memory - std::mem::replace(&mut connection.counted, memory);
-        self.connections.insert(id, connection);
+        self.connections.put(connection);
         if has_ended {
             self.close(id);
         }
-        while self.memory > MEMORY_MAX
-            && let Some(largest) = self.connections.values().max_by_key(|it| (it.user.is_none(), it.counted))
-        {
-            self.counters.evicted += 1;
-            self.close(largest.id);
+        while self.memory > MEMORY_MAX {
+            let Some(largest) = self.connections.iter().max_by_key(|it| (it.user.is_none(), it.counted)) else { break };
+            self.evict(largest.id);
         }
     }
 
+    fn evict(&mut self, id: u64) {
+        self.counters.evicted += 1;
+        self.close(id);
+    }
+
     fn close(&mut self, id: u64) {
-        let Some(connection) = self.connections.remove(&id) else { return };
+        let Some(connection) = self.connections.remove(id) else { return };
         self.memory -= connection.counted;
         let Some(link) = connection.user else { return };
         if connection.phase != Phase::Idle && self.links[link].withdraw(id) {

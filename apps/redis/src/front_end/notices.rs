@@ -3,14 +3,14 @@
 use std::io;
 use std::time::Duration;
 
-use hovercraft_core::service::decode;
 use hovercraft_runtime::client::{Event, Outcome};
 
 use super::connection::{Connection, Input, OUTPUT_MAX, Phase};
 use super::link::Sent;
 use super::session::database;
 use super::{FrontEnd, PROBE, PROBE_EVERY};
-use crate::request::{Notice, Response, Route, Watched};
+use crate::notice::{MAGIC, Notice};
+use crate::request::{Route, Watched};
 use crate::resp::{read, write};
 use crate::table::Kind;
 
@@ -29,16 +29,17 @@ impl FrontEnd {
                 self.lose_messages(link);
                 continue;
             };
-            self.links[link].assemble(&body).into_iter().flatten().for_each(|notice| self.handle(link, notice));
+            let notices = self.links[link].assemble(&body).unwrap_or_default();
+            self.handle_all(link, &notices);
         }
         Ok(())
     }
 
     fn conclude(&mut self, link: usize, sent: &Sent, outcome: Outcome) {
         let error = match outcome {
-            Outcome::Ok(reply) => match decode::<Response>(&reply) {
-                Ok(response) => return response.notices.into_iter().for_each(|notice| self.handle(link, notice)),
-                Err(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
+            Outcome::Ok(reply) => match reply.strip_prefix(MAGIC) {
+                Some(notices) => return self.handle_all(link, notices),
+                None => "the cluster runs another service; start its nodes with `--app redis`".into(),
             },
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
@@ -48,7 +49,7 @@ impl FrontEnd {
             _ => return sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
         };
         let error = write::error(format!("ERR {error}"));
-        sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, error.repeat(replies)));
+        sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, &error.repeat(replies)));
     }
 
     /// Closes the connections that may have missed a message. Their clients connect and subscribe again.
@@ -56,7 +57,7 @@ impl FrontEnd {
         tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
         self.links[link].pieces = None;
         let waits = |it: &Connection| it.user == Some(link) && (it.phase != Phase::Idle || it.is_subscribed());
-        let ids: Vec<_> = self.connections.values().filter(|it| waits(it)).map(|it| it.id).collect();
+        let ids: Vec<_> = self.connections.iter().filter(|it| waits(it)).map(|it| it.id).collect();
         ids.into_iter().for_each(|id| self.abandon(id));
     }
 
@@ -65,10 +66,16 @@ impl FrontEnd {
         self.with(id, |_, connection| connection.fail(UNKNOWN));
     }
 
-    fn handle(&mut self, link: usize, notice: Notice) {
+    fn handle_all(&mut self, link: usize, notices: &[u8]) {
+        Notice::parse_all(notices).for_each(|(notice, payload)| self.handle(link, notice, payload));
+    }
+
+    fn handle(&mut self, link: usize, notice: Notice, payload: &[u8]) {
         let (id, exists) = match notice {
-            Notice::Done { connection, answered, output } => return self.done(connection, answered, output.0),
-            Notice::Published(ids, message) => return ids.into_iter().for_each(|id| self.publish(id, &message)),
+            Notice::Done { connection, answered } => return self.done(connection, answered, payload),
+            Notice::Published(ids) => return ids.into_iter().for_each(|id| self.publish(id, payload)),
+            Notice::Missed(id) => return self.evict(id),
+            Notice::Digest => return,
             Notice::Watching(id, index, exist) => {
                 self.with(id, |_, connection| watch(connection, index, exist));
                 return;
@@ -97,16 +104,20 @@ impl FrontEnd {
         });
     }
 
-    fn done(&mut self, id: u64, answered: usize, output: Vec<u8>) {
+    fn done(&mut self, id: u64, answered: usize, output: &[u8]) {
         if id == PROBE {
-            return self.probed(&output);
+            return self.probed(output);
         }
-        self.end_script(id, &output);
-        self.with(id, |front_end, connection| front_end.complete(connection, answered, output));
+        self.end_script(id, output);
+        self.with(id, |front_end, connection| {
+            front_end.complete(connection, answered, output);
+            // The next connection then gets the same memory, which is still in the cache.
+            connection.stream.flush();
+        });
     }
 
     /// Ends the part that a connection has in flight.
-    pub(super) fn complete(&self, connection: &mut Connection, answered: usize, mut output: Vec<u8>) {
+    pub(super) fn complete(&self, connection: &mut Connection, answered: usize, output: &[u8]) {
         connection.phase = Phase::Idle;
         let Some(Input::Command(first)) = connection.queue.front() else { return };
         match first.name {
@@ -115,21 +126,26 @@ impl FrontEnd {
                 connection.mode.route = Route::Reply;
                 return;
             }
-            "info" => output = self.amend_info(&output, connection.mode.resp3).unwrap_or(output),
+            "info" => {
+                let amended = self.amend_info(output, connection.mode.resp3);
+                return connection.answer(answered, amended.as_deref().unwrap_or(output));
+            }
             "reset" if output.starts_with(b"+") => self.reset(connection),
             "exec" => {
                 let commands = std::mem::take(&mut connection.transaction).commands.unwrap_or_default();
-                let was_executed =
-                    !read::is_null(&output) && (output.starts_with(b"*") || output.starts_with(b"-ERR executed"));
+                let was_executed = !read::is_null(output) && output.starts_with(b"*");
                 let mut selects = commands.iter().rev().filter(|command| was_executed && command.name == "select");
                 let selected = selects.find_map(|command| database(command.argument(1)).ok());
                 connection.mode.db = selected.unwrap_or(connection.mode.db);
             }
             // Confirmations are messages, which `CLIENT REPLY` does not switch off.
-            _ if first.kind == Kind::Subscription => connection.stream.output.extend(output.drain(..)),
+            _ if first.kind == Kind::Subscription => {
+                connection.stream.output.extend_from_slice(output);
+                return connection.answer(answered, b"");
+            }
             _ => connection.adapt(answered, output.len()),
         }
-        connection.answer(answered, &output);
+        connection.answer(answered, output);
     }
 
     fn probed(&mut self, info: &[u8]) {

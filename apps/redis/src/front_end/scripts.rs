@@ -81,7 +81,7 @@ impl FrontEnd {
         for killer in self.scripts.by_connection.remove(&connection).into_iter().flat_map(|script| script.killers) {
             let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);
             let reply = if was_killed { write::OK.into() } else { write::error(NOT_BUSY) };
-            self.with(killer, |front_end, killer| front_end.complete(killer, 1, reply));
+            self.with(killer, |front_end, killer| front_end.complete(killer, 1, &reply));
         }
     }
 }

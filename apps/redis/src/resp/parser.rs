@@ -22,7 +22,7 @@ impl Parser {
                 let Some(len) = self.array(input, len_max)? else { break };
                 input.split_to(len).freeze()
             } else {
-                let Some(end) = find(input, b'\n', "inline request")? else { break };
+                let Some(end) = find(input, b'\n', "inline request", len_max)? else { break };
                 let words = inline::split(&input.split_to(end + 1)).ok_or("unbalanced quotes in request")?;
                 write::array(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).into()
             };
@@ -60,12 +60,13 @@ impl Parser {
 
 /// Returns the length of the first line, once it is complete.
 fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
-    Ok(find(input, b'\r', name)?.map(|end| end + 2).filter(|len| *len <= input.len()))
+    Ok(find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()))
 }
 
-fn find(input: &[u8], end: u8, name: &str) -> Result<Option<usize>, String> {
-    match input.iter().take(LINE_MAX).position(|byte| *byte == end) {
-        None if input.len() >= LINE_MAX => Err(format!("too big {name}")),
+fn find(input: &[u8], end: u8, name: &str, len_max: usize) -> Result<Option<usize>, String> {
+    let len_max = len_max.min(LINE_MAX);
+    match input.iter().take(len_max).position(|byte| *byte == end) {
+        None if input.len() >= len_max => Err(format!("too big {name}")),
         found => Ok(found),
     }
 }

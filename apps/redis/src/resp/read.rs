@@ -1,6 +1,6 @@
 //! Decoding of RESP values.
 
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead};
 
 /// Parses a number as strictly as Redis does. A command that only this program accepts would make the
 /// server close its connection.
@@ -10,7 +10,19 @@ pub(crate) fn number(text: &[u8]) -> Option<i64> {
 }
 
 /// Splits off the first line of a value. Returns its number, and the bytes behind the line.
+#[inline]
 pub(crate) fn header(value: &[u8]) -> Option<(i64, &[u8])> {
+    // Nearly all counts and lengths have one or two digits.
+    match *value {
+        [b'$' | b'*', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => Some(((ones - b'0').into(), rest)),
+        [b'$' | b'*', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ref rest @ ..] => {
+            Some(((10 * (tens - b'0') + (ones - b'0')).into(), rest))
+        }
+        _ => any_header(value),
+    }
+}
+
+fn any_header(value: &[u8]) -> Option<(i64, &[u8])> {
     let end = value.iter().position(|byte| *byte == b'\r')?;
     Some((number(value.get(1..end)?)?, value.get(end + 2..)?))
 }
@@ -31,35 +43,42 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     str::from_utf8(info).ok()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Reads one reply. Discards it and returns `None` if it is longer than `len_max` bytes.
-pub(crate) fn reply(from: &mut impl BufRead, len_max: usize) -> io::Result<Option<Vec<u8>>> {
-    let (mut reply, mut fits, mut missing) = (Vec::new(), true, 1_usize);
+/// Appends one reply to a buffer. Discards it and returns false if it is longer than `len_max` bytes.
+pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
+    let (before, mut fits, mut missing) = (reply.len(), true, 1_usize);
+    let len_max = len_max.saturating_add(before);
     while missing > 0 {
         let start = reply.len();
-        from.read_until(b'\n', &mut reply)?;
+        from.read_until(b'\n', reply)?;
         let line @ &[tag, .., b'\n'] = &reply[start..] else { return Err(io::ErrorKind::UnexpectedEof.into()) };
         missing -= 1;
-        match (tag, header(line).and_then(|(count, _)| usize::try_from(count).ok())) {
+        let count = if matches!(tag, b'+' | b':') { None } else { header(line) };
+        match (tag, count.and_then(|(count, _)| usize::try_from(count).ok())) {
             (b'*' | b'~' | b'>', Some(count)) => missing += count,
             (b'%', Some(count)) => missing += 2 * count,
             // Attributes precede the value that they describe.
             (b'|', Some(count)) => missing += 2 * count + 1,
             (b'$' | b'=' | b'!', Some(len)) => {
                 fits &= reply.len() + len <= len_max;
-                let kept = if fits { len } else { 0 };
-                if !fits {
-                    io::copy(&mut from.by_ref().take(len as u64), &mut io::sink())?;
+                let mut left = len + 2;
+                while left > 0 {
+                    let buffered = match from.fill_buf() {
+                        Ok([]) => return Err(io::ErrorKind::UnexpectedEof.into()),
+                        Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                        buffered => buffered?,
+                    };
+                    let taken = buffered.len().min(left);
+                    reply.extend_from_slice(if fits { &buffered[..taken] } else { &[] });
+                    from.consume(taken);
+                    left -= taken;
                 }
-                let end = reply.len();
-                reply.resize(end + kept + 2, 0);
-                from.read_exact(&mut reply[end..])?;
             }
             _ => {}
         }
         fits &= reply.len() <= len_max;
         if !fits {
-            reply.clear();
+            reply.truncate(before);
         }
     }
-    Ok(fits.then_some(reply))
+    Ok(fits)
 }

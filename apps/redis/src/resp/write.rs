@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 pub(crate) const OK: &[u8] = b"+OK\r\n";
+pub(crate) const TOO_LONG: &str = "ERR not executed: the reply would be too long; request less at a time";
 
 pub(crate) fn error(message: impl Display) -> Vec<u8> {
     format!("-{}\r\n", message.to_string().replace(['\r', '\n'], " ")).into_bytes()

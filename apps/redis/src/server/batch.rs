@@ -1,9 +1,14 @@
 //! Commands that the server executes at one time of day, and their replies.
 
+use std::io::Write as _;
 use std::ops::Range;
 
+use bytes::{Bytes, BytesMut};
+
+use crate::event::Event;
 use crate::request::Mode;
-use crate::resp::{Command, write};
+use crate::resp::{Command, Parser, read, write};
+use crate::table::Kind;
 
 /// Commands with everything that their execution depends on. A batch begins and ends in database 0
 /// and RESP2, so a server can execute the writes again without the reads.
@@ -22,7 +27,8 @@ pub(crate) struct Batch {
 impl Batch {
     /// Creates a batch for a time in microseconds since 1970.
     pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
-        let bytes = format!("hc.enter {micros} {seed} {}\r\n", u8::from(is_write)).into_bytes();
+        let mut bytes = Vec::with_capacity(4096);
+        _ = write!(bytes, "hc.enter {micros} {seed} {}\r\n", u8::from(is_write));
         Self { bytes, is_write, micros, len: 1, db: Some(0), resp3: false }
     }
 
@@ -69,27 +75,68 @@ impl Batch {
     pub(super) fn finish(mut self) -> Self {
         self.speak(false);
         self.push_encoded(b"*1\r\n$8\r\nhc.leave\r\n");
-        self.bytes.shrink_to_fit();
         self
+    }
+
+    /// Replaces each write or transaction whose reply did not fit by an error. Returns whether there was any.
+    pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
+        if !self.is_write || replies.dropped.is_empty() {
+            return false;
+        }
+        let (mut input, mut parser) = (BytesMut::from(&self.bytes[..]), Parser::default());
+        let mut all: Vec<_> = std::iter::from_fn(|| parser.next(&mut input, usize::MAX).ok()?).collect();
+        let has_script_written = replies.events().any(|event| matches!(event, Event::ScriptWrote));
+        let has_effect = |bytes: &Bytes| {
+            Command::new(bytes.clone()).is_ok_and(|command| match command.kind {
+                Kind::Script => has_script_written,
+                kind => matches!(kind, Kind::Write | Kind::Grow | Kind::Blocking) && command.name != "xread",
+            })
+        };
+        let [multi, exec, refusal] = ["multi", "exec", "hc.refuse"].map(|name| write::array(&[name.as_bytes()]));
+        let mut is_changed = false;
+        for &last in &replies.dropped {
+            let first = if all[last] == exec { all[..last].iter().rposition(|it| *it == multi) } else { None };
+            let commands = &mut all[first.unwrap_or(last)..=last];
+            if commands.iter().any(has_effect) {
+                commands.fill(refusal.clone().into());
+                is_changed = true;
+            }
+        }
+        self.bytes = all.concat();
+        is_changed
     }
 }
 
-/// The replies to a batch.
+/// The replies to a batch. One that did not fit is replaced by an error.
 #[derive(Debug)]
 pub(crate) struct Replies {
-    /// `None` for a reply that did not fit.
-    pub(crate) all: Vec<Option<Vec<u8>>>,
-    /// Encoded [events](crate::event::Event).
-    pub(crate) events: Vec<u8>,
+    /// All replies, and then a string with the encoded events.
+    pub(super) bytes: Vec<u8>,
+    /// Offset of each of these.
+    pub(super) starts: Vec<usize>,
+    /// Positions of the replies that did not fit, in ascending order.
+    pub(super) dropped: Vec<usize>,
 }
 
 impl Replies {
-    /// The reply at this position, or an error for the client of a write if it did not fit.
     pub(crate) fn get(&self, at: usize) -> &[u8] {
-        self.all[at].as_deref().unwrap_or(b"-ERR executed, but the reply is too long; request less at a time\r\n")
+        self.join(at..at + 1)
     }
 
-    pub(crate) fn last(&self) -> &[u8] {
-        self.get(self.all.len() - 1)
+    pub(crate) fn join(&self, positions: Range<usize>) -> &[u8] {
+        &self.bytes[self.starts[positions.start]..self.starts[positions.end]]
+    }
+
+    /// Length of a reply in bytes, unless it did not fit.
+    pub(crate) fn len_of(&self, at: usize) -> Option<usize> {
+        self.dropped.binary_search(&at).is_err().then(|| self.get(at).len())
+    }
+
+    pub(crate) fn events(&self) -> impl Iterator<Item = Event<'_>> {
+        Event::parse_all(self.encoded_events().unwrap_or_default())
+    }
+
+    pub(super) fn encoded_events(&self) -> Option<&[u8]> {
+        Some(read::string(&self.bytes[*self.starts.last()?..])?.0)
     }
 }

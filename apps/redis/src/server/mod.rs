@@ -4,6 +4,9 @@
 //! then. If the process dies, a new one loads the checkpoint and executes these writes again. The
 //! service notices only a delay, so its state and the session table still match the data. This needs no
 //! other node, and also works when all servers die at once.
+//!
+//! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are equal on
+//! all replicas, so they all undo it.
 
 mod batch;
 mod dump;
@@ -58,19 +61,28 @@ impl Server {
         self.in_flight.push_back(batch.finish());
     }
 
-    /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes.
+    /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A write
+    /// whose reply does not fit has no effect.
     ///
     /// # Errors
     /// The batch has ended the process twice, or no new process starts. The batch has no effect.
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
-        let replies = self.exchange(self.in_flight.len(), room).or_else(|error| {
-            tracing::warn!(%error, "the Redis server has ended; starting a new one from the checkpoint");
-            // A later batch may have been the cause, so this one runs alone.
-            self.exchange(1, room)
-        });
+        let replies = loop {
+            let replies = self.exchange(self.in_flight.len(), room).or_else(|error| {
+                tracing::warn!(%error, "the Redis server has ended; starting a new one from the checkpoint");
+                // A later batch may have been the cause, so this one runs alone.
+                self.exchange(1, room)
+            });
+            if !replies.as_ref().is_ok_and(|replies| self.in_flight[0].refuse_unanswered(replies)) {
+                break replies;
+            }
+            tracing::warn!(room, "the reply to a write is too long; undoing the write from the checkpoint");
+            (self.process, self.sent) = (None, 0);
+        };
         self.sent = self.sent.saturating_sub(1);
-        if let Some(batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
+        if let Some(mut batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
             self.written += batch.bytes.len() as u64;
+            batch.bytes.shrink_to_fit();
             self.journal.push(batch);
         }
         replies
@@ -95,9 +107,9 @@ impl Server {
     /// Begins to write the present data to a file. No batch may be in flight.
     pub(crate) fn save(&mut self, mut read: Batch) -> io::Result<Arc<Dump>> {
         let dump = Dump::new(self.installation.new_directory()?);
-        read.push(&[b"hc.save", dump.directory().as_os_str().as_encoded_bytes()]);
+        let at = read.push(&[b"hc.save", dump.directory().as_os_str().as_encoded_bytes()]);
         self.send(read);
-        match self.receive(0)?.last() {
+        match self.receive(0)?.get(at) {
             [b'-', why @ ..] => {
                 Err(io::Error::other(format!("Redis cannot fork: {}", why.trim_ascii().escape_ascii())))
             }

@@ -32,6 +32,7 @@ const CONFIGURATION: &str = "
     save \"\"
     loglevel warning
     maxclients 64
+    latency-tracking no
     enable-debug-command yes
     sanitize-dump-payload yes
     crash-memcheck-enabled no
@@ -134,6 +135,8 @@ pub(super) struct Process {
     _running: Running,
     reader: BufReader<UnixStream>,
     writer: BufWriter<UnixStream>,
+    /// Length of the last replies in bytes, as an estimate for the next.
+    last_len: usize,
 }
 
 impl Process {
@@ -159,7 +162,8 @@ impl Process {
         socket.set_write_timeout(Some(SILENCE_MAX))?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
         let pid = running.child.id();
-        let mut process = Self { _running: running, reader: BufReader::with_capacity(64 << 10, socket), writer };
+        let mut process =
+            Self { _running: running, reader: BufReader::with_capacity(64 << 10, socket), writer, last_len: 0 };
 
         let mut check = Batch::new(1_000_007, 0, false);
         let (time, info) = (check.push(&[b"time"]), check.push(&[b"info", b"server"]));
@@ -168,6 +172,9 @@ impl Process {
         let replies = process.receive(&check, usize::MAX)?;
         if replies.get(time) != write::array(&[b"1", b"7"]) {
             return Err(unfit("ignores the agreed time"));
+        }
+        if read::field(replies.get(info), "monotonic_clock").is_some_and(|clock| !clock.starts_with("POSIX")) {
+            tracing::warn!("the Redis server reads the clock of the processor, so endless scripts are not killed");
         }
         tracing::info!(pid, version = read::field(replies.get(info), "redis_version"), "started the Redis server");
         Ok(process)
@@ -184,19 +191,26 @@ impl Process {
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
         self.send(batches)?;
         self.writer.get_mut().write_all(b"CLIENT REPLY ON\r\n")?;
-        read::reply(&mut self.reader, SHORT).map(drop)
+        read::reply(&mut self.reader, &mut Vec::new(), SHORT).map(drop)
     }
 
     pub(super) fn receive(&mut self, batch: &Batch, mut room: usize) -> io::Result<Replies> {
-        let mut all = Vec::with_capacity(batch.len);
-        for _ in 1..batch.len {
-            let reply = read::reply(&mut self.reader, room.max(SHORT))?;
+        let mut bytes = Vec::with_capacity((self.last_len + self.last_len / 2).min(1 << 20));
+        let (mut starts, mut dropped) = (Vec::with_capacity(batch.len), Vec::new());
+        for at in 0..batch.len - 1 {
+            starts.push(bytes.len());
+            if !read::reply(&mut self.reader, &mut bytes, room.max(SHORT))? {
+                bytes.extend(write::error(write::TOO_LONG));
+                dropped.push(at);
+            }
             // Short replies are free. That of `HELLO` differs between replicas, and must decide nothing.
-            room -= reply.as_ref().map(Vec::len).filter(|len| *len > SHORT).unwrap_or(0);
-            all.push(reply);
+            room -= Some(bytes.len() - starts[at]).filter(|len| *len > SHORT).unwrap_or(0);
         }
-        let events = read::reply(&mut self.reader, usize::MAX)?.unwrap_or_default();
-        let (events, _) = read::string(&events).ok_or_else(|| io::Error::other("the replies are out of step"))?;
-        Ok(Replies { all, events: events.to_vec() })
+        starts.push(bytes.len());
+        read::reply(&mut self.reader, &mut bytes, usize::MAX)?;
+        self.last_len = bytes.len();
+        let replies = Replies { bytes, starts, dropped };
+        replies.encoded_events().ok_or_else(|| io::Error::other("the replies are out of step"))?;
+        Ok(replies)
     }
 }

@@ -115,7 +115,7 @@ impl StateMachine for Redis {
         } else {
             return reply.fail(MALFORMED);
         }
-        reply.write(&encode(&turn.finish()));
+        reply.write(&turn.finish());
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
@@ -125,7 +125,7 @@ impl StateMachine for Redis {
         };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {
-            Ok(replies) => reply.write(&encode(&plan.answer_reads(context.index(), &replies, room))),
+            Ok(replies) => plan.answer_reads(context.index(), &replies, room, reply),
             Err(error) => reply.fail(&format!("the Redis server ended twice during this read: {error}")),
         }
     }

@@ -2,8 +2,11 @@
 
 use std::ops::Range;
 
-use crate::request::{BURST_MAX, Job, Notice, Part, Response, Route};
-use crate::resp::{Blob, write};
+use hovercraft_core::service::Reply;
+
+use crate::notice::{MAGIC, Notice};
+use crate::request::{BURST_MAX, Job, OVERHEAD_MAX, Part, Route};
+use crate::resp::write;
 use crate::server::{Batch, Replies};
 use crate::table::Kind;
 
@@ -40,40 +43,38 @@ impl Plan {
     }
 
     /// Answers as many reads as fit into `room` bytes.
-    pub(super) fn answer_reads(self, index: u64, replies: &Replies, room: usize) -> Response {
-        let (mut notices, mut used) = (Vec::new(), 0);
+    pub(super) fn answer_reads(self, index: u64, replies: &Replies, room: usize, reply: &mut Reply) {
+        reply.write(MAGIC);
+        let mut emit = |notice: Notice, payload: &[u8]| notice.emit(payload, |bytes| reply.write(bytes));
+        let mut used = 0;
+        let mut take = |len: usize| {
+            let fits = used == 0 || used + len <= room.min(BURST_MAX);
+            used += if fits { len } else { 0 };
+            fits
+        };
         for Span { connection, replies: positions, is_watch, may_reroute } in self.0 {
-            let fits = |used: usize, len: usize| used == 0 || used + len <= room.min(BURST_MAX);
-            let (mut output, mut answered) = (Vec::new(), 0);
-            if !is_watch {
-                for reply in &replies.all[positions] {
-                    match reply {
-                        Some(reply) if reply.len() > BURST_MAX && may_reroute && answered == 0 => {
-                            notices.push(Notice::Long(connection));
-                            break;
-                        }
-                        Some(reply) if fits(used + output.len(), reply.len()) => output.extend_from_slice(reply),
-                        None if used + output.len() == 0 => {
-                            output = write::error(format!(
-                                "ERR the reply is longer than {room} bytes; request less at a time"
-                            ));
-                        }
-                        _ => break,
-                    }
-                    answered += 1;
+            let (first, done) = (positions.start, |answered| Notice::Done { connection, answered });
+            match positions.clone().next().map_or(Some(0), |first| replies.len_of(first)) {
+                _ if is_watch && take(positions.len()) => {
+                    let exist = positions.map(|at| replies.get(at) == b":1\r\n").collect();
+                    emit(Notice::Watching(connection, index, exist), b"");
+                    emit(done(1), write::OK);
                 }
-            } else if fits(used, positions.len()) {
-                used += positions.len();
-                notices.push(Notice::Watching(
-                    connection,
-                    index,
-                    positions.map(|at| replies.get(at) == b":1\r\n").collect(),
-                ));
-                (output, answered) = (write::OK.to_vec(), 1);
+                _ if is_watch => emit(done(0), b""),
+                Some(len) if len > BURST_MAX && may_reroute => {
+                    emit(Notice::Long(connection), b"");
+                    emit(done(0), b"");
+                }
+                // Behind other replies, this one may only have lacked room.
+                None if replies.join(0..first).len() <= OVERHEAD_MAX && take(room) => {
+                    let error = format!("ERR the reply is longer than {room} bytes; request less at a time");
+                    emit(done(1), &write::error(error));
+                }
+                _ => {
+                    let answered = positions.take_while(|at| replies.len_of(*at).is_some_and(&mut take)).count();
+                    emit(done(answered), replies.join(first..first + answered));
+                }
             }
-            used += output.len();
-            notices.push(Notice::Done { connection, answered, output: Blob(output) });
         }
-        Response { notices, ..Response::default() }
     }
 }

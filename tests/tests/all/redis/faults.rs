@@ -35,8 +35,10 @@ fn histories_under_chaos_are_linearizable_and_have_no_errors() {
         })
     });
     let go_on = || {
-        let goal = answered.load(Ordering::Relaxed) + 200;
-        until("the clients get answers", || answered.load(Ordering::Relaxed) >= goal);
+        for _ in 0..10 {
+            let goal = answered.load(Ordering::Relaxed) + 20;
+            until("the clients get answers", || answered.load(Ordering::Relaxed) >= goal);
+        }
     };
     go_on();
     cluster.up.ids().into_iter().for_each(|id| kill_server(cluster.up.pid(id)));

@@ -16,8 +16,8 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Returns `None` if Redis is not installed.
     pub(super) fn start(options: &[&str]) -> Option<Self> {
-        if Command::new("redis-server").arg("--version").output().is_err() {
-            eprintln!("SKIPPED: redis-server is not installed");
+        if ["redis-server", "valkey-server"].iter().all(|name| Command::new(name).arg("--version").output().is_err()) {
+            eprintln!("SKIPPED: neither redis-server nor valkey-server is installed");
             return None;
         }
         Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })

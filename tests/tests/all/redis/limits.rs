@@ -2,7 +2,7 @@
 
 use system_tests::until;
 
-use super::harness::{CLOSED, Cluster, connect};
+use super::harness::{CLOSED, Cluster, connect, kill_server};
 
 #[test]
 fn bad_input_gets_the_answers_of_redis() {
@@ -52,12 +52,49 @@ fn limits_refuse_a_write_before_it_is_executed() {
 }
 
 #[test]
+fn a_script_or_transaction_whose_reply_is_too_long_has_no_effect() {
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let mut client = cluster.connect();
+    client.expect("SETRANGE long 34000000 x", "34000001");
+    let server = client.info("process_id");
+    client.expect(r#"EVAL "return redis.call('get', 'long')" 0"#, "ERR not executed");
+    assert_eq!(client.info("process_id"), server, "a script that only reads needs no undo");
+    client.expect("MULTI\nINCR count\nGET long\nSELECT 1\nEXEC", "ERR not executed");
+    let script = client.call(r#"SCRIPT LOAD "return redis.call('getdel', 'long')""#);
+    client.send(&format!("INCR count\nEVALSHA {script} 0\nINCR count"));
+    let replies = [(); 3].map(|()| client.read());
+    assert!(replies[0] == "1" && replies[1].starts_with("ERR not executed") && replies[2] == "2", "{replies:?}");
+    kill_server(cluster.up.pid(1));
+    client.expect("MULTI\nSTRLEN long\nGET count\nEXEC", "[34000001 2]");
+}
+
+#[test]
+fn too_many_messages_close_their_subscribers_and_no_other_client() {
+    let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let [mut client, mut waiter, mut listener] = [(); 3].map(|()| cluster.connect());
+    listener.expect("SUBSCRIBE news", "[subscribe");
+    waiter.send("BLPOP jobs 0");
+    until("the client waits", || client.info("blocked_clients") == 1);
+    let script = "redis.call('publish', 'news', redis.call('get', 'long')) return redis.call('rpush', 'jobs', 'a')";
+    client.expect(&format!("SETRANGE long {} x\nEVAL \"{script}\" 0", 24 << 20), "1");
+    assert!(waiter.read() == "[jobs a]" && listener.read() == CLOSED);
+    assert_eq!(client.info("evicted_clients"), 1);
+}
+
+#[test]
 fn a_slow_reader_is_not_read_until_it_takes_its_replies() {
     let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
     let [mut slow, mut other] = [(); 2].map(|()| cluster.connect());
     slow.expect("SETRANGE long 499999 x", "500000");
     slow.send(&("GET long\n".repeat(110) + "SET done 1"));
-    until("the replies pile up", || other.info("mem_clients_normal") >= 32 << 20);
+    // Each wait is short, so that it ends in time on a starved machine too.
+    for megabytes in 1..=32 {
+        until("the replies pile up", || {
+            let list = other.call("CLIENT LIST");
+            list.split(' ')
+                .any(|field| field.strip_prefix("omem=").and_then(|it| it.parse().ok()) >= Some(megabytes * 1_000_000))
+        });
+    }
     (0..110).for_each(|_| other.expect("GET done", "nil"));
     (0..110).for_each(|_| assert_eq!(slow.read().len(), 500_000));
     assert_eq!(slow.read(), "OK");

@@ -2,7 +2,8 @@
 //! waiting. The service runs them again whenever one of their keys changes.
 
 use super::Turn;
-use crate::request::{LEN_MAX, Mode, Notice};
+use crate::notice::Notice;
+use crate::request::{LEN_MAX, Mode};
 use crate::resp::{Command, read, write};
 use crate::service::waiters::{BYTES_MAX, Owner, Waiter};
 
@@ -23,7 +24,7 @@ impl Turn<'_> {
         if !timeout.is_zero() {
             self.set_timer(id, timeout);
         }
-        self.post(owner.0, Notice::Blocked(owner.1));
+        self.post(owner.0, &Notice::Blocked(owner.1), b"");
         None
     }
 
@@ -86,7 +87,7 @@ impl Turn<'_> {
         if let Some(waiter) = self.state.waiters.remove(id) {
             let reply = reply.unwrap_or_else(|| write::null_array(waiter.mode.resp3));
             self.spend(&reply);
-            self.post_done(waiter.owner, 1, reply);
+            self.post_done(waiter.owner, 1, &reply);
         }
     }
 }

@@ -3,7 +3,8 @@
 use std::ops::RangeInclusive;
 
 use super::Turn;
-use crate::request::{Job, LEN_MAX, Mode, Notice, Part, Watched};
+use crate::notice::Notice;
+use crate::request::{Job, LEN_MAX, Mode, Part, Watched};
 use crate::resp::{Command, write};
 use crate::service::plan::Plan;
 use crate::service::reply_size;
@@ -18,7 +19,7 @@ impl Turn<'_> {
         let step_max = if self.state.may_overflow(parts) { 0 } else { usize::MAX };
         while let Some(first) = parts.first() {
             if self.is_full() && !first.job.commands().is_empty() {
-                self.done(first.connection, 0, Vec::new());
+                self.done(first.connection, 0, b"");
                 parts = &parts[1..];
                 continue;
             }
@@ -49,7 +50,7 @@ impl Turn<'_> {
             (&Job::Unblock { connection, with_error }, _) => self.unblock((owner.0, connection), with_error),
             (Job::Leave, _) => {
                 self.leave(owner..=owner);
-                return self.post_done(owner, 1, b"+RESET\r\n".into());
+                return self.post_done(owner, 1, b"+RESET\r\n");
             }
             (_, [command]) if command.kind == Kind::Subscription => return self.subscribe(owner, mode, command),
             (_, [command]) if command.kind == Kind::Setting => self.configure(command),
@@ -60,7 +61,7 @@ impl Turn<'_> {
             (_, commands) => return self.execute_commands(connection, mode, commands, step_max),
         };
         self.spend(&output);
-        self.done(connection, 1, output);
+        self.done(connection, 1, &output);
     }
 
     fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], step_max: usize) {
@@ -69,15 +70,18 @@ impl Turn<'_> {
             let plain =
                 commands.iter().take(step_max).take_while(|command| self.state.is_plain_command(command)).count();
             let (now, later) = commands.split_at(plain.max(1));
+            self.load_scripts(now);
             output.extend(self.refuse_long_reply(mode, first).unwrap_or_else(|| {
                 let (positions, replies) = self.run(|batch| batch.commands(mode, now));
-                self.collect(&replies, positions)
+                let output = replies.join(positions);
+                self.spend(output);
+                output.to_vec()
             }));
             self.track_scripts(now);
             self.wake();
             commands = later;
         }
-        self.done(connection, all.len() - commands.len(), output);
+        self.done(connection, all.len() - commands.len(), &output);
     }
 
     /// Returns an error for the client if the reply to the command would not fit.
@@ -89,8 +93,7 @@ impl Turn<'_> {
         let (positions, replies) = self.run(|batch| batch.commands(mode, &probes));
         // The command gets the seed of its probes.
         self.batches -= 1;
-        let fits =
-            replies.all[positions].iter().all(|reply| reply.as_ref().is_some_and(|reply| reply.len() <= LEN_MAX));
+        let fits = positions.into_iter().all(|at| replies.len_of(at).is_some_and(|len| len <= LEN_MAX));
         (!fits).then(|| {
             write::error(format!(
                 "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less at a time"
@@ -108,21 +111,32 @@ impl Turn<'_> {
         if let Some(error) = commands.iter().find_map(|command| self.refuse_long_reply(mode, command)) {
             return error;
         }
+        self.load_scripts(commands);
         let (at, replies) = self.run(|batch| batch.transaction(mode, commands));
-        self.track_scripts(commands);
+        if replies.get(at).starts_with(b"*") {
+            self.track_scripts(commands);
+        }
         replies.get(at).to_vec()
     }
 
-    /// Repeats the effect of executed commands on the script cache. Their own replies do not show it:
-    /// a script that fails may or may not have been cached.
-    fn track_scripts(&mut self, commands: &[Command]) {
+    /// Adds new scripts to the cache before they run. Newer servers would evict those that `EVAL` adds,
+    /// in an order that no snapshot contains.
+    fn load_scripts(&mut self, commands: &[Command]) {
         for command in commands {
-            if let Some(script) = self.state.new_script(command) {
-                if self.ask(0, &[b"script", b"load", script]).starts_with(b"$") {
-                    self.state.scripts.insert(script.into());
-                }
-            } else if command.name == "script|flush" && self.repeat(command) == write::OK {
+            if let Some(script) = self.state.new_script(command)
+                && self.ask(0, &[b"script", b"load", script]).starts_with(b"$")
+            {
+                self.state.scripts.insert(script.into());
+            }
+        }
+    }
+
+    /// Repeats an executed `SCRIPT FLUSH`, and loads the scripts that came behind it.
+    fn track_scripts(&mut self, commands: &[Command]) {
+        for (at, command) in commands.iter().enumerate().rev() {
+            if command.name == "script|flush" && self.repeat(command) == write::OK {
                 self.state.scripts.clear();
+                return self.load_scripts(&commands[at..]);
             }
         }
     }
@@ -150,8 +164,8 @@ impl Turn<'_> {
         let output = self.state.subscriptions.execute(owner, command, mode.resp3, &mut batch);
         self.send(batch);
         self.receive();
-        self.post(owner.0, Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)));
-        self.post_done(owner, 1, output);
+        self.post(owner.0, &Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)), b"");
+        self.post_done(owner, 1, &output);
     }
 
     /// Ends the waits and subscriptions of connections.

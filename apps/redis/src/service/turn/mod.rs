@@ -4,18 +4,18 @@ mod blocking;
 mod jobs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 use std::time::Duration;
 
-use hovercraft_core::service::{ClientId, Context, QueryContext, encode};
+use hovercraft_core::service::{ClientId, Context, QueryContext};
 
 use super::expiries::{self, Key};
 use super::plan::Plan;
 use super::state::State;
 use super::waiters::Owner;
-use crate::event::Event;
-use crate::request::{FIRST, LAST, LEN_MAX, Notice, Response};
-use crate::resp::{Blob, read};
+use crate::event::{Event, PUBLISHED_MAX};
+use crate::notice::{FIRST, LAST, MAGIC, Notice};
+use crate::request::LEN_MAX;
+use crate::resp::read;
 use crate::server::{Batch, Replies, Server};
 
 /// Maximum length of a message to a front end in bytes. It fits the smallest `reply_max`.
@@ -30,8 +30,13 @@ pub(super) struct Turn<'a> {
     server: &'a mut Server,
     state: &'a mut State,
     context: Context<'a>,
-    response: Response,
-    messages: BTreeMap<ClientId, Vec<Notice>>,
+    /// Encoded notices.
+    response: Vec<u8>,
+    messages: BTreeMap<ClientId, Vec<u8>>,
+    /// Bytes that were published to each front end.
+    published: BTreeMap<ClientId, usize>,
+    /// Subscribers that have missed a message.
+    missed: BTreeSet<Owner>,
     /// Bytes of output that still fit into the reply. Further output goes into messages.
     pub(super) reply_room: usize,
     /// Bytes of output that this turn may still produce.
@@ -47,13 +52,17 @@ pub(super) struct Turn<'a> {
 impl<'a> Turn<'a> {
     pub(super) fn new(server: &'a mut Server, state: &'a mut State, context: Context<'a>) -> Self {
         state.micros = micros(&context);
-        let (response, messages, ready, expiring) = Default::default();
+        let mut response = Vec::with_capacity(1000);
+        response.extend_from_slice(MAGIC);
+        let (published, missed, messages, ready, expiring) = Default::default();
         Self {
             server,
             state,
             context,
             response,
             messages,
+            published,
+            missed,
             reply_room: 0,
             room: 2 * LEN_MAX,
             batches: 0,
@@ -66,7 +75,8 @@ impl<'a> Turn<'a> {
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
         for span in &plan.0 {
-            let output = self.collect(&replies, span.replies.clone());
+            let output = replies.join(span.replies.clone());
+            self.spend(output);
             self.done(span.connection, span.replies.len(), output);
         }
     }
@@ -78,10 +88,9 @@ impl<'a> Turn<'a> {
     }
 
     /// Sends the messages, and returns the reply.
-    pub(super) fn finish(mut self) -> Response {
+    pub(super) fn finish(mut self) -> Vec<u8> {
         self.track_expiries();
-        for (client, notices) in &self.messages {
-            let bytes = encode(notices);
+        for (client, bytes) in &self.messages {
             let last = (bytes.len() - 1) / MESSAGE_LEN_MAX;
             for (at, piece) in bytes.chunks(MESSAGE_LEN_MAX).enumerate() {
                 let flags = if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 };
@@ -127,7 +136,7 @@ impl<'a> Turn<'a> {
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.room);
         let replies = replies.unwrap_or_else(|error| panic!("the Redis server ended twice during this entry: {error}"));
-        Event::parse_all(&replies.events).for_each(|event| self.handle(event));
+        replies.events().for_each(|event| self.handle(event));
         replies
     }
 
@@ -189,41 +198,46 @@ impl<'a> Turn<'a> {
             }
             Event::Published { topic, name, message } => {
                 for owners in state.subscriptions.subscribers(topic, name).chunk_by(|one, other| one.0 == other.0) {
-                    self.post(
-                        owners[0].0,
-                        Notice::Published(owners.iter().map(|owner| owner.1).collect(), message.into()),
-                    );
+                    self.publish(owners, message);
                 }
             }
-            Event::Digest(digest) => self.response.digest = digest.into(),
+            Event::ScriptWrote => {}
+            Event::Digest(digest) => Notice::Digest.emit(digest, |bytes| self.response.extend_from_slice(bytes)),
         }
     }
 
-    /// Joins replies to the output for a connection.
-    fn collect(&mut self, replies: &Replies, positions: Range<usize>) -> Vec<u8> {
-        let mut output = Vec::new();
-        positions.for_each(|at| output.extend_from_slice(replies.get(at)));
-        self.spend(&output);
-        output
+    /// Sends a message to subscribers at one front end.
+    fn publish(&mut self, owners: &[Owner], message: &[u8]) {
+        let published = self.published.entry(owners[0].0).or_default();
+        *published += message.len() + 4 * owners.len();
+        if !message.is_empty() && *published <= PUBLISHED_MAX {
+            return self.post(owners[0].0, &Notice::Published(owners.iter().map(|owner| owner.1).collect()), message);
+        }
+        for &(client, connection) in owners {
+            if self.missed.insert((client, connection)) {
+                self.post(client, &Notice::Missed(connection), b"");
+            }
+        }
     }
 
     fn spend(&mut self, output: &[u8]) {
         self.room = self.room.saturating_sub(output.len());
     }
 
-    fn done(&mut self, connection: u64, answered: usize, output: Vec<u8>) {
+    fn done(&mut self, connection: u64, answered: usize, output: &[u8]) {
         let Some(left) = self.reply_room.checked_sub(output.len()) else {
             return self.post_done((self.client(), connection), answered, output);
         };
         self.reply_room = left;
-        self.response.notices.push(Notice::Done { connection, answered, output: Blob(output) });
+        Notice::Done { connection, answered }.emit(output, |bytes| self.response.extend_from_slice(bytes));
     }
 
-    fn post_done(&mut self, (client, connection): Owner, answered: usize, output: Vec<u8>) {
-        self.post(client, Notice::Done { connection, answered, output: Blob(output) });
+    fn post_done(&mut self, (client, connection): Owner, answered: usize, output: &[u8]) {
+        self.post(client, &Notice::Done { connection, answered }, output);
     }
 
-    fn post(&mut self, client: ClientId, notice: Notice) {
-        self.messages.entry(client).or_default().push(notice);
+    fn post(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
+        let notices = self.messages.entry(client).or_default();
+        notice.emit(payload, |bytes| notices.extend_from_slice(bytes));
     }
 }

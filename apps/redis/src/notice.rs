@@ -1,0 +1,53 @@
+//! The notices with which the service answers a front end.
+//!
+//! A reply or a run of messages is a sequence of notices. Each is followed by its payload, which is
+//! passed on without being decoded.
+
+use serde::{Deserialize, Serialize};
+
+/// First bytes of every reply, which tell it from that of another service.
+pub(crate) const MAGIC: &[u8] = b"RN";
+
+/// The notices of an entry are cut into messages. The first byte of each has these flags.
+pub(crate) const FIRST: u8 = 1;
+pub(crate) const LAST: u8 = 2;
+
+/// News for connections, which are named first.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) enum Notice {
+    /// The payload answers the first `answered` commands. Further ones had no effect, and are sent again.
+    Done { connection: u64, answered: usize },
+    /// The command waits. This notice is always a message, so `Done` cannot overtake it.
+    Blocked(u64),
+    /// The reply to the first read needs a [`Route`](crate::request::Route).
+    Long(u64),
+    /// The log index of `WATCH`, and whether each of its keys exists.
+    Watching(u64, u64, Vec<bool>),
+    /// Number of subscriptions of each kind.
+    Subscribed(u64, [usize; 3]),
+    /// The payload is a published message, as a RESP array.
+    Published(Vec<u64>),
+    /// The subscriber has missed a message, because one entry has published too much.
+    Missed(u64),
+    /// The payload is the digest of a written value. It is here because replicas compare their replies.
+    Digest,
+}
+
+impl Notice {
+    pub(crate) fn emit(&self, payload: &[u8], mut to: impl FnMut(&[u8])) {
+        let head = (self, payload.len());
+        match postcard::to_slice(&head, &mut [0; 32]) {
+            Ok(short) => to(short),
+            Err(_) => to(&hovercraft_core::service::encode(&head)),
+        }
+        to(payload);
+    }
+
+    pub(crate) fn parse_all(mut from: &[u8]) -> impl Iterator<Item = (Self, &[u8])> {
+        std::iter::from_fn(move || {
+            let (notice, len): (Self, usize);
+            ((notice, len), from) = postcard::take_from_bytes(from).ok()?;
+            Some((notice, from.split_off(..len)?))
+        })
+    }
+}
