@@ -175,8 +175,9 @@ pub(crate) fn publish(topic: u8, channel: &[u8], payload: &[u8]) -> i64 {
 }
 
 fn record_message(topic: u8, name: &[u8], strings: &[&[u8]]) {
-    PUBLISHED.set(PUBLISHED.get() + strings.iter().map(|string| string.len()).sum::<usize>());
-    if PUBLISHED.get() <= PUBLISHED_MAX {
+    let published = PUBLISHED.get() + strings.iter().map(|string| string.len()).sum::<usize>();
+    if published <= PUBLISHED_MAX {
+        PUBLISHED.set(published);
         record(Event::Published { topic, name, message: &write::array(strings) });
     } else if MISSED.with_borrow_mut(|missed| missed.insert((topic, name.to_vec()))) {
         record(Event::Published { topic, name, message: b"" });

@@ -50,6 +50,9 @@ pub(crate) struct Part {
     pub(crate) connection: u64,
     pub(crate) mode: Mode,
     pub(crate) job: Job,
+    /// Bytes of the last replies to this connection, as an estimate. It stays in the front end.
+    #[serde(skip)]
+    pub(crate) output_len: usize,
 }
 
 /// State of a connection on which its replies depend.

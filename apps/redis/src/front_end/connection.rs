@@ -68,6 +68,8 @@ pub(super) struct Connection {
     pub(super) queued: usize,
     /// Number of commands that the next part may have.
     pub(super) window: usize,
+    /// Bytes of the replies to the last part.
+    pub(super) output_len: usize,
     pub(super) phase: Phase,
     /// Whether the connection ends when its output is sent.
     pub(super) is_closing: bool,
@@ -96,6 +98,7 @@ impl Connection {
             queue: VecDeque::new(),
             queued: 0,
             window: WINDOW_START,
+            output_len: 0,
             phase: Phase::Idle,
             is_closing: false,
             is_ready: false,

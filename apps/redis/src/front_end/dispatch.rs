@@ -72,7 +72,12 @@ impl FrontEnd {
                 self.scripts.begin(connection.id, &job, self.now);
                 connection.phase = Phase::InFlight;
                 let link = connection.user.expect("a connection needs `AUTH` before it sends anything");
-                self.links[link].queue(Part { connection: connection.id, mode: connection.mode, job });
+                self.links[link].queue(Part {
+                    connection: connection.id,
+                    mode: connection.mode,
+                    job,
+                    output_len: connection.output_len,
+                });
             }
             Ok(Step::Reply(reply)) => connection.answer(1, &reply),
             Ok(Step::Nothing) => {}

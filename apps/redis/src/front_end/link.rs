@@ -1,6 +1,6 @@
 //! A session with the cluster, which all connections of one user share.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use r2p2_seal::{Secret, is_equal};
 
 use super::group_commit::{GroupCommit, Hold, Load};
 use crate::notice::{FIRST, LAST};
-use crate::request::{Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(20);
@@ -46,6 +46,8 @@ pub(super) struct Sent {
     /// The connections, each with the number of replies that it expects.
     pub(super) parts: Vec<(u64, usize)>,
     load: Load,
+    /// Estimated bytes of the replies.
+    output_len: usize,
     /// A long write, and the offset of its next piece.
     upload: Option<(Bytes, usize)>,
 }
@@ -106,13 +108,19 @@ impl Link {
 
     /// Tells the service that a connection has ended.
     pub(super) fn leave(&mut self, connection: u64) {
-        self.queue(Part { connection, mode: Mode::default(), job: Job::Leave });
+        self.queue(Part { connection, mode: Mode::default(), job: Job::Leave, output_len: 0 });
     }
 
     /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
         let at = self.waiting.iter().position(|part| part.connection == connection);
         at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.waiting -= load(part)).is_some()
+    }
+
+    /// The connections whose part cannot have caused a message: it is a read, or has not been sent.
+    pub(super) fn without_messages(&self) -> BTreeSet<u64> {
+        let reads = self.in_flight.values().filter(|sent| !sent.is_write).flat_map(|sent| &sent.parts);
+        reads.map(|(id, _)| *id).chain(self.waiting.iter().map(|part| part.connection)).collect()
     }
 
     /// Sends the waiting parts that the cluster can answer in time, the oldest first.
@@ -137,12 +145,14 @@ impl Link {
             let (is_write, load) = (part.writes(), load(&part));
             let (parts, sent) = &mut open[usize::from(!is_write)];
             if sent.load.bytes + load.bytes > shared_len_max
+                || sent.output_len + part.output_len > BURST_MAX
                 || parts.len() == if is_write { PARTS_MAX } else { read_parts_max }
             {
                 self.submit(std::mem::take(parts), std::mem::take(sent))?;
             }
             sent.is_write = is_write;
             sent.load += load;
+            sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
             parts.push(part);
             self.group.sent(load, now);

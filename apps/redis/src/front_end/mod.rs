@@ -223,7 +223,7 @@ impl FrontEnd {
         if self.now >= self.next_probe {
             self.next_probe = Instant::FAR_FUTURE;
             let job = Job::Commands(vec![Command::of(&[b"info", b"server", b"memory"])]);
-            self.links[0].queue(Part { connection: PROBE, mode: Mode::default(), job });
+            self.links[0].queue(Part { connection: PROBE, mode: Mode::default(), job, output_len: 0 });
         }
         while self.may_accept && self.version.is_some() {
             self.accept();

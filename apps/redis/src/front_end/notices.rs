@@ -10,7 +10,7 @@ use super::link::Sent;
 use super::session::database;
 use super::{FrontEnd, PROBE, PROBE_EVERY};
 use crate::notice::{MAGIC, Notice};
-use crate::request::{Route, Watched};
+use crate::request::{BURST_MAX, Route, Watched};
 use crate::resp::{read, write};
 use crate::table::Kind;
 
@@ -43,6 +43,8 @@ impl FrontEnd {
             },
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
+            // A long pause of the service ends the session. The next one repeats these reads.
+            Outcome::Expired if !sent.is_write => return sent.parts.iter().for_each(|(id, _)| self.done(*id, 0, b"")),
             outcome if !sent.is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
                 "not executed: the cluster does not answer; check `hovercraft status`".into()
             }
@@ -56,7 +58,10 @@ impl FrontEnd {
     fn lose_messages(&mut self, link: usize) {
         tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
         self.links[link].pieces = None;
-        let waits = |it: &Connection| it.user == Some(link) && (it.phase != Phase::Idle || it.is_subscribed());
+        let unaffected = self.links[link].without_messages();
+        let waits = |it: &Connection| {
+            it.user == Some(link) && ((it.phase != Phase::Idle && !unaffected.contains(&it.id)) || it.is_subscribed())
+        };
         let ids: Vec<_> = self.connections.iter().filter(|it| waits(it)).map(|it| it.id).collect();
         ids.into_iter().for_each(|id| self.abandon(id));
     }
@@ -119,6 +124,8 @@ impl FrontEnd {
     /// Ends the part that a connection has in flight.
     pub(super) fn complete(&self, connection: &mut Connection, answered: usize, output: &[u8]) {
         connection.phase = Phase::Idle;
+        // A part that found no room gets a request of its own.
+        connection.output_len = if answered == 0 { BURST_MAX } else { output.len() };
         let Some(Input::Command(first)) = connection.queue.front() else { return };
         match first.name {
             _ if answered == 0 || connection.is_closing => return,

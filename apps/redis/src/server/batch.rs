@@ -10,6 +10,9 @@ use crate::request::Mode;
 use crate::resp::{Command, Parser, read, write};
 use crate::table::Kind;
 
+/// Bytes of earlier replies above which a write that lacked room gets another attempt.
+const CROWDED: usize = 1 << 20;
+
 /// Commands with everything that their execution depends on. A batch begins and ends in database 0
 /// and RESP2, so a server can execute the writes again without the reads.
 #[derive(Debug)]
@@ -19,6 +22,8 @@ pub(crate) struct Batch {
     pub(super) micros: u64,
     /// Number of commands, which is also the position of the next reply.
     pub(crate) len: usize,
+    /// Position from which on commands are left for another entry.
+    pub(super) cut: usize,
     /// `None` if a transaction may have selected another database.
     db: Option<u8>,
     resp3: bool,
@@ -29,7 +34,7 @@ impl Batch {
     pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
         let mut bytes = Vec::with_capacity(4096);
         _ = write!(bytes, "hc.enter {micros} {seed} {}\r\n", u8::from(is_write));
-        Self { bytes, is_write, micros, len: 1, db: Some(0), resp3: false }
+        Self { bytes, is_write, micros, len: 1, cut: usize::MAX, db: Some(0), resp3: false }
     }
 
     /// Adds a command, and returns the position of its reply.
@@ -78,7 +83,8 @@ impl Batch {
         self
     }
 
-    /// Replaces each write or transaction whose reply did not fit by an error. Returns whether there was any.
+    /// Removes the first write or transaction whose reply did not fit, and all commands behind it. So no
+    /// batch is undone twice. Returns whether there was such a write.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;
@@ -93,17 +99,24 @@ impl Batch {
             })
         };
         let [multi, exec, refusal] = ["multi", "exec", "hc.refuse"].map(|name| write::array(&[name.as_bytes()]));
-        let mut is_changed = false;
-        for &last in &replies.dropped {
+        let with_transaction = |&last: &usize| {
             let first = if all[last] == exec { all[..last].iter().rposition(|it| *it == multi) } else { None };
-            let commands = &mut all[first.unwrap_or(last)..=last];
-            if commands.iter().any(has_effect) {
-                commands.fill(refusal.clone().into());
-                is_changed = true;
-            }
-        }
+            first.unwrap_or(last)..last + 1
+        };
+        let Some(unanswered) =
+            replies.dropped.iter().map(with_transaction).find(|it| all[it.clone()].iter().any(has_effect))
+        else {
+            return false;
+        };
+        self.cut = if replies.join(0..unanswered.start).len() > CROWDED { unanswered.start } else { unanswered.end };
+        // The batch still has to end in RESP2, and with `hc.leave`.
+        let resp2 = write::array(&[b"hello", b"2"]);
+        all[unanswered.start..self.len - 1]
+            .iter_mut()
+            .filter(|it| **it != resp2)
+            .for_each(|it| *it = refusal.clone().into());
         self.bytes = all.concat();
-        is_changed
+        true
     }
 }
 
@@ -116,9 +129,20 @@ pub(crate) struct Replies {
     pub(super) starts: Vec<usize>,
     /// Positions of the replies that did not fit, in ascending order.
     pub(super) dropped: Vec<usize>,
+    pub(super) cut: usize,
 }
 
 impl Replies {
+    /// Whether a write of the batch was undone.
+    pub(crate) fn is_cut(&self) -> bool {
+        self.cut != usize::MAX
+    }
+
+    /// Omits the commands that are left for another entry.
+    pub(crate) fn answered(&self, positions: Range<usize>) -> Range<usize> {
+        positions.start..self.cut.clamp(positions.start, positions.end)
+    }
+
     pub(crate) fn get(&self, at: usize) -> &[u8] {
         self.join(at..at + 1)
     }

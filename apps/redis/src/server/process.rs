@@ -209,7 +209,7 @@ impl Process {
         starts.push(bytes.len());
         read::reply(&mut self.reader, &mut bytes, usize::MAX)?;
         self.last_len = bytes.len();
-        let replies = Replies { bytes, starts, dropped };
+        let replies = Replies { bytes, starts, dropped, cut: batch.cut };
         replies.encoded_events().ok_or_else(|| io::Error::other("the replies are out of step"))?;
         Ok(replies)
     }

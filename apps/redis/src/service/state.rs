@@ -52,7 +52,10 @@ impl State {
     /// Whether the replies may be too long for one entry, even if each has only one value.
     pub(super) fn may_overflow(&self, parts: &[Part]) -> bool {
         let commands = parts.iter().flat_map(|part| part.job.commands());
-        commands.filter(|command| command.kind != Kind::Grow).count() * self.longest > LEN_MAX
+        let returns_values = |it: &&Command| {
+            it.kind != Kind::Grow || matches!(it.name, "lmove" | "rpoplpush" | "georadius" | "georadiusbymember")
+        };
+        commands.filter(returns_values).count() * self.longest > LEN_MAX
     }
 
     pub(super) fn note_lengths(&mut self, parts: &[Part]) {

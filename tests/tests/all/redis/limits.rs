@@ -110,6 +110,15 @@ fn pops_whose_replies_exceed_an_entry_lose_nothing() {
     assert!(client.call("GET a") == "x".repeat(LEN));
     client.expect(r#"EVAL "for n = 1, 16 do redis.call('rpush', 'jobs', redis.call('get', 'a')) end" 0"#, "nil");
     client.expect("MULTI\nLPOP jobs 16\nEXEC", "ERR not executed");
-    client.send(&"LPOP jobs\n".repeat(16));
+    let server = client.info("process_id");
+    client.send(&"LMOVE jobs taken LEFT LEFT\n".repeat(16));
     (0..16).for_each(|_| assert_eq!(client.read().len(), LEN));
+    assert_eq!(client.info("process_id"), server, "no write was undone");
+
+    // The last waiter is left for a later entry.
+    let mut waiters = [(); 5].map(|()| cluster.connect());
+    waiters.iter_mut().for_each(|waiter| waiter.send("BLMOVE jobs done LEFT LEFT 0"));
+    until("the clients wait", || client.info("blocked_clients") == 5);
+    client.expect("RENAME taken jobs", "OK");
+    waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().len(), LEN));
 }

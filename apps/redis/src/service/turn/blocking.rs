@@ -1,11 +1,18 @@
 //! Blocking commands. The server runs them in a transaction, where they return null instead of
 //! waiting. The service runs them again whenever one of their keys changes.
 
+use std::time::Duration;
+
 use super::Turn;
 use crate::notice::Notice;
-use crate::request::{LEN_MAX, Mode};
+use crate::request::Mode;
 use crate::resp::{Command, read, write};
 use crate::service::waiters::{BYTES_MAX, Owner, Waiter};
+
+/// Id of the timer that serves the waiters for which an entry had no room.
+const RESUME: u64 = u64::MAX;
+/// Its delay, in which front ends take the replies of that entry.
+const RESUME_AFTER: Duration = Duration::from_millis(50);
 
 impl Turn<'_> {
     /// Executes a blocking command. Returns its reply, unless it waits.
@@ -29,8 +36,6 @@ impl Turn<'_> {
     }
 
     fn attempt(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
-        // A waiter cannot be left for the next entry, so it always gets room.
-        self.room = self.room.max(LEN_MAX + LEN_MAX / 4);
         self.refuse_long_reply(mode, command).unwrap_or_else(|| {
             let (at, replies) = self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
             replies.get(at).strip_prefix(b"*1\r\n").unwrap_or(replies.get(at)).to_vec()
@@ -53,6 +58,10 @@ impl Turn<'_> {
         while let Some((db, key)) = self.ready.pop_front() {
             let (mut last, mut known_type) = (0, None);
             while let Some((id, waiter)) = self.state.waiters.next(db, &key, last) {
+                if self.is_full() {
+                    self.ready.clear();
+                    return self.set_timer(RESUME, RESUME_AFTER);
+                }
                 let waiter = waiter.clone();
                 last = id;
                 if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key])) == waiter.wanted_type() {
@@ -69,7 +78,12 @@ impl Turn<'_> {
     }
 
     pub(in crate::service) fn time_out(&mut self, id: u64) {
-        self.release(id, None);
+        if id == RESUME {
+            self.ready.extend(self.state.waiters.keys());
+            self.wake();
+        } else {
+            self.release(id, None);
+        }
     }
 
     /// Executes `CLIENT UNBLOCK`.

@@ -38,12 +38,12 @@ impl Turn<'_> {
     }
 
     /// Whether the next reply might not fit. The front end sends the remaining commands again.
-    fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.room < LEN_MAX + LEN_MAX / 2
     }
 
     /// `step_max` is the number of plain commands that may share a batch.
-    fn execute_part(&mut self, &Part { connection, mode, ref job }: &Part, step_max: usize) {
+    fn execute_part(&mut self, &Part { connection, mode, ref job, .. }: &Part, step_max: usize) {
         let owner = (self.client(), connection);
         let output = match (job, job.commands()) {
             (Job::Transaction(commands, watched), _) => self.transact(mode, commands, watched),
@@ -69,17 +69,19 @@ impl Turn<'_> {
         while let Some(first) = commands.first().filter(|_| !self.is_full()) {
             let plain =
                 commands.iter().take(step_max).take_while(|command| self.state.is_plain_command(command)).count();
-            let (now, later) = commands.split_at(plain.max(1));
+            let mut now = &commands[..plain.max(1)];
             self.load_scripts(now);
             output.extend(self.refuse_long_reply(mode, first).unwrap_or_else(|| {
                 let (positions, replies) = self.run(|batch| batch.commands(mode, now));
+                let positions = replies.answered(positions);
+                now = &now[..positions.len()];
                 let output = replies.join(positions);
                 self.spend(output);
                 output.to_vec()
             }));
             self.track_scripts(now);
             self.wake();
-            commands = later;
+            commands = &commands[now.len()..];
         }
         self.done(connection, all.len() - commands.len(), &output);
     }

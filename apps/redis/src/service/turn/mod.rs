@@ -75,9 +75,10 @@ impl<'a> Turn<'a> {
     pub(super) fn complete(&mut self, plan: &Plan) {
         let replies = self.receive();
         for span in &plan.0 {
-            let output = replies.join(span.replies.clone());
+            let positions = replies.answered(span.replies.clone());
+            let output = replies.join(positions.clone());
             self.spend(output);
-            self.done(span.connection, span.replies.len(), output);
+            self.done(span.connection, positions.len(), output);
         }
     }
 
@@ -136,6 +137,10 @@ impl<'a> Turn<'a> {
     fn receive(&mut self) -> Replies {
         let replies = self.server.receive(self.room);
         let replies = replies.unwrap_or_else(|error| panic!("the Redis server ended twice during this entry: {error}"));
+        if replies.is_cut() {
+            // One undo is enough for an entry.
+            self.room = 0;
+        }
         replies.events().for_each(|event| self.handle(event));
         replies
     }
@@ -209,8 +214,9 @@ impl<'a> Turn<'a> {
     /// Sends a message to subscribers at one front end.
     fn publish(&mut self, owners: &[Owner], message: &[u8]) {
         let published = self.published.entry(owners[0].0).or_default();
-        *published += message.len() + 4 * owners.len();
-        if !message.is_empty() && *published <= PUBLISHED_MAX {
+        let len = message.len() + 4 * owners.len();
+        if !message.is_empty() && *published + len <= PUBLISHED_MAX {
+            *published += len;
             return self.post(owners[0].0, &Notice::Published(owners.iter().map(|owner| owner.1).collect()), message);
         }
         for &(client, connection) in owners {
