@@ -27,6 +27,8 @@ pub enum Mutation {
     GatewayForgetsAdmitted,
     /// The gateway admits each packet of a message separately.
     GatewayTearsMessages,
+    /// Session updates need a credit.
+    GatewayRefusesUpdates,
     /// The gateway ignores changes of the group's members.
     GatewayKeepsNodes,
     /// The gateway accepts FEEDBACK from any address.

@@ -52,6 +52,8 @@ macro_rules! mutations {
                         | Self::OldCopyAccepted
                         | Self::StrangersNotAsked
                         | Self::HintsOfOld
+                        | Self::HintsBehindLog
+                        | Self::RepeatedUpdatesNotPassed
                         | Self::OwnRemovalTaken
                         | Self::AggregatorCountsLearners
                         | Self::AggregatorBelowFirst
@@ -195,6 +197,8 @@ mutations! {
         "A follower commits the entries that it and the leader hold, in groups of any size";
     HintsOfOld "hints-of-old" "§7.1"
         "A follower that is behind sends hints for requests that were ordered long ago";
+    HintsBehindLog "hints-behind-log" "§7.1"
+        "A follower that needs a snapshot sends hints for requests that have left the leader's log";
     AppendNotRepeated "append-not-repeated" "§5.4"
         "The leader does not retransmit entries that are not acknowledged";
     // The aggregator.
@@ -227,6 +231,7 @@ mutations! {
         "The gateway treats a retransmission of an admitted request as a new request";
     GatewayTearsMessages "gateway-tears-messages" "§9"
         "The gateway admits or refuses each packet of a message separately";
+    GatewayRefusesUpdates "gateway-refuses-updates" "§9" "A gateway without credits refuses keep-alives";
     GatewayKeepsNodes "gateway-keeps-nodes" "§9" "The gateway does not follow membership changes";
     // The router.
     RouterIgnoresBound "router-ignores-bound" "§9"
@@ -281,6 +286,8 @@ mutations! {
         "A session expires by the expiry time of the cluster, not by that of its client";
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
     UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
+    RepeatedUpdatesNotPassed "repeated-updates-not-passed" "§5.11"
+        "A follower passes on only those session updates that were sent to it alone";
     MessagesNotRepeated "messages-not-repeated" "§5.10"
         "The leader does not repeat unacknowledged messages to clients";
     TimeOfLeader "time-of-leader" "§3.6"
@@ -434,6 +441,7 @@ fn in_the_network(mutation: Mutation) -> Option<network_roles::mutation::Mutatio
         Mutation::GatewayKeepsCredit => There::GatewayKeepsCredit,
         Mutation::GatewayForgetsAdmitted => There::GatewayForgetsAdmitted,
         Mutation::GatewayTearsMessages => There::GatewayTearsMessages,
+        Mutation::GatewayRefusesUpdates => There::GatewayRefusesUpdates,
         Mutation::GatewayKeepsNodes => There::GatewayKeepsNodes,
         Mutation::GatewayBelievesStrangers => There::GatewayBelievesStrangers,
         Mutation::AggregatorCountsStrangers => There::AggregatorCountsStrangers,

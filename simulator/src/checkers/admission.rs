@@ -2,6 +2,7 @@
 //!
 //! - It never has more requests in flight than its limit.
 //! - It forwards every retransmission of an operation that it has admitted.
+//! - It forwards every session update.
 //! - It forwards all packets of a message or none.
 //! - It refuses requests only at its limit, and never ignores one.
 //!
@@ -94,7 +95,9 @@ impl Admission {
         };
         let kind_of = |packet: &Bytes| Packet::new_checked(&packet[..]).map(|packet| packet.kind()).ok();
         let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
-        if says(MessageType::Request) {
+        if matches!(operation, Operation::Session(_, 0)) && header.first && header.last {
+            if says(MessageType::Request) { Ok(()) } else { Err(Violation::RequestIgnored { operation }) }
+        } else if says(MessageType::Request) {
             self.passes(now, limit, rpc, operation)
         } else if says(MessageType::Drop) {
             self.refuses(now, operation, header.first && header.last)
@@ -220,7 +223,7 @@ mod tests {
     }
 
     fn request(seq: u64, len: usize) -> Vec<Bytes> {
-        let session = Some(Session { client: 7, seq, first_unacked: 0 });
+        let session = Some(Session { client: 7, seq: seq + 1, first_unacked: 0 });
         let extensions = Extensions { session, no_handshake: len > 1400, ..Extensions::default() };
         let rid = seq as u16;
         let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::{MemberId, Mode, StateMachine};
-use r2p2::client::{Kind, NotExecuted, Outcome};
+use r2p2::client::{Kind, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
@@ -166,13 +166,6 @@ impl<M: StateMachine> Drill<'_, M> {
                 None => return Err(format!("{} and got no answer within {ANSWERED_WITHIN:?}", what())),
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_)) => return Ok(()),
                 Some(Outcome::Expired) => {}
-                // Session updates of other clients hold credits. A checker asks whether all were taken.
-                Some(Outcome::NotExecuted(NotExecuted::Dropped))
-                    if self.options.gateway.is_some()
-                        && world.clients().any(|client| client.counters().session_updates > 0) =>
-                {
-                    return Ok(());
-                }
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }

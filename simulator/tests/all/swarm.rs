@@ -24,13 +24,13 @@ fn the_same_seed_gives_the_same_run() {
 /// bug. Bugs that could be reduced to a schedule also have a test of their own.
 #[test]
 fn kept_seeds_are_clean() {
-    for seed in KEPT {
+    for &seed in KEPT {
         let report = swarm::run(seed);
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
     }
 }
 
-const KEPT: [u64; 16] = [
+const KEPT: &[u64] = &[
     // A late copy of an Append caused the fetch of a body that had already left the log. A new
     // leader then ordered that request again.
     11087354963147021438,
@@ -63,4 +63,9 @@ const KEPT: [u64; 16] = [
     18442246088389002767,
     // The imposter named an incarnation that had become valid.
     18442243528641336913,
+    // Keep-alives that a deaf leader did not answer held the only credit of a gateway.
+    874926221200,
+    387674790145,
+    // Hints of a follower that needed a snapshot moved the leader's log beyond each snapshot.
+    713782715988,
 ];

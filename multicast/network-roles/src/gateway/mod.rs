@@ -18,6 +18,9 @@
 //! packets of a multi-packet message are all admitted or all refused, in whatever order they
 //! arrive.
 //!
+//! A session update needs no credit either. Otherwise overload would end the sessions of idle clients.
+//! The leader keeps one update for each session, and orders up to 256 in one entry.
+//!
 //! # Limit
 //! The limit is [`GatewayConfig::in_flight_max`]. With [`GatewayConfig::delay_target`] it is also
 //! the number of requests that the group can answer within that time, according to its latest rate
@@ -244,7 +247,10 @@ impl Gateway {
         };
         let operation = (header.extensions.key.map_or(0, |key| key.number), operation);
         let known = self.admitted.get(&operation).copied().filter(|_| !mutated!(GatewayForgetsAdmitted));
-        if let Some(Admitted { answered }) = known {
+        let is_update = matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
+        if is_update && !mutated!(GatewayRefusesUpdates) {
+            self.counters.packets_of_session_updates += 1;
+        } else if let Some(Admitted { answered }) = known {
             self.counters.packets_of_known_requests += 1;
             // The credit returned at its deadline, so the group may not know the operation yet and
             // will execute it now.

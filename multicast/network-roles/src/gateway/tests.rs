@@ -43,8 +43,9 @@ fn gateway() -> Gateway {
     Gateway::new(config(), 1)
 }
 
-fn session(client: u64, seq: u64) -> Option<Session> {
-    Some(Session { client, seq, first_unacked: 0 })
+/// Names an operation by its number, from 0. Seq 0 would be a session update.
+fn session(client: u64, number: u64) -> Option<Session> {
+    Some(Session { client, seq: number + 1, first_unacked: 0 })
 }
 
 fn request(rid: u16, session: Option<Session>, len: usize) -> Vec<Bytes> {
@@ -96,7 +97,7 @@ fn a_greedy_key_leaves_credits_for_others() {
     let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 80, ..GatewayConfig::default() }, 1);
     for (number, seqs, in_flight) in [(2, 0..1, 1), (3, 0..200, 70), (2, 1..5, 74)] {
         for seq in seqs {
-            let session = Some(Session { client: 1, seq, first_unacked: 0 });
+            let session = session(1, seq);
             let key = Some(r2p2::wire::ClientKey { number, rights: 0 });
             let extensions = Extensions { session, key, ..Extensions::default() };
             let head =

@@ -59,7 +59,10 @@ impl Node {
                 || head.body_len as usize == body.len() && self.identity_of(&head, &body) == head.identity;
             if is_genuine && head.session.is_some_and(|session| session.client != 0 && session.seq == 0) {
                 // A node that no longer leads must not pass the update on again.
-                self.take_session_update(now, Via::Group, head, body);
+                match self.leading {
+                    Some(_) => self.take_session_update(now, Via::Group, head, body),
+                    None => self.counters.session_updates_ignored_not_leader += 1,
+                }
                 continue;
             }
             if !is_genuine || !self.fetcher.done(&head.identity) {

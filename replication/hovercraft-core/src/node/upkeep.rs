@@ -6,7 +6,7 @@
 //!   The same entry has the updates of all sessions that have come in the meantime.
 //! - The leader repeats messages that clients have not acknowledged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -31,6 +31,10 @@ const COLLECT_FOR: Duration = Duration::from_millis(10);
 /// Maximum number of session updates that wait for an entry. Their clients repeat the others.
 const WAITING_MAX: usize = 65_536;
 
+/// Number of session updates after which a follower forgets those that it has seen. It then takes a
+/// retransmission for a first copy, and passes on the next one.
+const SEEN_MAX: usize = 4096;
+
 /// Difference between the agreed time of day and the median of the members' clocks that the leader
 /// corrects.
 const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
@@ -51,6 +55,8 @@ pub(super) struct Timekeeper {
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     agenda: Agenda,
+    /// As a follower: recent session updates, by session and rid.
+    seen: BTreeSet<(u64, u16)>,
 
     /// As the leader: the time of day at log time 0 that it has proposed last.
     proposed: Option<UnixTime>,
@@ -118,6 +124,14 @@ impl Timekeeper {
         (self.updates.len(), WAITING_MAX)
     }
 
+    /// Notes an update that a follower receives. Returns whether it has received this one before.
+    fn is_repeated(&mut self, update: &SessionUpdate) -> bool {
+        if self.seen.len() == SEEN_MAX {
+            self.seen.clear();
+        }
+        !self.seen.insert((update.client, update.rid))
+    }
+
     fn add(&mut self, now: Instant, update: SessionUpdate) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
             if !self.shares.admits(update.key, 1, WAITING_MAX) {
@@ -175,8 +189,8 @@ impl Node {
         }
     }
 
-    /// Takes an update of a session: a request with seq 0. A follower passes a copy for itself alone
-    /// to the leader, which may be deaf to clients.
+    /// Takes an update of a session: a request with seq 0. A follower passes a retransmission, or a
+    /// copy for itself alone, to the leader, which may be deaf to clients.
     pub(super) fn take_session_update(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
         let RequestHead { client: address, rid, key, session: Some(Session { client, .. }), .. } = head else { return };
         let Some((acknowledged, closes)) = parse_update(&body).filter(|_| client < NUMBER_MAX) else {
@@ -187,7 +201,9 @@ impl Node {
         if self.config.mode == Mode::Unreplicated {
             self.execute_upkeep(now, &Upkeep { clock: None, updates: vec![update] });
         } else if self.leading.is_none() {
-            match self.consensus.leader().filter(|_| via == Via::Unicast && !mutated!(UpdatesNotPassed)) {
+            let is_repeated = self.timekeeper.is_repeated(&update) && !mutated!(RepeatedUpdatesNotPassed);
+            let is_overdue = via == Via::Unicast || is_repeated;
+            match self.consensus.leader().filter(|_| is_overdue && !mutated!(UpdatesNotPassed)) {
                 Some(leader) => {
                     let bodies = Bodies { found: vec![Body { head, body }], missing: Vec::new() };
                     self.send(leader.node(), self.consensus.term(), &Message::Bodies(bodies));

@@ -117,3 +117,26 @@ pub(crate) fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
     s.converge();
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
 }
+
+/// §7.1 [its hints move the log on, so that each snapshot is too old]
+///
+/// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
+/// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again and
+///    again.
+#[test]
+pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+    });
+    let mut s = setup.registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let appends = s.lose("append").to(f);
+    s.client(0).begin_many(40, Add(1, 1));
+    s.client(0).end(40);
+    let ordered = s.counters(leader).requests_ordered;
+    s.stop(&appends);
+    s.converge();
+    s.run_for(Duration::from_millis(200));
+    assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
+}

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use network_roles::gateway::GatewayConfig;
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Registers, Scenario};
 
@@ -20,6 +22,40 @@ pub(crate) fn an_idle_session_survives_a_deaf_leader() {
     s.block(Party::Client(0), Party::Node(leader));
     s.run_for(EXPIRY * 2);
     assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
+}
+
+/// Two clients with open sessions of 200 ms, behind a gateway with one credit.
+fn behind_a_gateway() -> Scenario<Registers> {
+    let cluster = Scenario::cluster(3).clients(2).with(|config| {
+        config.gateway = Some(GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() });
+        (config.client.session_expiry, config.client.unicast_after) = (Some(EXPIRY / 10), AROUND_GATEWAY_AFTER);
+    });
+    let mut s = cluster.registers();
+    s.elect();
+    assert_eq!([0, 1].map(|client| s.client(client).value(Add(1, 1))), [1, 2]);
+    s
+}
+
+/// §5.11: the sessions would expire before their clients go around the gateway.
+#[test]
+pub(crate) fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
+    let mut s = behind_a_gateway();
+    let leader = s.elect();
+    s.lose("request").to(leader);
+    s.run_for(EXPIRY);
+    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(2));
+}
+
+/// §9 [under overload all idle sessions expire]
+#[test]
+pub(crate) fn idle_sessions_survive_a_gateway_without_credits() {
+    let mut s = behind_a_gateway();
+    s.run_for(Duration::from_millis(1));
+    s.lose("feedback");
+    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    s.run_for(EXPIRY / 4);
+    assert_eq!(s.gateway().map(|gateway| gateway.in_flight()), Some(1));
+    assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
 }
 
 #[test]

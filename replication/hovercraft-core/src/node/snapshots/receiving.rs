@@ -37,6 +37,10 @@ impl Node {
             self.report_installed();
             return;
         }
+        // The leader no longer recognises the requests of entries that this node has missed.
+        if !mutated!(HintsBehindLog) {
+            self.following.note_behind(now);
+        }
         // The next transfer waits until the last snapshot is installed. Otherwise the applier would
         // have to install one after the other and would never execute an entry. The leader repeats
         // this message.
