@@ -21,12 +21,14 @@ use r2p2::client::Outcome;
 
 use super::executed::{Action, Answer, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
+use super::operation::Operation;
 use super::plan::{ModelVerdict, Plan};
 use super::replay::replay;
 use crate::checkers::Violation;
 use crate::linearizability::BUDGET_DEFAULT;
 use crate::streams::stream;
-use crate::swarm::{Operation, Options, Verdict};
+use crate::swarm::options::Options;
+use crate::swarm::verdict::Verdict;
 
 /// Returns the mistake of the service that a log shows, if any.
 pub(crate) fn found_in_logs<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Option<Violation> {

@@ -54,6 +54,7 @@ pub(crate) mod executed;
 mod explain;
 pub(crate) mod judge;
 pub(crate) mod observed;
+pub(crate) mod operation;
 pub(crate) mod plan;
 mod random;
 mod replay;
@@ -75,12 +76,16 @@ pub use plan::SimulatedClient;
 pub use subject::Subject;
 pub use value::Value;
 
+use operation::Operation;
 use plan::{Generator, Invariant, ModelVerdict, Plan, Texts};
 
 use crate::history::History;
 use crate::linearizability::{self, Model, Verdict as Linearizability};
 use crate::recording::{Recording, RecordingConfig};
-use crate::swarm::{self, Case, Operation, Options, Report};
+use crate::swarm::case::Case;
+use crate::swarm::options::Options;
+use crate::swarm::phases::run_plan;
+use crate::swarm::verdict::Report;
 
 /// Tests a service in simulated clusters. `new` creates its initial state, which must be the same on
 /// every node.
@@ -275,7 +280,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         options: &Options,
         recording: Option<RecordingConfig>,
     ) -> (Report, Option<Recording>) {
-        swarm::run_plan(options, recording, &Arc::new(self.plan.clone()))
+        run_plan(options, recording, &Arc::new(self.plan.clone()))
     }
 }
 

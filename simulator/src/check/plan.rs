@@ -7,8 +7,9 @@ use hovercraft_core::{Class, StateMachine};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
+use super::operation::Operation;
 use super::value::Value;
-use crate::swarm::{Operation, Options};
+use crate::swarm::options::Options;
 
 /// A service under test, with its clients and checks.
 pub(crate) struct Plan<M> {

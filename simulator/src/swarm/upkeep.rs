@@ -6,8 +6,8 @@ use std::time::Duration;
 use hovercraft_core::StateMachine;
 
 use super::options::Options;
+use super::recovery::{HEAL_BOUND, LOOK_EVERY};
 use super::workload::Workload;
-use super::{HEAL_BOUND, LOOK_EVERY};
 use crate::World;
 use crate::check::observed::Observed;
 

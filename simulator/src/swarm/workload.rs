@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::{LogIndex, Mode, StateMachine};
+use hovercraft_core::{Mode, StateMachine};
 use r2p2::Instant;
 use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
@@ -17,6 +17,7 @@ use super::sessions::Sessions;
 use crate::World;
 use crate::check::executed::Logs;
 use crate::check::observed::Observed;
+use crate::check::operation::Operation;
 use crate::check::plan::{Generator, Plan, SimulatedClient, draw_kind, kind_of};
 use crate::streams::stream;
 
@@ -25,28 +26,6 @@ const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
 /// Mean time after which a client cancels an operation, if it does.
 const PATIENCE: Duration = Duration::from_millis(5);
-
-/// One operation of one client.
-#[derive(Clone, Debug)]
-pub(crate) struct Operation {
-    pub(crate) client: usize,
-    pub(crate) has_session: bool,
-    /// Whether the service considers the request a read.
-    pub(crate) is_read: bool,
-    pub(crate) request: Bytes,
-    pub(crate) call: Instant,
-    /// Time and outcome, if there is one. A cancelled operation has an unknown outcome.
-    pub(crate) end: Option<(Instant, Outcome)>,
-    /// Index of the entry that the answer named.
-    pub(crate) index: Option<LogIndex>,
-}
-
-impl Operation {
-    /// Returns whether the client was told that the operation has not been executed.
-    pub(crate) fn is_refused(&self) -> bool {
-        matches!(self.end, Some((_, Outcome::NotExecuted(_) | Outcome::TooLarge { .. })))
-    }
-}
 
 /// All clients of a run.
 pub(super) struct Workload<M> {

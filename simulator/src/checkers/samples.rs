@@ -1,0 +1,47 @@
+//! Nodes, memberships and entries for the tests of the checkers.
+
+use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::membership::{Member, MemberRole};
+use hovercraft_core::{Incarnation, MemberId, Membership, NodeId};
+use r2p2::Digest;
+use r2p2::wire::Session;
+
+pub(super) const N1: NodeId = NodeId(1);
+pub(super) const N2: NodeId = NodeId(2);
+pub(super) const M1: MemberId = first(1);
+pub(super) const M2: MemberId = first(2);
+pub(super) const M3: MemberId = first(3);
+pub(super) const M4: MemberId = first(4);
+pub(super) const M2_AGAIN: MemberId = MemberId::new(N2, Incarnation(2));
+
+const fn first(id: u16) -> MemberId {
+    MemberId::new(NodeId(id), Incarnation(1))
+}
+
+/// Returns a membership with the voters 1 to `voters`.
+pub(super) fn group(voters: u16) -> Membership {
+    Membership::of_voters((1..=voters).map(|id| (first(id), crate::world::addresses(id))))
+}
+
+/// Returns a membership with the voters 1 to `voters`, and one learner.
+pub(super) fn with_learner(voters: u16, learner: u16) -> Membership {
+    with(voters, learner, MemberRole::Learner { promote: true })
+}
+
+/// Returns a joint membership: nodes 1 to `voters` vote, and `joining` becomes a voter.
+pub(super) fn with_joining(voters: u16, joining: u16) -> Membership {
+    with(voters, joining, MemberRole::Joining)
+}
+
+fn with(voters: u16, id: u16, role: MemberRole) -> Membership {
+    let mut membership = group(voters);
+    membership.members.insert(first(id), Member { role, addresses: crate::world::addresses(id) });
+    membership
+}
+
+/// Returns a write of session 5.
+pub(super) fn write(seq: u64) -> Entry {
+    let session = Some(Session { client: 5, seq, first_unacked: 0 });
+    let request = RequestHead { session, identity: Digest(seq.into()), ..RequestHead::NONE };
+    Entry { kind: EntryKind::Request, replier: N1, request, ..Entry::term_start() }
+}

@@ -1,0 +1,233 @@
+//! The phases of one run, and its verdict.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hovercraft_core::{Mode, StateMachine};
+use r2p2::Instant;
+
+use super::events::ErrorWatch;
+use super::injector::Injector;
+use super::neighbour::Neighbour;
+use super::options::Options;
+use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
+use super::verdict::{Report, Verdict};
+use super::workload::Workload;
+use super::{drill, upkeep};
+use crate::check::executed::Logs;
+use crate::check::judge;
+use crate::check::observed::Observed;
+use crate::check::plan::Plan;
+use crate::checkers::Violation;
+use crate::recording::{Recording, RecordingConfig};
+use crate::{World, WorldConfig, panics};
+
+/// Number of operations that each client submits after the faults have ended.
+const OPERATIONS_AFTER: usize = 3;
+
+/// Executes a run with any service.
+pub(crate) fn run_plan<M: StateMachine>(
+    options: &Options,
+    recording: Option<RecordingConfig>,
+    plan: &Arc<Plan<M>>,
+) -> (Report, Option<Recording>) {
+    // Without a log, each process executes requests of its own.
+    let logs = Logs::new(options.mode != Mode::Unreplicated);
+    let (mut slot, mut workload) = (None, None);
+    let watch = ErrorWatch::default();
+    let verdict = panics::catch(|| {
+        let config = WorldConfig { recording, ..options.world() };
+        let (replicas, shared) = (plan.clone(), logs.clone());
+        let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
+        let world = slot.insert(World::with_services(config, move |id| Observed::new(replicas.clone(), &shared, id)));
+        let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
+        judge_run(options, world, workload, plan, &watch, waits_for)
+    });
+    // The service's own mistake explains everything else, also a panic.
+    let found = panics::catch(|| judge::found_in_logs(plan, &logs)).ok().flatten();
+    let verdict = found.map(Verdict::Safety).unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
+    let mut world: Option<World<Observed<M>>> = slot;
+    let recording = world.as_mut().and_then(World::take_recording);
+    let (world, workload) = (world.as_ref(), workload.as_ref());
+    let report = Report {
+        seed: options.seed,
+        mode: options.mode,
+        verdict,
+        faults: world.map(World::faults).unwrap_or_default(),
+        traffic: world.map(|world| world.traffic().clone()).unwrap_or_default(),
+        tally: world.map(World::counter_totals).unwrap_or_default(),
+        delivered: world.map_or(0, World::delivered),
+        trace: world.map_or(0, World::trace),
+        failovers: world.map_or(Vec::new(), |world| world.failovers().to_vec()),
+        time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
+        operations: workload.map_or(0, Workload::executed_count),
+        answered: workload.map_or(0, |workload| workload.answered),
+        recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
+        log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
+    };
+    (report, recording)
+}
+
+/// Executes all phases. Returns a description of what did not recover, if anything.
+fn run_phases<M: StateMachine>(
+    options: &Options,
+    world: &mut World<Observed<M>>,
+    workload: &mut Workload<M>,
+    watch: &ErrorWatch,
+) -> Option<String> {
+    let mut injector = Injector::new(options, world);
+    let mut neighbour = Neighbour::start(options);
+    let end = world.now() + options.fault_time;
+    let goes_on = |world: &World<_>, workload: &Workload<M>| {
+        world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
+    };
+    while world.now() < end && goes_on(world, workload) {
+        if let Some(neighbour) = &mut neighbour {
+            neighbour.act(world);
+        }
+        injector.act(options, world);
+        workload.act(options, world);
+        let next = end.min(injector.next()).min(workload.next(options)).min(world.now() + LOOK_EVERY);
+        advance(world, next);
+    }
+    injector.heal(options, world);
+    workload.finish(world, OPERATIONS_AFTER);
+    let end = world.now() + HEAL_BOUND;
+    let (mut waits_for, mut steady) = (None, StableLeader::default());
+    while goes_on(world, workload) {
+        injector.act(options, world);
+        workload.act(options, world);
+        if let Some(what) = steady.overdue_request(world) {
+            return Some(what);
+        }
+        waits_for = unfinished(options, world, workload, &injector);
+        if waits_for.is_none() || world.now() >= end {
+            break;
+        }
+        let next = end.min(workload.next(options)).min(world.now() + LOOK_EVERY);
+        advance(world, next);
+    }
+    match waits_for {
+        Some(what) => Some(format!("{HEAL_BOUND:?} after the last fault, {what}")),
+        None if goes_on(world, workload) => {
+            let mut result =
+                drill::meet_again(options, world, workload).and_then(|()| upkeep::finish(options, world, workload));
+            if options.drill {
+                result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
+            }
+            workload.check_sessions(options, world);
+            result.err()
+        }
+        None => None,
+    }
+}
+
+/// Advances the time to `at`, or until a client has a completion.
+fn advance<S: StateMachine>(world: &mut World<S>, at: Instant) {
+    let at = at.max(world.now() + Duration::from_nanos(1));
+    while world.step(at) && !world.has_completions() {}
+}
+
+fn judge_run<M: StateMachine>(
+    options: &Options,
+    world: &World<Observed<M>>,
+    workload: &Workload<M>,
+    plan: &Arc<Plan<M>>,
+    watch: &ErrorWatch,
+    waits_for: Option<String>,
+) -> Verdict {
+    if let Some(violation) = world.violation() {
+        return Verdict::Safety(violation.clone());
+    }
+    if let Some(what) = watch.first() {
+        return Verdict::Safety(Violation::ErrorLogged { what });
+    }
+    if let Some(invalid_answer) = &workload.invalid_answer {
+        return Verdict::Safety(Violation::InvalidAnswer { what: invalid_answer.clone() });
+    }
+    let verdict = judge::judge(options, plan, &workload.logs, &workload.operations);
+    if matches!(verdict, Verdict::Safety(_)) {
+        return verdict;
+    }
+    // A node that is not a member is right to stop.
+    let is_member = |id: &u16| match (world.members(), world.member(*id)) {
+        (Some(members), Some(me)) => members.get(me).is_some(),
+        _ => true,
+    };
+    let stopped: Vec<u16> = world.hosts_stopped().into_iter().filter(is_member).collect();
+    if !stopped.is_empty() {
+        return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves"));
+    }
+    if let Some(what) = waits_for {
+        return Verdict::Liveness(what);
+    }
+    verdict
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use hovercraft_core::{Class, Context, QueryContext, Reply};
+
+    use super::*;
+    use crate::Registers;
+    use crate::check::executed::lock;
+    use crate::check::plan::ModelVerdict;
+    use crate::swarm::{registers, run_options, seed_of};
+
+    /// Registers that log an error from index 20 on.
+    #[derive(Default)]
+    struct Complaining(Registers);
+
+    impl StateMachine for Complaining {
+        fn classify(request: &[u8]) -> Class {
+            Registers::classify(request)
+        }
+
+        fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+            if context.index() >= 20 {
+                tracing::error!(index = context.index(), "test error");
+            }
+            self.0.apply(context, request, reply);
+        }
+
+        fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+            self.0.query(context, request, reply);
+        }
+
+        fn snapshot(&self) -> Vec<u8> {
+            self.0.snapshot()
+        }
+
+        fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+            self.0.restore(snapshot)
+        }
+    }
+
+    #[test]
+    fn a_logged_error_fails_the_run_at_once() {
+        let options = Options::draw(seed_of(1, 1));
+        let (report, _) = registers::simulation_of(Complaining::default).run_options(&options, None);
+        let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else { panic!("{}", report.verdict) };
+        assert!(what.contains("test error") && what.contains("index=2"), "{what}");
+        assert!(report.time < run_options(&options).time, "the run did not end at the error");
+    }
+    #[test]
+    fn the_log_order_proves_histories_linearizable() {
+        for number in 0..10 {
+            let options = Options::draw(seed_of(2, number));
+            let (plan, logs) = (registers().plan(), Logs::new(options.mode != Mode::Unreplicated));
+            let mut workload = Workload::new(&options, plan.clone(), logs.clone());
+            let (replicas, shared) = (plan.clone(), logs.clone());
+            let mut world =
+                World::with_services(options.world(), move |id| Observed::new(replicas.clone(), &shared, id));
+            assert_eq!(run_phases(&options, &mut world, &mut workload, &ErrorWatch::default()), None);
+            let log = logs.all().remove(0);
+            let indices = judge::indices(&lock(&log), &workload.operations);
+            // Without a budget there is no search.
+            let verdict = plan.models[0](&workload.operations, &indices, 0);
+            assert_eq!(verdict, ModelVerdict::Linearizable, "seed {}", options.seed);
+        }
+    }
+}

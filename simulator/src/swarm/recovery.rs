@@ -1,0 +1,138 @@
+//! Conditions that a cluster must meet after the faults have ended.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hovercraft_core::{Mode, StateMachine, Term};
+use network_roles::gateway::Gateway;
+use r2p2::Instant;
+
+use super::injector::Injector;
+use super::options::Options;
+use super::workload::Workload;
+use crate::check::observed::Observed;
+use crate::{Party, World};
+
+/// Maximum time that the cluster may take to recover and to answer all clients after the last
+/// fault.
+pub const HEAL_BOUND: Duration = Duration::from_secs(20);
+
+/// Maximum interval between two checks of recovery and of the clients.
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
+
+/// Maximum time that a request may wait at a stable, idle leader.
+const WAIT_MAX: Duration = Duration::from_millis(400);
+
+/// The current leader, and the time since which it has been stable and has executed its whole log.
+#[derive(Debug, Default)]
+pub(super) struct StableLeader {
+    leader: Option<(u16, Term)>,
+    since: Instant,
+}
+
+impl StableLeader {
+    /// Returns a description of a request that waits too long at a stable leader.
+    ///
+    /// A leader must order all waiting requests, including those from before its election
+    /// (protocol.md §7.3), unless it waits for a majority or a replier. The clients'
+    /// retransmissions would hide a failure to do so.
+    pub(super) fn overdue_request<S: StateMachine>(&mut self, world: &World<S>) -> Option<String> {
+        let leader = world.leader()?;
+        let node = world.node(leader)?;
+        let now = Some((leader, node.consensus().term()));
+        // Requests have arrival times of the leader's own clock.
+        let time = world.local_now(Party::Node(leader));
+        if self.leader != now || node.applied() < node.consensus().log().last() {
+            *self = Self { leader: now, since: time };
+        }
+        let oldest = node.unordered().in_arrival_order().next()?;
+        let waits = time.since(oldest.at.max(self.since));
+        (waits >= WAIT_MAX).then(|| format!("{:?} leads, but has not ordered {oldest:?} for {waits:?}", node.me()))
+    }
+}
+
+/// Describes the first thing that has not recovered after the faults, if any.
+pub(super) fn unfinished<M: StateMachine>(
+    options: &Options,
+    world: &World<Observed<M>>,
+    workload: &Workload<M>,
+    injector: &Injector,
+) -> Option<String> {
+    let outstanding = workload.outstanding(options);
+    if outstanding > 0 || workload.next(options) < Instant::FAR_FUTURE {
+        return Some(format!("{outstanding} operations have not ended"));
+    }
+    if let Some(router) = world.router() {
+        let (out, waiting) = (router.in_flight(), router.waiting());
+        let workers: BTreeSet<_> = router.workers().map(|(worker, _)| worker).collect();
+        let running: BTreeSet<_> = world.running().into_iter().map(crate::world::request_address).collect();
+        if out + waiting > 0 || workers != running {
+            return Some(format!(
+                "the router holds {out} credits and {waiting} requests, and knows the workers {workers:?} while {running:?} run"
+            ));
+        }
+    }
+    if let Some(out) = world.gateway().map(Gateway::in_flight).filter(|out| *out > 0) {
+        return Some(format!("the gateway still holds {out} credits"));
+    }
+    if options.mode == Mode::Unreplicated {
+        return None;
+    }
+    let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
+        return Some("there is no leader".to_owned());
+    };
+    if let Some(what) = injector.unfinished(world) {
+        return Some(what);
+    }
+    let members = leader.committed_membership();
+    if let Some(epoch) = world.gateway().map(Gateway::epoch).filter(|epoch| *epoch != members.epoch) {
+        return Some(format!(
+            "the gateway knows the nodes of epoch {epoch}, but the current epoch is {}",
+            members.epoch
+        ));
+    }
+    let last = leader.consensus().log().last();
+    if leader.consensus().commit() != last {
+        return Some(format!("{:?} has committed only {} of {last} entries", leader.me(), leader.consensus().commit()));
+    }
+
+    // A node that needs entries before the start of the leader's log needs a snapshot, which may
+    // not exist yet.
+    let first = leader.consensus().log().first();
+    let behind = |id: u16| world.node(id).is_some_and(|node| node.consensus().commit() + 1 < first);
+    let mut together = BTreeSet::new();
+    for id in world.running() {
+        let (Some(node), false) = (world.node(id), behind(id)) else { continue };
+        if members.get(node.me()).is_none() {
+            // If none of the members that the node knows is left, it cannot learn of its removal.
+            // It can only if messages of the group still reach its known addresses.
+            let places: BTreeSet<_> = members.members.values().map(|member| member.addresses.peers).collect();
+            if !node.membership().members.values().any(|member| places.contains(&member.addresses.peers)) {
+                continue;
+            }
+            return Some(format!("{:?} is not a member any longer, but has not stopped", node.me()));
+        }
+        if node.applied() != last && injector.affected().contains(&id) {
+            continue;
+        }
+        if node.applied() != last {
+            let log = node.consensus().log();
+            let status = leader.status(world.local_now(Party::Node(leader.me().node().0)));
+            let peer = status.peers.iter().find(|peer| peer.node == u32::from(id));
+            return Some(format!(
+                "{:?} has applied only {} of {last} entries (committed {}, log {}..={}; its leader {:?}, log from {}, \
+                 sees {peer:?})",
+                node.me(),
+                node.applied(),
+                node.consensus().commit(),
+                log.first(),
+                log.last(),
+                leader.me(),
+                first
+            ));
+        }
+        together.insert(node.me());
+    }
+    (!members.is_quorum(|id| together.contains(&id)))
+        .then(|| format!("only {together:?} of {:?} have recovered", members.members.keys()))
+}
