@@ -68,4 +68,8 @@ const KEPT: &[u64] = &[
     387674790145,
     // Hints of a follower that needed a snapshot moved the leader's log beyond each snapshot.
     713782715988,
+    // Each snapshot was too old when the follower asked for it again.
+    533216048786,
+    // An entry whose answer the leader had inherited left the log before the leader answered.
+    389267515629,
 ];

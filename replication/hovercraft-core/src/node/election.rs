@@ -7,9 +7,10 @@
 //! is asked by one with a shorter log than its own stands for election at once.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use r2p2::Instant;
 
 use super::Node;
@@ -17,6 +18,7 @@ use super::patience::{Patience, TICKS_MAX};
 use super::status::ElectionStatus;
 use crate::config::{Mode, Timing};
 use crate::consensus::Role;
+use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{Message, Vote, VoteReply};
 
@@ -63,7 +65,7 @@ pub(super) struct Election {
     /// When it had committed an entry of that term.
     committed: Option<Instant>,
     /// Entries whose replier has failed. This leader answers them.
-    inherited: VecDeque<LogIndex>,
+    inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
 }
 
 /// An election for which this node stands.
@@ -338,13 +340,13 @@ impl Node {
         let log = self.consensus.log();
         let window = self.config.limits.window_entries_max as u64;
         let recent = (log.first().max(log.last().saturating_sub(window))..=log.last()).rev();
-        let owes = |index: &LogIndex| {
-            log.get(*index).is_some_and(|record| record.entry.is_request() && record.entry.replier == gone.node())
-        };
-        let mut owed: Vec<LogIndex> = recent.filter(owes).take(self.config.limits.replier_queue_max).collect();
-        owed.extend(self.election.inherited.drain(..));
-        owed.sort_unstable();
-        self.election.inherited = owed.into();
+        let owed = recent.filter_map(|index| {
+            let record =
+                log.get(index).filter(|record| record.entry.is_request() && record.entry.replier == gone.node())?;
+            // A short log may drop the entry as soon as it is applied.
+            Some((index, (record.entry.request, record.body.clone())))
+        });
+        self.election.inherited.extend(owed.take(self.config.limits.replier_queue_max));
     }
 
     /// Answers the inherited entries that are applied by now, as if their clients had sent the
@@ -352,10 +354,8 @@ impl Node {
     /// ignores the second one.
     pub(super) fn answer_inherited(&mut self, now: Instant) {
         let applied = self.execution.applied;
-        while let Some(index) = self.election.inherited.front().copied().filter(|index| *index <= applied) {
-            self.election.inherited.pop_front();
-            let Some(record) = self.consensus.log().get(index) else { continue };
-            let (head, body) = (record.entry.request, record.body.clone());
+        while let Some(first) = self.election.inherited.first_entry().filter(|first| *first.key() <= applied) {
+            let (head, body) = first.remove();
             // A sessionless client could take the answer for that to another request.
             if head.session.is_some() {
                 self.counters.replies_taken_over += 1;

@@ -139,4 +139,5 @@ pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
     s.converge();
     s.run_for(Duration::from_millis(200));
     assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
+    assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }

@@ -129,8 +129,8 @@ impl Receiver {
             return false;
         }
         (self.soons, self.attempts) = (self.soons + 1, 0);
-        self.wait = (self.wait * 2).min(SOON_WAIT_MAX);
-        self.rest(now + self.wait);
+        // A small snapshot is ready at once, and the leader's log may soon have moved beyond it.
+        self.rest(now + (WAIT_MIN * 2u32.saturating_pow(self.soons)).min(SOON_WAIT_MAX));
         true
     }
 
