@@ -17,6 +17,7 @@
 //! | 1 | nodes execute only committed entries | [`commit_index`], [`verified`] |
 //! | 2 | an entry enters the log with its body; only persisted entries are acknowledged | [`bodies`] |
 //! | 2 | a commit needs a majority that has persisted the entry | [`verified`] |
+//! | 2 | a follower acknowledges only entries of its leader's log | [`matched`] |
 //! | 3 | the service decides what is a read; a read runs on its replier only | [`read_only`] |
 //! | 4 | an entry's replier is the same in every log | [`log_matching`] |
 //! | 4 | an entry's replier is the same in every execution | [`same_log`] |
@@ -42,6 +43,7 @@
 //! | § | invariant | checker |
 //! |---|---|---|
 //! | 5.8 | the place of a direct read is proposed after the question | [`read_places`] |
+//! | 5.8 | a direct read waits for an entry that is committed after it was sent | [`stated`] |
 //! | 7.5 | an identity is never reused | [`identities`] |
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
@@ -70,6 +72,7 @@ pub mod identities;
 pub mod leader_completeness;
 pub mod log_matching;
 pub mod log_time;
+pub mod matched;
 pub mod memory;
 pub mod one_leader;
 pub mod persisted;
@@ -95,7 +98,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Effect};
-use hovercraft_core::entry::Entry;
+use hovercraft_core::entry::{Entry, RequestHead};
 use hovercraft_core::log::Log;
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{
@@ -129,6 +132,7 @@ pub struct Checkers {
     leader_completeness: leader_completeness::LeaderCompleteness,
     commit_index: commit_index::CommitIndex,
     verified: verified::Verified,
+    matched: matched::Matched,
     same_log: same_log::SameLog,
     read_only: read_only::ReadOnly,
     read_places: read_places::ReadPlaces,
@@ -167,6 +171,7 @@ impl Checkers {
             leader_completeness: leader_completeness::LeaderCompleteness::default(),
             commit_index: commit_index::CommitIndex::default(),
             verified: verified::Verified::default(),
+            matched: matched::Matched::default(),
             same_log: same_log::SameLog::default(),
             read_only: read_only::ReadOnly::default(),
             read_places: read_places::ReadPlaces::default(),
@@ -254,6 +259,7 @@ impl Checkers {
             // An acknowledgement of an earlier term refers to a log that may have been replaced
             // since.
             Message::AppendAck(ack) if term == node.consensus().term() => {
+                self.matched.acknowledges(id, term, ack.matched, node.consensus().log().term_at(ack.matched))?;
                 bodies::acknowledged(id, ack.matched, node.consensus().persisted())
             }
             Message::Vote(vote) if !vote.pre => {
@@ -362,9 +368,10 @@ impl Checkers {
         self.same_state.applied(id, index, applier.state_hash().unwrap_or_else(|| applier.sessions().hash()))
     }
 
-    /// Records that a node answers a read that has no log entry of its own.
-    pub(crate) fn read_directly(&mut self, request: &hovercraft_core::entry::RequestHead) {
+    /// Checks a node that answers a read that has no log entry of its own.
+    pub(crate) fn read_directly(&mut self, node: &Node, request: &RequestHead) -> Result {
         self.same_answer.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
+        self.stated.reads(node.me().node(), node.consensus().commit(), request)
     }
 }
 

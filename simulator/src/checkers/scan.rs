@@ -4,7 +4,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::entry::EntryKind;
 use hovercraft_core::{LogIndex, Mode, Node, Term};
 
-use super::{Checkers, Result, bodies, changes, from, memory, possible, read_only, window};
+use super::{Checkers, Result, Violation, bodies, changes, from, memory, possible, read_only, window};
 
 /// Scanned part of a node's log.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,6 +51,8 @@ impl Checkers {
         }
         self.scan_memberships(node)?;
         if began_to_lead {
+            let entries = (log.first() - 1..=log.last()).filter_map(|index| Some((index, log.term_at(index)?)));
+            self.matched.leads(consensus.term(), entries);
             self.elected.leads(me, consensus.term(), possible(node))?;
             self.leader_completeness.leads(id, consensus.term(), log.first(), |index| log.term_at(index))?;
         }
@@ -80,6 +82,9 @@ impl Checkers {
             self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
             read_only::marked(id, index, &record.entry, (self.classify)(&record.body))?;
+            if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
+                return Err(Violation::OwnRemovalStored { node: id, index });
+            }
         }
         for index in persisted_from..=persisted {
             if let Some(term) = log.term_at(index) {

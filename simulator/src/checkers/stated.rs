@@ -1,10 +1,13 @@
 //! An entry states what its client has stated: where the answer goes, and which operations the
 //! client has given up (protocol.md §3.3). Nothing of that may get lost or change on the way to the
 //! leader, which may be a detour over other nodes.
+//!
+//! A direct read has no entry. Its node must commit an entry that was not committed anywhere when the client
+//! sent the read (§5.8). The history shows a mistake here only if a write to the same data comes between.
 
 use bytes::Bytes;
-use hovercraft_core::LogIndex;
-use hovercraft_core::entry::Entry;
+use hovercraft_core::entry::{Entry, RequestHead};
+use hovercraft_core::{LogIndex, NodeId};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
@@ -15,6 +18,8 @@ use super::{HISTORY_MAX, Result, Violation};
 #[derive(Debug, Default)]
 pub struct Stated {
     operations: Recent<(u64, u64), Statement, HISTORY_MAX>,
+    /// Highest index that any node has executed.
+    applied: LogIndex,
 }
 
 /// Statement of a client about an operation, in all copies of its request.
@@ -26,6 +31,8 @@ struct Statement {
     rid: u16,
     /// Lowest and highest first unacknowledged seq in any copy.
     first_unacked: (u64, u64),
+    /// Highest index that any node had executed before the first copy.
+    after: LogIndex,
 }
 
 impl Stated {
@@ -34,8 +41,9 @@ impl Stated {
         let Ok(header) = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet)) else { return };
         let Some(session) = header.extensions.session.filter(|session| session.client != 0) else { return };
         if header.kind == MessageType::Request {
-            let said = session.first_unacked;
-            let new = || Statement { from, translated: Vec::new(), rid: header.rid, first_unacked: (said, said) };
+            let (said, after) = (session.first_unacked, self.applied);
+            let new =
+                || Statement { from, translated: Vec::new(), rid: header.rid, first_unacked: (said, said), after };
             let stated = self.operations.get_or_insert_with((session.client, session.seq), new);
             if from != stated.from && !stated.translated.contains(&from) {
                 stated.translated.push(from);
@@ -45,12 +53,24 @@ impl Stated {
         }
     }
 
+    /// Checks a direct read on a node with this commit index.
+    ///
+    /// # Errors
+    /// The node has committed nothing that is newer than the read.
+    pub fn reads(&self, node: NodeId, commit: LogIndex, request: &RequestHead) -> Result {
+        match request.session.and_then(|session| self.operations.get(&(session.client, session.seq))) {
+            Some(&Statement { after, .. }) if commit <= after => Err(Violation::ReadTooEarly { node, commit, after }),
+            _ => Ok(()),
+        }
+    }
+
     /// Checks an entry that a node has executed.
     ///
     /// # Errors
     /// The entry states something that its client has not stated. Requests that were sent from
     /// outside the world are not checked.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
+        self.applied = self.applied.max(index);
         let request = &entry.request;
         let Some(session) = request.session.filter(|_| entry.is_request()) else { return Ok(()) };
         let Some(stated) = self.operations.get(&(session.client, session.seq)) else { return Ok(()) };

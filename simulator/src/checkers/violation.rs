@@ -383,6 +383,21 @@ pub enum Violation {
     /// A client received an answer that the service never gives.
     #[error("clients receive valid answers (protocol.md §6.9): {what}")]
     InvalidAnswer { what: String },
+    /// See [`super::matched`].
+    #[error(
+        "a follower acknowledges only its leader's entries (protocol.md §5.5): {node} acknowledges entry {index} \
+         of term {found}, but the leader of term {term} has one of term {known}"
+    )]
+    OtherEntryAcknowledged { node: NodeId, term: Term, index: LogIndex, found: Term, known: Term },
+    /// See [`super::stated`].
+    #[error(
+        "a direct read waits for a new entry (protocol.md §5.8): {node} answers with commit index {commit}, but \
+         entry {after} was executed before the client sent the read"
+    )]
+    ReadTooEarly { node: NodeId, commit: LogIndex, after: LogIndex },
+    /// A node has the entry in its log that removes it from the group.
+    #[error("a node does not take the entry that removes it (protocol.md §7.6): {node} has it at index {index}")]
+    OwnRemovalStored { node: NodeId, index: LogIndex },
     /// See [`super::read_places`].
     #[error("a read place is a new entry (protocol.md §5.8): {leader} had {last} entries, and names entry {index}")]
     OldReadPlace { leader: NodeId, index: LogIndex, last: LogIndex },

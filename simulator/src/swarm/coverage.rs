@@ -40,6 +40,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("snapshots failed: no space", "snapshots_out_of_space"),
     ("snapshots received", "snapshots_received"),
     ("snapshots installed", "snapshots_installed"),
+    ("snapshots outdated when complete", "snapshots_outdated"),
     ("snapshot transfers abandoned", "snapshot_transfers_abandoned"),
     ("snapshot transfers moved to another node", "snapshot_sources_changed"),
     ("ordering delayed: no replier or full window", "ordering_stalls"),

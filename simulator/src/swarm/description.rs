@@ -124,6 +124,8 @@ impl fmt::Display for Options {
             ("settings", self.settings),
             ("cluster-ids", self.names_cluster()),
             ("neighbour", self.neighbour && self.names_cluster()),
+            ("stragglers", self.stragglers),
+            ("loopback", self.loopback),
             ("slow-services", self.slow_services),
             ("wrong-dates", self.wrong_dates),
             ("batches", self.turn.is_some()),

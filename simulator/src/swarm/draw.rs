@@ -84,6 +84,8 @@ impl Options {
             one_way: draw.chance("one-way", 0.3),
             partial: draw.chance("partial", 0.3),
             isolations: draw.chance("isolations", 0.35),
+            stragglers: draw.chance("stragglers", 0.35),
+            loopback: draw.chance("loopback", 0.2),
             kills,
             spares: if members { draw.range("spares", 0..=3) } else { 0 },
             joins: changes("joins"),

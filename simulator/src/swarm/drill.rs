@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::{MemberId, Mode, StateMachine};
+use hovercraft_core::{MemberId, Mode, Node, StateMachine};
 use r2p2::client::{Kind, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
@@ -34,7 +34,7 @@ const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
 /// Maximum time for an operation during which the leader dies.
 const SURVIVED_WITHIN: Duration = Duration::from_secs(1);
 
-/// Maximum time for the first operation after nodes have moved.
+/// Maximum time for the first operation after nodes have moved, and for a snapshot.
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
 /// Number of clients that have an operation in flight when the leader dies.
@@ -112,7 +112,7 @@ impl<M: StateMachine> Drill<'_, M> {
             self.call(world, client, Kind::Read)?;
         }
         let later = elections(world);
-        if later != before && self.is_healthy {
+        if later > before && self.is_healthy {
             return Err(format!("{} elections took place without any fault", later - before));
         }
         if self.options.mode == Mode::Unreplicated {
@@ -125,6 +125,10 @@ impl<M: StateMachine> Drill<'_, M> {
         // Timers and keep-alives cause new work now and then.
         if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
             return no_leaks(world);
+        }
+        // The quorum may need each follower. One that has had to fetch a body may be behind a short log.
+        if !world.run_until(FOUND_WITHIN, |world| lagging(world).is_none()) {
+            return Err(format!("without any fault, n{} does not catch up", lagging(world).unwrap_or_default()));
         }
         if self.can_lose_leader(world) {
             self.lose_leader(world, rule)?;
@@ -273,6 +277,15 @@ fn holds_requests<S: StateMachine>(world: &World<S>) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(|node| !node.unordered().is_empty()))
 }
 
+/// Returns a running member that lacks committed entries.
+fn lagging<S: StateMachine>(world: &World<S>) -> Option<u16> {
+    let leader = world.node(world.leader()?)?;
+    let is_behind = |node: &Node| {
+        leader.membership().get(node.me()).is_some() && node.consensus().log().last() < leader.consensus().commit()
+    };
+    (1..=world.hosts()).find(|id| world.node(*id).is_some_and(is_behind))
+}
+
 /// Checks that nothing is left of earlier work.
 fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
     const EMPTY: [&str; 4] = [
@@ -296,7 +309,6 @@ fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
 /// Number of elections that no leader has asked for. A leader that was deaf or slow may still hand
 /// leadership over.
 fn elections<S: StateMachine>(world: &World<S>) -> u64 {
-    let totals = world.counter_totals();
-    let count = |name| totals.get(name).copied().unwrap_or_default();
-    count("elections_started").saturating_sub(count("leader_suspected_transfer"))
+    let counters = (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.counters()));
+    counters.map(|counters| counters.elections_started.saturating_sub(counters.leader_suspected_transfer)).sum()
 }

@@ -28,6 +28,8 @@ pub enum FaultKind {
     Partial,
     /// The leader, perhaps with one follower, is cut off from the other nodes for a whole election.
     Isolation,
+    /// Some kinds of messages to a node, or copies of them, arrive much later.
+    Straggler,
     /// A node is paused for a while.
     Pause,
     /// A node is killed.
@@ -92,11 +94,12 @@ pub enum FaultKind {
 
 impl FaultKind {
     /// All kinds.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::Split,
         Self::OneWay,
         Self::Partial,
         Self::Isolation,
+        Self::Straggler,
         Self::Pause,
         Self::Kill,
         Self::Break,
@@ -136,6 +139,7 @@ impl FaultKind {
             Self::OneWay => "oneway",
             Self::Partial => "partial",
             Self::Isolation => "isolation",
+            Self::Straggler => "straggler",
             Self::Pause => "pause",
             Self::Kill => "kill",
             Self::Break => "break",
@@ -178,6 +182,7 @@ impl FaultKind {
             Self::OneWay => any(options.one_way),
             Self::Partial => any(options.partial),
             Self::Isolation => any(options.isolations),
+            Self::Straggler => any(options.stragglers),
             Self::Pause => any(options.pauses),
             Self::Kill => options.kills.into(),
             Self::Break => any(options.breaks),
@@ -218,6 +223,7 @@ impl FaultKind {
         match self {
             Self::Split | Self::OneWay | Self::Partial => (4, 5),
             Self::Isolation => (6, 1),
+            Self::Straggler => (2, 5),
             Self::Pause => (6, 6),
             Self::Kill | Self::Jump | Self::Stall | Self::Break => (6, 0),
             Self::Crash => (3, 2),

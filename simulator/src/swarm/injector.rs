@@ -8,7 +8,6 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
-use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
 use super::faults::{Fault, FaultId, FaultKind, schedule};
@@ -16,7 +15,9 @@ use super::forger::Forger;
 use super::lasting;
 use super::operator::Operator;
 use super::options::Options;
+use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides};
 use super::paths::PathFaults;
+use super::stragglers::Stragglers;
 use crate::streams::stream;
 use crate::world::{DiskConfig, DiskFault};
 use crate::{NetworkConfig, Party, World};
@@ -43,6 +44,7 @@ pub(super) struct Injector {
     /// Node whose service is slow, or whose archive is full.
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
+    stragglers: Stragglers,
     /// Nodes with a fault that never ends.
     affected: BTreeSet<u16>,
 }
@@ -71,6 +73,7 @@ impl Injector {
             forger: Forger::default(),
             impaired: BTreeMap::new(),
             paths: PathFaults::default(),
+            stragglers: Stragglers::default(),
             affected: BTreeSet::new(),
         };
         world.impersonate(options.imposters);
@@ -101,6 +104,7 @@ impl Injector {
     /// Starts and ends all faults that are due.
     pub(super) fn act<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>) {
         self.operator.act(world);
+        self.stragglers.act(world);
         while self.next() <= world.now() {
             match self.due.pop_first() {
                 Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
@@ -213,6 +217,11 @@ impl Injector {
                     self.paths.start(options, world, fault.id, id, rng);
                 }
             }
+            FaultKind::Straggler => {
+                if let Some(id) = victim(world, rng) {
+                    self.stragglers.start(world, fault.id, id, rng);
+                }
+            }
             FaultKind::GatewayCrash => world.kill_gateway(),
             FaultKind::GatewayPause => world.pause_gateway(),
             FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
@@ -241,6 +250,7 @@ impl Injector {
 
     fn end_fault<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, id: FaultId) {
         self.paths.end(world, id);
+        self.stragglers.end(world, id);
         if self.cuts.remove(&id).is_some() {
             self.block(world);
         }
@@ -301,6 +311,7 @@ impl Injector {
         if options.moves {
             world.publish_addresses();
         }
+        self.stragglers.heal(world);
         self.affected = lasting::begin(options, world);
     }
 
@@ -378,81 +389,6 @@ fn clock_owner<S: StateMachine>(options: &Options, world: &World<S>, rng: &mut S
 
 fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
     Duration::from_nanos(rng.random_range(0..=most.as_nanos() as u64))
-}
-
-/// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
-/// clients reach both sides.
-fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways: bool) -> Vec<(Party, Party)> {
-    let mut nodes: Vec<u16> = (1..=hosts).collect();
-    nodes.shuffle(rng);
-    let (one, other) = nodes.split_at(rng.random_range(0..nodes.len()));
-    let mut sides: [Vec<Party>; 2] = [one, other].map(|side| side.iter().map(|id| Party::Node(*id)).collect());
-    for client in 0..options.clients + options.plain_clients {
-        if let Some(side) = sides.get_mut(rng.random_range(0..3)) {
-            side.push(Party::Client(client));
-        }
-    }
-    let [one, other] = sides;
-    let mut pairs = Vec::new();
-    for &a in &one {
-        for &b in &other {
-            pairs.push((a, b));
-            if both_ways {
-                pairs.push((b, a));
-            }
-        }
-    }
-    pairs
-}
-
-/// Draws connections between an aggregator and some nodes, in one direction or both.
-fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = Vec::new();
-    for id in 1..=hosts {
-        let (node, aggregator) = (Party::Node(id), Party::Aggregator(number));
-        match rng.random_range(0..6) {
-            0 => pairs.push((node, aggregator)),
-            1 => pairs.push((aggregator, node)),
-            2 => pairs.extend([(node, aggregator), (aggregator, node)]),
-            _ => {}
-        }
-    }
-    pairs
-}
-
-/// Returns the connections between the leader, perhaps with one follower, and all other nodes.
-fn around_leader<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let friend = (world.running().len() >= 5).then(|| rng.random_range(1..=world.hosts()));
-    let inside: Vec<u16> = world.leader().into_iter().chain(friend).collect();
-    let outside = (1..=world.hosts()).filter(|id| !inside.contains(id)).map(Party::Node);
-    outside.flat_map(|a| inside.iter().flat_map(move |&b| [(a, b.into()), (b.into(), a)])).collect()
-}
-
-/// Draws some pairs of nodes, in both directions.
-fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = Vec::new();
-    for a in 1..=hosts {
-        for b in a + 1..=hosts {
-            if rng.random_bool(0.3) {
-                pairs.extend([(Party::Node(a), Party::Node(b)), (Party::Node(b), Party::Node(a))]);
-            }
-        }
-    }
-    pairs
-}
-
-/// Draws connections between the gateway and some nodes, in one direction or both.
-fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = Vec::new();
-    for id in 1..=hosts {
-        match rng.random_range(0..6) {
-            0 => pairs.push((Party::Gateway, Party::Node(id))),
-            1 => pairs.push((Party::Node(id), Party::Gateway)),
-            2 => pairs.extend([(Party::Gateway, Party::Node(id)), (Party::Node(id), Party::Gateway)]),
-            _ => {}
-        }
-    }
-    pairs
 }
 
 /// Adds the loss at single receivers, and the node that receives nothing from clients.

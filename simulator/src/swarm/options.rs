@@ -84,6 +84,10 @@ pub struct Options {
     pub partial: bool,
     /// Whether leaders are cut off until they are deposed, while clients and operators still reach them.
     pub isolations: bool,
+    /// Whether some kinds of internal messages arrive much later at times.
+    pub stragglers: bool,
+    /// Whether nodes receive their own multicast.
+    pub loopback: bool,
     /// Maximum number of nodes killed for good; always less than a majority.
     pub kills: u16,
     /// Whether nodes are added.
@@ -313,6 +317,7 @@ impl Options {
         config.plain_clients = self.without_sessions();
         config.network = self.network;
         config.unicast = self.unicast;
+        config.loopback = self.loopback;
         config.clocks = ClockConfig { drift_ppm_max: self.drift_ppm_max, start_max: CLOCK_START_MAX };
         config.disk = self.disk.unwrap_or_default();
         config.ends = self.ends;

@@ -96,13 +96,10 @@ pub(super) fn unfinished<M: StateMachine>(
         return Some(format!("{:?} has committed only {} of {last} entries", leader.me(), leader.consensus().commit()));
     }
 
-    // A node that needs entries before the start of the leader's log needs a snapshot, which may
-    // not exist yet.
     let first = leader.consensus().log().first();
-    let behind = |id: u16| world.node(id).is_some_and(|node| node.consensus().commit() + 1 < first);
     let mut together = BTreeSet::new();
     for id in world.running() {
-        let (Some(node), false) = (world.node(id), behind(id)) else { continue };
+        let Some(node) = world.node(id) else { continue };
         if members.get(node.me()).is_none() {
             // If none of the members that the node knows is left, it cannot learn of its removal.
             // It can only if messages of the group still reach its known addresses.

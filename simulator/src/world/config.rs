@@ -56,6 +56,8 @@ pub struct WorldConfig {
     /// Whether clients, nodes and the aggregator send one copy to each node that they know.
     /// Otherwise the network copies one datagram to all nodes.
     pub unicast: bool,
+    /// Whether a node receives its own multicast.
+    pub loopback: bool,
     /// Maximum number of waiting datagrams that a node reads before it acts.
     pub read_at_once: usize,
     /// Whether a violated invariant ends the run ([`World::violation`](crate::World::violation)).
@@ -92,6 +94,7 @@ impl WorldConfig {
             sessions: SessionLimits::default(),
             client,
             unicast: false,
+            loopback: true,
             read_at_once: 1,
             collect: false,
             recording: None,

@@ -202,7 +202,8 @@ impl<S: StateMachine> World<S> {
                         | Work::Repeat { .. }
                         | Work::Reset => None,
                         Work::Query { request, .. } => {
-                            self.checkers[group].read_directly(request);
+                            drained.found =
+                                drained.found.and(self.checkers[group].read_directly(&running.node, request));
                             None
                         }
                     };
@@ -345,7 +346,6 @@ impl<S: StateMachine> World<S> {
                 self.transmit(me, self.peers_of(id), self.party(at), at, Via::Unicast, packet);
             }
             Output::Peers { to: Destination::Group, packet } => {
-                // Multicast loops back to its sender too.
                 self.transmit_to_group(me, self.peers_of(id), peer_address, packet);
             }
             Output::Client { to, packet } => {

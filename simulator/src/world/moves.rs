@@ -55,7 +55,7 @@ impl<S: StateMachine> World<S> {
         Addresses { peers: now(peers), requests: now(requests), group_requests: group_requests.map(now) }
     }
 
-    pub(super) fn peers_of(&self, id: u16) -> Address {
+    pub(crate) fn peers_of(&self, id: u16) -> Address {
         after_moves(peer_address(id), self.host(id).moves)
     }
 

@@ -156,6 +156,9 @@ impl<S: StateMachine> World<S> {
         let departed = self.depart(from, packet.len());
         let what = describe(self.now, from, Party::Raw, Via::Group, &packet).what;
         for id in 1..=self.config.hosts() {
+            if from == Party::Node(id) && !self.config.loopback {
+                continue;
+            }
             let address = after_moves(address_of(id), self.host(id).moves);
             let (to, packet) = (Party::Node(id), packet.clone());
             // A datagram from a host to itself does not use its link.

@@ -1,0 +1,52 @@
+//! A follower acknowledges in a term only entries that the leader of that term has (protocol.md §5.5,
+//! §6.6). A wrong acknowledgement loses a write only if the quorum depends on it, which is rare.
+
+use std::collections::BTreeMap;
+
+use hovercraft_core::{LogIndex, NodeId, Term};
+
+use super::{Result, Violation, bound};
+
+/// The log of each term's leader, as the first known index of each term in it.
+#[derive(Debug, Default)]
+pub struct Matched(BTreeMap<Term, Vec<(LogIndex, Term)>>);
+
+impl Matched {
+    /// Records the log of a new leader, which ends with an entry of its own `term`.
+    pub fn leads(&mut self, term: Term, entries: impl Iterator<Item = (LogIndex, Term)>) {
+        let mut starts: Vec<_> = entries.collect();
+        starts.dedup_by_key(|(_, term)| *term);
+        starts.shrink_to_fit();
+        self.0.insert(term, starts);
+        bound(&mut self.0);
+    }
+
+    /// Checks that a node may acknowledge `index` in `term`. Its own entry there is of the term `found`.
+    ///
+    /// # Errors
+    /// The leader has another entry there.
+    pub fn acknowledges(&self, node: NodeId, term: Term, index: LogIndex, found: Option<Term>) -> Result {
+        let start = self.0.get(&term).and_then(|starts| starts.iter().rfind(|(first, _)| *first <= index));
+        match (start, found) {
+            (Some(&(_, known)), Some(found)) if known != found => {
+                Err(Violation::OtherEntryAcknowledged { node, term, index, found, known })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::samples::N2;
+    use super::*;
+
+    #[test]
+    fn an_entry_that_the_leader_lacks_must_not_be_acknowledged() {
+        let mut matched = Matched::default();
+        matched.leads(3, [(4, 1), (5, 1), (6, 3)].into_iter());
+        for (index, found, is_right) in [(3, 1, true), (5, 1, true), (5, 2, false), (6, 1, false), (9, 3, true)] {
+            assert_eq!(matched.acknowledges(N2, 3, index, Some(found)).is_ok(), is_right, "{index}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Partitions, as the pairs (from, to) that they cut off.
+
+use hovercraft_core::StateMachine;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom;
+
+use super::options::Options;
+use crate::{Party, World};
+
+/// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
+/// clients reach both sides.
+pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways: bool) -> Vec<(Party, Party)> {
+    let mut nodes: Vec<u16> = (1..=hosts).collect();
+    nodes.shuffle(rng);
+    let (one, other) = nodes.split_at(rng.random_range(0..nodes.len()));
+    let mut sides: [Vec<Party>; 2] = [one, other].map(|side| side.iter().map(|id| Party::Node(*id)).collect());
+    for client in 0..options.clients + options.plain_clients {
+        if let Some(side) = sides.get_mut(rng.random_range(0..3)) {
+            side.push(Party::Client(client));
+        }
+    }
+    let [one, other] = sides;
+    let mut pairs = Vec::new();
+    for &a in &one {
+        for &b in &other {
+            pairs.push((a, b));
+            if both_ways {
+                pairs.push((b, a));
+            }
+        }
+    }
+    pairs
+}
+
+/// Draws connections between an aggregator and some nodes, in one direction or both.
+pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let mut pairs = Vec::new();
+    for id in 1..=hosts {
+        let (node, aggregator) = (Party::Node(id), Party::Aggregator(number));
+        match rng.random_range(0..6) {
+            0 => pairs.push((node, aggregator)),
+            1 => pairs.push((aggregator, node)),
+            2 => pairs.extend([(node, aggregator), (aggregator, node)]),
+            _ => {}
+        }
+    }
+    pairs
+}
+
+/// Returns the connections between the leader, perhaps with one follower, and all other nodes.
+pub(super) fn around_leader<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let friend = (world.running().len() >= 5).then(|| rng.random_range(1..=world.hosts()));
+    let inside: Vec<u16> = world.leader().into_iter().chain(friend).collect();
+    let outside = (1..=world.hosts()).filter(|id| !inside.contains(id)).map(Party::Node);
+    outside.flat_map(|a| inside.iter().flat_map(move |&b| [(a, b.into()), (b.into(), a)])).collect()
+}
+
+/// Draws some pairs of nodes, in both directions.
+pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let mut pairs = Vec::new();
+    for a in 1..=hosts {
+        for b in a + 1..=hosts {
+            if rng.random_bool(0.3) {
+                pairs.extend([(Party::Node(a), Party::Node(b)), (Party::Node(b), Party::Node(a))]);
+            }
+        }
+    }
+    pairs
+}
+
+/// Draws connections between the gateway and some nodes, in one direction or both.
+pub(super) fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let mut pairs = Vec::new();
+    for id in 1..=hosts {
+        match rng.random_range(0..6) {
+            0 => pairs.push((Party::Gateway, Party::Node(id))),
+            1 => pairs.push((Party::Node(id), Party::Gateway)),
+            2 => pairs.extend([(Party::Gateway, Party::Node(id)), (Party::Node(id), Party::Gateway)]),
+            _ => {}
+        }
+    }
+    pairs
+}

@@ -1,0 +1,95 @@
+//! Internal messages that arrive much too late: after an election, a restart or a membership change.
+//!
+//! Random latency delays single datagrams, and a retransmission soon replaces each. This fault holds back
+//! all messages of some kinds, so that the cluster has moved on when they arrive.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use hovercraft_core::StateMachine;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::faults::FaultId;
+use crate::world::aggregator_address;
+use crate::{Party, World};
+
+/// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
+const HELD_MAX: usize = 256;
+
+/// Kinds of messages that are late together.
+const KINDS: &[&[&str]] = &[
+    &["append"],
+    &["append"],
+    &["append", "heartbeat"],
+    &["append_ack"],
+    &["heartbeat", "commit_notice", "agg_commit"],
+    &["vote", "vote_reply", "timeout_now"],
+    &["read_index", "read_place"],
+    &["fetch", "bodies", "hint"],
+    &["arm", "armed", "members", "members_query", "refused", "state_hash"],
+    &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],
+];
+
+/// The active faults of this kind, each with the number of its rule.
+#[derive(Debug, Default)]
+pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
+
+#[derive(Debug, Default)]
+struct Held {
+    datagrams: Vec<(Party, Party, Bytes)>,
+    /// Whether the node has begun to receive a snapshot in place of the held entries.
+    is_overtaken: bool,
+}
+
+impl Stragglers {
+    /// Begins to hold back messages to a node, or copies of them.
+    pub(super) fn start<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId, node: u16, rng: &mut SmallRng) {
+        let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
+        let kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
+        let shared = Rc::new(RefCell::new(Held::default()));
+        let held = shared.clone();
+        let rule = world.lose_when(move |flight| {
+            let mut held = held.borrow_mut();
+            held.is_overtaken |= flight.from == node && flight.what == "receiving" && kinds.contains(&&"append");
+            let is_affected = match (flight.from, flight.to) {
+                (from, Party::Aggregator(0)) => from == node,
+                (from @ (Party::Node(_) | Party::Aggregator(_)), to) => to == node && from != node,
+                _ => false,
+            };
+            let is_late = is_affected && kinds.contains(&&flight.what);
+            if is_late && held.datagrams.len() < HELD_MAX {
+                held.datagrams.push((flight.from, flight.to, flight.packet.clone()));
+            }
+            is_late && !keeps_copies
+        });
+        self.0.insert(id, (rule, shared));
+    }
+
+    /// Delivers held entries while their node receives a snapshot, which is then outdated.
+    pub(super) fn act<S: StateMachine>(&mut self, world: &mut World<S>) {
+        if let Some((&id, _)) = self.0.iter().find(|(_, (_, held))| held.borrow().is_overtaken) {
+            self.end(world, id);
+        }
+    }
+
+    /// Ends all faults.
+    pub(super) fn heal<S: StateMachine>(&mut self, world: &mut World<S>) {
+        while let Some((&id, _)) = self.0.first_key_value() {
+            self.end(world, id);
+        }
+    }
+
+    /// Ends a fault, if it is of this kind, and delivers its messages.
+    pub(super) fn end<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId) {
+        let Some((rule, held)) = self.0.remove(&id) else { return };
+        world.remove_rule(rule);
+        for (from, to, packet) in held.take().datagrams {
+            let address = |party| if let Party::Node(id) = party { world.peers_of(id) } else { aggregator_address() };
+            let (from, to) = (address(from), address(to));
+            world.send_raw(from, to, packet);
+        }
+    }
+}
