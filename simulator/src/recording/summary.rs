@@ -5,7 +5,7 @@ use std::fmt::Write;
 use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Message, ReadPlace, Refusal};
 use r2p2::Digest;
-use r2p2::wire::{Feedback, Header, MessageType, Packet, ReplyStatus};
+use r2p2::wire::{Feedback, Header, MessageType, Nodes, Packet, ReplyStatus};
 
 use crate::flight;
 
@@ -31,6 +31,7 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
             let asks = match session {
                 _ if header.extensions.admin => "admin".to_owned(),
                 Some(session) if session.client == 0 => "open a session".to_owned(),
+                Some(session) if session.seq == 0 => "update the session".to_owned(),
                 _ if header.first => request(body),
                 _ => format!("packet {}", header.order),
             };
@@ -42,11 +43,16 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
                 None if header.extensions.session.is_some_and(|session| session.client == 0) => {
                     "session opened".to_owned()
                 }
+                None if header.extensions.session.is_some_and(|session| session.seq == 0) => "updated".to_owned(),
                 None => reply(body),
                 Some(ReplyStatus::ServiceError) => format!("service error: {}", String::from_utf8_lossy(body)),
                 Some(status) => status.to_string().to_lowercase(),
             };
             format!("{says}{}", about(&header))
+        }
+        MessageType::Feedback if matches!(Nodes::of(&packet), Ok(Some(_))) => "names the members".to_owned(),
+        MessageType::Feedback if body.len() > Feedback::LEN => {
+            format!("{} requests are answered", body.len() / Feedback::LEN)
         }
         MessageType::Feedback => match Feedback::parse(body) {
             Ok(feedback) => feedback.to_string(),
