@@ -27,9 +27,12 @@
 //! 5. *Fewest steps first.* Among the ways to let an operation return, those that place fewer other
 //!    operations before it are tried first.
 
+mod configuration;
+
 use std::collections::{HashMap, VecDeque};
 use std::mem;
 
+use self::configuration::{Cursor, Freedom, Merit, Node};
 use super::Model;
 use super::bits::Bits;
 use super::excerpt::STATES_MAX;
@@ -73,85 +76,6 @@ pub(super) fn search<M: Model>(operations: &[&Operation<M::Op, M::Ret>], budget:
     let mut search = Search::new(&timeline);
     let outcome = search.run(budget);
     Found { outcome, explored: search.explored }
-}
-
-/// The operations in flight directly before an event.
-struct Cursor {
-    event: u32,
-    /// The operation in flight for each bit, or `NONE`.
-    in_flight: Vec<u32>,
-    /// Number of operations of [`Timeline::unknown`] that have been invoked.
-    offered: u32,
-}
-
-impl Cursor {
-    fn move_to<M: Model>(&mut self, event: u32, timeline: &Timeline<'_, M>) {
-        while self.event < event {
-            match timeline.events[self.event as usize] {
-                Event::Call(index) => self.in_flight[timeline.item(index).bit as usize] = index,
-                Event::Return(index) => self.in_flight[timeline.item(index).bit as usize] = NONE,
-                Event::Offer => self.offered += 1,
-            }
-            self.event += 1;
-        }
-        while self.event > event {
-            self.event -= 1;
-            match timeline.events[self.event as usize] {
-                Event::Call(index) => self.in_flight[timeline.item(index).bit as usize] = NONE,
-                Event::Return(index) => self.in_flight[timeline.item(index).bit as usize] = index,
-                Event::Offer => self.offered -= 1,
-            }
-        }
-    }
-}
-
-/// A configuration: everything that its future depends on, and the steps that led to it.
-#[derive(Clone)]
-struct Node<S> {
-    state: S,
-    /// Operations in flight that may change the state and already have a place in the order.
-    /// Operations with an unknown outcome are not in this set.
-    placed: Bits,
-    merit: Merit,
-    /// Index of the last step in [`Search::steps`].
-    trace: u32,
-}
-
-/// The part of a configuration that has a better and a worse. It decides between configurations
-/// that are otherwise equal.
-#[derive(Clone)]
-struct Merit {
-    /// Operations with an unknown outcome that have a place in the order. Fewer are better.
-    used: Bits,
-    /// Operations in flight that only observe and already have a place. More are better.
-    seen: Bits,
-    /// A blind write without a place, invoked before this event, can still go before a later blind
-    /// write. Later is better.
-    hidden_before: u32,
-    freedom: Freedom,
-}
-
-/// Operations that may come next, before the awaited operation returns. Each variant allows
-/// everything that the variants before it allow.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Freedom {
-    /// The last operation placed was a blind write that no operation has observed yet. No other
-    /// blind write may follow directly.
-    Unseen,
-    /// An operation has been placed since the last event. The awaited operation can no longer be
-    /// hidden in the past, because that would be the same as hiding it first.
-    Started,
-    /// Any operation.
-    All,
-}
-
-impl Merit {
-    fn covers(&self, other: &Self) -> bool {
-        self.hidden_before >= other.hidden_before
-            && self.freedom >= other.freedom
-            && self.used.is_subset_of(&other.used)
-            && other.seen.is_subset_of(&self.seen)
-    }
 }
 
 /// A return that the search must pass although the returning operation has no place in the order

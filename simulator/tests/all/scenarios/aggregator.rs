@@ -11,7 +11,7 @@ use simulator::scenario::Setup;
 use simulator::world::{DiskConfig, aggregator_address, peer_address};
 use simulator::{Party, Registers, Scenario};
 
-use super::members::{admit, lead, settle};
+use super::operator::{admit, lead, settle};
 
 /// A group with one aggregator, and an address for a second one.
 fn cluster(nodes: u16) -> Setup {

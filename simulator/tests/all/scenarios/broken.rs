@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, clients, clusters, divergence, elections, keys, leaders, leases, members, messages, moves,
-    multicast, old_copies, overload, paths, plain, reads, upkeep,
+    aggregator, bodies, changes, clients, clusters, divergence, elections, keys, leaders, leases, members, messages,
+    moves, multicast, old_copies, overload, paths, plain, reads, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -50,7 +50,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::TurnsIgnored, elections::of_two_possible_candidates_one_gives_way),
     (Mutation::OldLifeAccused, elections::the_end_of_an_earlier_process_causes_no_election),
     (Mutation::NobodyInherits, elections::the_leader_answers_for_a_dead_replier),
-    (Mutation::StrangersNotAsked, members::a_node_finds_its_group_although_all_others_were_replaced),
+    (Mutation::StrangersNotAsked, changes::a_node_finds_its_group_although_all_others_were_replaced),
     (Mutation::OwnRemovalTaken, members::a_leader_that_forgot_a_removal_can_complete_it),
     (Mutation::HintsOfOld, bodies::a_follower_that_is_behind_sends_no_hints_for_old_requests),
     (Mutation::HintsOfOld, overload::a_resumed_follower_sends_no_hints_for_old_requests),
@@ -64,7 +64,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::FetchedFenceLost, clients::a_given_up_write_is_fenced_by_one_that_the_leader_fetches),
     (Mutation::CopyIgnored, clients::a_write_is_fenced_by_a_later_copy_of_a_waiting_one),
     (Mutation::EveryNodeAcknowledges, normal_path::only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request),
-    (Mutation::LeaderRemovesItself, members::a_leaving_node_that_is_elected_transfers_leadership),
+    (Mutation::LeaderRemovesItself, changes::a_leaving_node_that_is_elected_transfers_leadership),
     (Mutation::NewestSessionEvicted, clients::a_session_too_many_ends_the_one_that_was_unused_for_longest),
     (Mutation::ReplaysAnswered, durability::a_restarted_node_executes_its_log_without_answering),
     (Mutation::NoticesOmitted, messages::an_answer_does_not_wait_for_a_heartbeat),
@@ -72,7 +72,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::DeadLeaderBelieved, elections::a_late_heartbeat_does_not_delay_the_election),
     (Mutation::SilenceTolerated, elections::a_dead_leader_is_replaced_after_silence_alone),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
-    (Mutation::StuckLeaderStays, members::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
+    (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::ChangeWithoutQuorum, members::a_removal_that_would_leave_no_majority_is_refused),
     (Mutation::PlainHintIgnored, plain::the_same_bytes_are_a_new_request_later_at_every_node),
     (Mutation::SessionsOfOthersUsed, keys::a_client_cannot_use_the_session_of_another),

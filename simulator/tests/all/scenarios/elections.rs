@@ -155,6 +155,20 @@ pub(crate) fn the_leader_answers_for_a_dead_replier() {
     }
 }
 
+/// §7.3: the entries whose answers the dead leader owed leave a short log as soon as they are applied.
+#[test]
+fn a_leader_with_a_short_log_answers_for_its_predecessor() {
+    let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);
+    let mut s = setup.patient_clients().registers();
+    let [old, ..] = s.cast::<5>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("append_ack").to(old);
+    s.client(0).begin_many(10, Add(1, 1));
+    s.run_for(Duration::from_millis(2));
+    s.kill(old);
+    assert_eq!(s.client(0).values(10), (2..=11).collect::<Vec<u64>>());
+}
+
 /// No node is told of the leader's end. They must notice its silence, and elect the next leader
 /// within 16 ms.
 #[test]

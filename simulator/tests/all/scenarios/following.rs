@@ -9,7 +9,7 @@ use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Setup;
 use simulator::{Registers, Scenario, World};
 
-use super::members::{Load, admit, group, lead, remove, settle};
+use super::operator::{Load, admit, group, lead, remove, settle};
 
 /// A cluster with two clients that know only the first three nodes. They send requests in the way
 /// that the mode requires.

@@ -86,7 +86,7 @@
 //! - §7.4, 7.6, a new node catches up from the log and becomes a voter:
 //!   `members::a_learner_catches_up_from_the_log_and_becomes_a_voter`
 //! - §7.4, 7.6, the log that a new node reads names only nodes that are gone:
-//!   `members::a_new_node_fetches_bodies_from_current_members`
+//!   `changes::a_new_node_fetches_bodies_from_current_members`
 //! - §7.5, a node votes twice in one term:
 //!   `leaders::a_restarted_in_memory_node_does_not_vote_again`, `a_vote_survives_a_crash` in
 //!   `durability.rs`
@@ -117,19 +117,19 @@
 //!   `members::impossible_changes_are_refused_with_a_reason`,
 //!   `members::a_removal_that_would_leave_no_majority_is_refused`
 //! - §7.6, the leader dies at any step of a change:
-//!   `members::a_membership_change_survives_a_crash_of_the_leader_at_any_step`,
-//!   `members::a_new_leader_completes_or_discards_a_membership_change`
+//!   `changes::a_membership_change_survives_a_crash_of_the_leader_at_any_step`,
+//!   `changes::a_new_leader_completes_or_discards_a_membership_change`
 //! - §7.6, a voter that is leaving is elected:
-//!   `members::a_leaving_node_that_is_elected_transfers_leadership`
+//!   `changes::a_leaving_node_that_is_elected_transfers_leadership`
 //! - §7.6, the entry of a change is replaced by another leader's:
-//!   `members::an_uncommitted_membership_change_is_rolled_back`
+//!   `changes::an_uncommitted_membership_change_is_rolled_back`
 //! - §7.6, a node restarts with an uncommitted change in its log:
-//!   `members::a_restarted_node_uses_the_latest_membership_in_its_log`
+//!   `changes::a_restarted_node_uses_the_latest_membership_in_its_log`
 //! - §7.6, a node was removed while it was away, and knows no current member:
-//!   `members::a_removed_node_is_told_by_a_member_it_does_not_know`
+//!   `changes::a_removed_node_is_told_by_a_member_it_does_not_know`
 //! - §7.6, all other nodes were replaced while a node was away, or one by its next incarnation:
-//!   `members::a_node_finds_its_group_although_all_others_were_replaced`,
-//!   `members::a_node_accepts_the_next_incarnation_of_a_peer`
+//!   `changes::a_node_finds_its_group_although_all_others_were_replaced`,
+//!   `changes::a_node_accepts_the_next_incarnation_of_a_peer`
 //! - §7.6, 7.10, all nodes that the clients know are replaced under load:
 //!   `following::clients_follow_a_group_whose_nodes_are_all_replaced`
 //! - §7.6, 7.10, nodes were replaced while a client was idle, and the only one that it still knows
@@ -142,7 +142,7 @@
 //!   `leaders::a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes`,
 //!   `leaders::a_cut_link_causes_one_election_at_most`
 //! - §7.7, a leader that hangs would transfer leadership to a learner:
-//!   `members::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter`
+//!   `changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter`
 //! - §7.7, a deposed leader continues after a pause:
 //!   `leaders::a_deposed_leader_serves_no_stale_read_after_a_pause`
 //! - §7.7, heartbeats without acknowledgements prevent the election of a leader with a quorum:
@@ -155,8 +155,10 @@ mod aggregator;
 mod bodies;
 #[cfg(feature = "mutations")]
 mod broken;
+mod changes;
 mod clients;
 mod clusters;
+mod desk;
 mod divergence;
 mod elections;
 mod following;
@@ -169,6 +171,7 @@ mod messages;
 mod moves;
 mod multicast;
 mod old_copies;
+mod operator;
 mod overload;
 mod paths;
 mod plain;

@@ -1,0 +1,225 @@
+//! A service with timers, messages and a lease, and a world that runs it.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::client::Event;
+use hovercraft_core::service::{Typed, decode, encode};
+use hovercraft_core::{
+    Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing, UnixTime,
+};
+use r2p2::Instant;
+use r2p2::client::{Kind, Outcome};
+use serde::{Deserialize, Serialize};
+use simulator::{World, WorldConfig};
+
+pub(super) const MS: Duration = Duration::from_millis(1);
+
+/// A service that does everything a service can do without a request.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Desk {
+    /// Timers that are set: their time, and the client that has asked.
+    pub(super) reminders: BTreeMap<u64, (Instant, ClientId)>,
+    /// Timers that have fired: id, planned and real log time.
+    pub(super) fired: Vec<(u64, Instant, Instant)>,
+    /// Everything that was sent to each session.
+    pub(super) sent: BTreeMap<ClientId, Vec<Note>>,
+    /// Log time at the end of each session, and whether it has expired.
+    pub(super) ended: BTreeMap<ClientId, (Instant, bool)>,
+    holder: Option<ClientId>,
+    /// Number of timers of [`Request::Crowd`] that have fired.
+    pub(super) crowd: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    /// Sends [`Note::Rang`] after this time.
+    Remind(Duration),
+    /// Sets so many timers for the same time.
+    Crowd(u64, Duration),
+    /// Sends [`Note::Told`] to all open sessions.
+    Tell(u64),
+    /// Takes the lock for this time, if it is free.
+    Acquire(Duration),
+    Time,
+}
+
+#[derive(PartialEq, Debug, Serialize, Deserialize)]
+pub(super) enum Answer {
+    Done,
+    Acquired(bool),
+    Time(UnixTime),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) enum Note {
+    Rang(u64),
+    Told(u64),
+}
+
+/// Id of the timer that ends the lease on the lock.
+const LEASE: u64 = 0;
+/// First id of the timers of [`Request::Crowd`].
+const CROWD: u64 = 1 << 32;
+
+impl Desk {
+    fn send(&mut self, to: ClientId, note: Note, context: &mut Context<'_, Note>) {
+        context.send(to, &note);
+        self.sent.entry(to).or_default().push(note);
+    }
+}
+
+impl Service for Desk {
+    type Request = Request;
+    type Reply = Answer;
+    type Event = Note;
+
+    fn classify(_: &Request) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, request: Request, context: &mut Context<'_, Note>) -> Answer {
+        let client = context.client().expect("all clients have sessions");
+        match request {
+            Request::Remind(after) => {
+                let (id, at) = (context.index(), context.now() + after);
+                context.set_timer(id, at).expect("there are few timers");
+                self.reminders.insert(id, (at, client));
+            }
+            Request::Crowd(count, after) => {
+                for id in CROWD..CROWD + count {
+                    context.set_timer(id, context.now() + after).expect("there is room for the timers");
+                }
+            }
+            Request::Tell(number) => {
+                for client in self.sent.keys().copied().collect::<Vec<_>>() {
+                    if !self.ended.contains_key(&client) {
+                        self.send(client, Note::Told(number), context);
+                    }
+                }
+            }
+            Request::Acquire(lease) => {
+                let is_free = self.holder.is_none();
+                if is_free {
+                    self.holder = Some(client);
+                    context.set_timer(LEASE, context.now() + lease).expect("there are few timers");
+                }
+                return Answer::Acquired(is_free);
+            }
+            Request::Time => return Answer::Time(context.wall_clock()),
+        }
+        Answer::Done
+    }
+
+    fn query(&self, _: Request, _: &QueryContext) -> Answer {
+        Answer::Done
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_, Note>) {
+        if id == LEASE {
+            self.holder = None;
+        } else if id >= CROWD {
+            self.crowd += 1;
+        } else if let Some((at, client)) = self.reminders.remove(&id) {
+            self.fired.push((id, at, context.now()));
+            self.send(client, Note::Rang(id), context);
+        }
+    }
+
+    fn session_opened(&mut self, client: ClientId, _: &mut Context<'_, Note>) {
+        self.sent.insert(client, Vec::new());
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Note>) {
+        self.ended.insert(client, (context.now(), reason == SessionEnd::Expired));
+    }
+}
+
+/// The same service with a hash of its state, so that the simulator compares the replicas.
+#[derive(Default)]
+pub(super) struct Hashed(Typed<Desk>);
+
+impl StateMachine for Hashed {
+    fn classify(request: &[u8]) -> Class {
+        Typed::<Desk>::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.0.apply(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.0.query(context, request, reply);
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        self.0.timer(id, context);
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        self.0.session_opened(client, context);
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        self.0.session_closed(client, reason, context);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&self.0.snapshot());
+        Some(hasher.finish())
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.0.restore(snapshot)
+    }
+}
+
+pub(super) type Office = World<Hashed>;
+
+pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office {
+    let mut config = WorldConfig::new(seed, 3);
+    config.node.timing = Timing { tick: MS, ..Timing::default() };
+    change(&mut config);
+    World::new(config, Hashed::default)
+}
+
+pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
+    world.submit(client, Kind::Write, encode(request));
+}
+
+pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Answer {
+    submit(world, client, request);
+    let mut done = Vec::new();
+    world.run_until(Duration::from_secs(9), |world| {
+        done = world.completions(client);
+        !done.is_empty()
+    });
+    match &done[0].1.outcome {
+        Outcome::Ok(answer) => decode(answer).expect("the answer is valid"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// The state of the service on some node.
+pub(super) fn desk(world: &Office) -> &Desk {
+    &world.applier(world.running()[0]).expect("the node runs").service().0.0
+}
+
+pub(super) fn notes(events: Vec<(Instant, Event)>) -> Vec<(Instant, Note)> {
+    let note = |(at, event): (Instant, Event)| match event {
+        Event::Message { body, .. } => (at, decode(&body).expect("the note is valid")),
+        other => panic!("{other:?}"),
+    };
+    events.into_iter().map(note).collect()
+}
+
+pub(super) fn last_index(world: &Office) -> u64 {
+    world.node(world.leader().expect("there is a leader")).expect("it runs").consensus().log().last()
+}

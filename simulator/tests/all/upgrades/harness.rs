@@ -1,0 +1,266 @@
+//! A service with two versions, its model, and clients that use it during an upgrade.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::common::{config_of, kind_of};
+use bytes::Bytes;
+use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use r2p2::Instant;
+use r2p2::client::{Outcome, Ticket};
+use simulator::linearizability::{BUDGET_DEFAULT, Model, check};
+use simulator::registers::{Request, decode_reply};
+use simulator::{History, Registers, World, WorldConfig, history};
+
+/// The version by which each entry was executed. It must be the same on every replica.
+pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
+
+/// Registers that multiply every addition by the service version.
+pub(super) struct Versioned {
+    registers: Registers,
+    pub(super) journal: Journal,
+}
+
+impl Versioned {
+    fn note(&self, context: &QueryContext) {
+        let before = self.journal.lock().unwrap().insert(context.index(), context.version());
+        assert!(
+            before.is_none_or(|before| before == context.version()),
+            "entry {} was executed by two versions",
+            context.index()
+        );
+    }
+}
+
+impl StateMachine for Versioned {
+    const VERSION: u32 = 2;
+
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.note(context);
+        let request = match Request::decode(request) {
+            Some(Request::Add(key, amount)) => Request::Add(key, amount * u64::from(context.version())).encode(),
+            _ => request.clone(),
+        };
+        self.registers.apply(context, &request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.note(context);
+        self.registers.query(context, request, reply);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.registers.state_hash()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.registers.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.registers.restore(snapshot)
+    }
+}
+
+/// The model: a few registers, and the version in force. All registers are in one history, so the
+/// check requires that they switch at the same time.
+enum Upgraded {}
+
+const KEYS: usize = 3;
+
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Op {
+    Get(usize),
+    Add(usize, u64),
+    /// Switches to the new version, once, at some point during the upgrade.
+    Switch,
+}
+
+impl Model for Upgraded {
+    type Op = Op;
+    type Ret = u64;
+    type State = ([u64; KEYS], bool);
+
+    fn init() -> Self::State {
+        ([0; KEYS], false)
+    }
+
+    fn step(state: &Self::State, op: &Op, ret: Option<&u64>) -> Option<Self::State> {
+        let (mut values, mut is_new) = *state;
+        let answer = match *op {
+            Op::Get(key) => values[key],
+            Op::Add(key, amount) => {
+                values[key] += amount * if is_new { 2 } else { 1 };
+                values[key]
+            }
+            Op::Switch => {
+                is_new = true;
+                0
+            }
+        };
+        ret.is_none_or(|ret| *ret == answer).then_some((values, is_new))
+    }
+
+    fn observes_only(op: &Op, _ret: Option<&u64>) -> bool {
+        matches!(op, Op::Get(_))
+    }
+}
+
+/// A cluster with its clients, and the history that they recorded.
+pub(super) struct Upgrade {
+    pub(super) world: World<Versioned>,
+    pub(super) journal: Journal,
+    /// Service version of the program on each host.
+    programs: BTreeMap<u16, u32>,
+    history: History<Op, u64>,
+    waiting: BTreeMap<(usize, Ticket), history::Ticket>,
+    clients: usize,
+    number: u64,
+    switch: history::Ticket,
+    pub(super) has_switched: bool,
+}
+
+impl Upgrade {
+    /// Starts a cluster of durable nodes, all with the old program.
+    pub(super) fn new(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        println!("seed {seed}, {nodes} nodes");
+        let mut config = config_of(seed, nodes);
+        config.node.durable = true;
+        config.node.service_version = 1;
+        config.clients = 3;
+        config.client.give_up = Duration::from_secs(1000);
+        change(&mut config);
+        let (version, clients) = (config.node.service_version, config.clients);
+        let journal = Journal::default();
+        let shared = Arc::clone(&journal);
+        let make = move || Versioned { registers: Registers::default(), journal: Arc::clone(&shared) };
+        let mut history = History::new();
+        let switch = history.call(1000, Instant::ZERO, Op::Switch);
+        Self {
+            world: World::new(config, make),
+            journal,
+            programs: (1..=nodes).map(|id| (id, version)).collect(),
+            history,
+            waiting: BTreeMap::new(),
+            clients,
+            number: 0,
+            switch,
+            has_switched: false,
+        }
+    }
+
+    /// Installs another program on a host and restarts the node.
+    pub(super) fn install(&mut self, id: u16, version: u32) {
+        self.world.kill(id);
+        self.world.set_service_version(id, version);
+        self.programs.insert(id, version);
+        self.world.start(id);
+    }
+
+    /// Runs for the given time. Every client always has an operation in flight.
+    pub(super) fn run_for(&mut self, time: Duration) {
+        let end = self.world.now() + time;
+        self.run_until(time, |upgrade| upgrade.world.now() >= end);
+    }
+
+    #[track_caller]
+    pub(super) fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) {
+        let end = self.world.now() + limit;
+        while !done(self) {
+            assert!(self.world.now() < end, "the condition did not hold within {limit:?}: {:?}", self.world);
+            for client in 0..self.clients {
+                if !self.waiting.keys().any(|(other, _)| *other == client) {
+                    self.submit(client);
+                }
+            }
+            let next = self.world.now() + Duration::from_millis(1);
+            while self.world.step(next.min(end)) && !self.world.has_completions() {}
+            self.collect_answers();
+        }
+    }
+
+    fn submit(&mut self, client: usize) {
+        self.number += 1;
+        let key = self.number as usize % KEYS;
+        let (op, request) = if self.number.is_multiple_of(4) {
+            (Op::Get(key), Request::Get(key as u64))
+        } else {
+            (Op::Add(key, self.number), Request::Add(key as u64, self.number))
+        };
+        let called = self.history.call(client as u64, self.world.now(), op);
+        let ticket = self.world.submit(client, kind_of(request), request.encode());
+        self.waiting.insert((client, ticket), called);
+    }
+
+    /// Collects answers, and checks that the version in force is allowed.
+    #[track_caller]
+    fn collect_answers(&mut self) {
+        for client in 0..self.clients {
+            for (at, completion) in self.world.completions(client) {
+                let called = self.waiting.remove(&(client, completion.ticket)).expect("each operation ends once");
+                let Outcome::Ok(reply) = completion.outcome else { panic!("{completion:?}") };
+                self.history.ret(called, at, decode_reply(&reply).expect("the reply is a number"));
+            }
+        }
+        if self.has_switched {
+            return;
+        }
+        let running = self.world.running();
+        for node in running.iter().filter_map(|id| self.world.node(*id)).filter(|node| node.service_version() == 2) {
+            // A node that has switched knows a membership in which every member supports the new
+            // version.
+            let members = node.membership().members.keys().map(|member| member.node().0);
+            let old: Vec<u16> = members.filter(|id| self.programs[id] < 2).collect();
+            assert!(old.is_empty(), "version 2 is in force, but nodes {old:?} have the old program");
+        }
+        if running.iter().any(|id| self.executes_by(*id) == 2) {
+            self.has_switched = true;
+            self.history.ret(self.switch, self.world.now(), 0);
+        }
+    }
+
+    /// Version by which a node executed its last entry.
+    fn executes_by(&self, id: u16) -> u32 {
+        let applied = self.world.applier(id).expect("the node runs").applied();
+        self.journal.lock().unwrap().range(..=applied).next_back().map_or(0, |(_, version)| *version)
+    }
+
+    /// Runs until every node executes by the new version.
+    #[track_caller]
+    pub(super) fn wait_until_switched(&mut self) {
+        self.run_until(Duration::from_secs(20), |upgrade| {
+            let running = upgrade.world.running();
+            upgrade.has_switched && running.iter().all(|id| upgrade.executes_by(*id) == 2)
+        });
+    }
+
+    /// Stops the load and checks the whole run: the version changed once, all replicas are equal,
+    /// and the history is linearizable.
+    #[track_caller]
+    pub(super) fn finish(mut self) {
+        let end = self.world.now() + Duration::from_secs(20);
+        while !self.waiting.is_empty() {
+            assert!(self.world.step(end), "not answered: {:?}", self.waiting);
+            self.collect_answers();
+        }
+        let together = self.world.run_until(Duration::from_secs(20), |world| {
+            let ids = world.running();
+            let view = |id: &u16| world.applier(*id).map(|applier| (applier.applied(), applier.state_hash()));
+            ids.iter().all(|id| view(id) == view(&ids[0]))
+        });
+        assert!(together, "{:?}", self.world);
+        assert_eq!(self.world.hosts_stopped(), [0_u16; 0]);
+        let versions: Vec<u32> = self.journal.lock().unwrap().values().copied().collect();
+        assert!(versions.is_sorted(), "the version changes only once");
+        if !self.has_switched {
+            self.history.not_executed(self.switch);
+        }
+        let report = check::<Upgraded>(&self.history, BUDGET_DEFAULT);
+        assert!(report.verdict.is_linearizable(), "{}", report.verdict);
+    }
+}
