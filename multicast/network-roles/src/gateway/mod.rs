@@ -19,7 +19,8 @@
 //! arrive.
 //!
 //! A session update needs no credit either. Otherwise overload would end the sessions of idle clients.
-//! The leader keeps one update for each session, and orders up to 256 in one entry.
+//! The leader keeps one update for each session, and orders up to 256 in one entry. Beyond 4096 updates
+//! in 100 ms, of which each client key has a share, they are treated like other requests.
 //!
 //! # Limit
 //! The limit is [`GatewayConfig::in_flight_max`]. With [`GatewayConfig::delay_target`] it is also
@@ -64,6 +65,11 @@ pub use pace::Pace;
 /// Limit on the refused messages whose further packets are refused too. Beyond it the oldest is
 /// forgotten, and its next packet needs admission again.
 const REFUSED_MAX: usize = 4096;
+/// Maximum number of session updates that pass without a credit within [`UPDATES_WINDOW`].
+const UPDATES_MAX: usize = 4096;
+const UPDATES_WINDOW: Duration = Duration::from_millis(100);
+/// Length of a session update's body with the tag of its seal, in bytes.
+const UPDATE_LEN_MAX: usize = 9 + 16;
 /// Delay of the timeouts, so that several of them are processed together.
 const SLACK: Duration = Duration::from_millis(1);
 
@@ -75,6 +81,8 @@ pub struct Gateway {
     credits: Credits<Owned>,
     /// Number of credits of each client key.
     shares: Shares,
+    /// Start of the current window, and the session updates of each client key in it.
+    updates: (Instant, Shares),
     /// Admitted operations that are still remembered.
     admitted: ExpiringMap<Owned, Admitted>,
     /// Recently refused multi-packet messages.
@@ -117,6 +125,7 @@ impl Gateway {
         Self {
             credits: Credits::new(config.credit_deadline, config.in_flight_max, seed),
             shares: Shares::default(),
+            updates: Default::default(),
             admitted: ExpiringMap::new(config.remember, config.remembered_max, seed),
             refused: ExpiringMap::new(COPY_AGE_MAX, REFUSED_MAX, seed),
             pace: config.delay_target.map(|target| Pace::new(target, config.in_flight_max)),
@@ -248,7 +257,7 @@ impl Gateway {
         let operation = (header.extensions.key.map_or(0, |key| key.number), operation);
         let known = self.admitted.get(&operation).copied().filter(|_| !mutated!(GatewayForgetsAdmitted));
         let is_update = matches!(operation.1, Operation::Session { seq: 0, .. }) && header.first && header.last;
-        if is_update && !mutated!(GatewayRefusesUpdates) {
+        if is_update && packet.payload().len() <= UPDATE_LEN_MAX && self.admit_update(now, operation.0) {
             self.counters.packets_of_session_updates += 1;
         } else if let Some(Admitted { answered }) = known {
             self.counters.packets_of_known_requests += 1;
@@ -279,6 +288,16 @@ impl Gateway {
             }
             None => self.counters.packets_refused_not_forwardable += 1,
         }
+    }
+
+    /// Counts a session update. Returns whether it may pass without a credit.
+    fn admit_update(&mut self, now: Instant, key: u32) -> bool {
+        if now.since(self.updates.0) >= UPDATES_WINDOW {
+            self.updates = (now, Shares::default());
+        }
+        let is_free = self.updates.1.admits(key, 1, UPDATES_MAX) && !mutated!(GatewayRefusesUpdates);
+        self.updates.1.add(key, usize::from(is_free));
+        is_free
     }
 
     /// Gives a request a credit and remembers its operation. Returns `false` if no credit is

@@ -226,6 +226,18 @@ fn refused_messages_at_the_limit_and_one_past_it() {
 }
 
 #[test]
+fn session_updates_at_the_limit_and_one_past_it() {
+    let mut gateway = Gateway::new(GatewayConfig { in_flight_max: 1, ..config() }, 1);
+    assert_eq!(one(&mut gateway, at(0), 2, 1), Fate::Passed);
+    let session = Some(Session { client: 9, seq: 0, first_unacked: 0 });
+    let mut update = |now, len| hand_in(&mut gateway, now, client(1), &request(1, session, len)[0]);
+    assert_eq!(update(at(0), UPDATE_LEN_MAX + 1), Fate::Dropped);
+    assert!((0..UPDATES_MAX).all(|_| update(at(0), UPDATE_LEN_MAX) == Fate::Passed));
+    assert_eq!(update(at(0), 9), Fate::Dropped);
+    assert_eq!(update(at(0) + UPDATES_WINDOW, 9), Fate::Passed);
+}
+
+#[test]
 fn remembered_operations_at_the_limit_and_one_past_it() {
     let mut gateway = Gateway::new(GatewayConfig { remembered_max: 3, ..config() }, 1);
     let pass = |gateway: &mut Gateway, seq: u64| {
