@@ -111,9 +111,9 @@ impl<M: StateMachine> Drill<'_, M> {
             self.call(world, client, Kind::Write)?;
             self.call(world, client, Kind::Read)?;
         }
-        let later = elections(world);
-        if later > before && self.is_healthy {
-            return Err(format!("{} elections took place without any fault", later - before));
+        let more: u64 = elections(world).iter().zip(before).map(|(now, before)| now.saturating_sub(before)).sum();
+        if more > 0 && self.is_healthy {
+            return Err(format!("{more} elections took place without any fault"));
         }
         if self.options.mode == Mode::Unreplicated {
             return Ok(());
@@ -127,7 +127,9 @@ impl<M: StateMachine> Drill<'_, M> {
             return no_leaks(world);
         }
         // The quorum may need each follower. One that has had to fetch a body may be behind a short log.
-        if !world.run_until(FOUND_WITHIN, |world| lagging(world).is_none()) {
+        let is_compacted = |id| world.node(id).is_some_and(|node| node.consensus().log().first() > 1);
+        let within = if world.leader().is_some_and(is_compacted) { FOUND_WITHIN } else { ANSWERED_WITHIN };
+        if !world.run_until(within, |world| lagging(world).is_none()) {
             return Err(format!("without any fault, n{} does not catch up", lagging(world).unwrap_or_default()));
         }
         if self.can_lose_leader(world) {
@@ -306,9 +308,10 @@ fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
     }
 }
 
-/// Number of elections that no leader has asked for. A leader that was deaf or slow may still hand
-/// leadership over.
-fn elections<S: StateMachine>(world: &World<S>) -> u64 {
-    let counters = (1..=world.hosts()).filter_map(|id| Some(world.node(id)?.counters()));
-    counters.map(|counters| counters.elections_started.saturating_sub(counters.leader_suspected_transfer)).sum()
+/// Number of each host's elections that no leader has asked for. A leader that was deaf or slow may
+/// still hand leadership over.
+fn elections<S: StateMachine>(world: &World<S>) -> Vec<u64> {
+    let count =
+        |node: &Node| node.counters().elections_started.saturating_sub(node.counters().leader_suspected_transfer);
+    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
 }

@@ -107,6 +107,16 @@ pub(super) fn unfinished<M: StateMachine>(
             if !node.membership().members.values().any(|member| places.contains(&member.addresses.peers)) {
                 continue;
             }
+            // A node that has never learned its cluster believes no stranger that it was removed (protocol.md §3.4).
+            let mut known = node.membership().members.iter();
+            if !node.cluster().is_complete()
+                && !known.any(|(id, was)| {
+                    members.get(*id).is_some_and(|is| is.addresses == was.addresses)
+                        && world.node(id.node().0).is_some()
+                })
+            {
+                continue;
+            }
             return Some(format!("{:?} is not a member any longer, but has not stopped", node.me()));
         }
         if node.applied() != last && injector.affected().contains(&id) {
