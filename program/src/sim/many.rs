@@ -153,7 +153,8 @@ impl Swarm {
                             summary.undecided.push(seed);
                         }
                         if let Some(saved) = saved {
-                            let has_failed = report.has_failed();
+                            // An undecided run is not clean either, and must not get lost.
+                            let has_failed = report.verdict != Verdict::Clean;
                             let failure = has_failed.then_some((&case, &report));
                             if has_failed {
                                 say(format!("{}: {}", report.verdict.name(), target.replay_command(&case)));
