@@ -136,8 +136,10 @@ pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
     s.client(0).end(40);
     let ordered = s.counters(leader).requests_ordered;
     s.stop(&appends);
+    let chunks = s.lose("snapshot_chunk");
+    s.run_for(Duration::from_millis(100));
+    s.stop(&chunks);
     s.converge();
-    s.run_for(Duration::from_millis(200));
     assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
     assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }
