@@ -2,15 +2,18 @@
 //! and whether it writes.
 
 use std::hint::black_box;
+use std::time::Duration;
 
-use hovercraft::service::{Bytes, Reply, StateMachine};
-use hovercraft::{Class, Context, QueryContext};
+use hovercraft::service::{Bytes, Bytewise, ParallelMachine, Reply, StateMachine};
+use hovercraft::{Class, ClientId, Context, Needs, Parallel, QueryContext, SessionEnd};
 
 /// A request. Padding after it makes requests of any size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Request {
     /// Whether the request changes the state (by counting), so that every replica executes it.
     pub write: bool,
+    /// The partition that the request needs, below 64.
+    pub partition: u8,
     /// Computing time in steps of [`spin`]. The load generator measures how many steps take a
     /// microsecond.
     pub spin: u32,
@@ -24,7 +27,7 @@ pub const REQUEST_LEN: usize = 9;
 impl Request {
     /// Encodes the request, padded to at least `len` bytes.
     pub fn encode(&self, len: usize) -> Bytes {
-        let mut bytes = vec![u8::from(self.write)];
+        let mut bytes = vec![self.partition << 1 | u8::from(self.write)];
         bytes.extend_from_slice(&self.spin.to_be_bytes());
         bytes.extend_from_slice(&self.reply_len.to_be_bytes());
         bytes.resize(len.max(REQUEST_LEN), 0);
@@ -33,9 +36,9 @@ impl Request {
 
     /// Decodes a request. `None` if it is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let &[write, a, b, c, d, e, f, g, h] = bytes.first_chunk::<REQUEST_LEN>()?;
+        let &[first, a, b, c, d, e, f, g, h] = bytes.first_chunk::<REQUEST_LEN>()?;
         let spin = u32::from_be_bytes([a, b, c, d]).min(SPIN_MAX);
-        Some(Self { write: write != 0, spin, reply_len: u32::from_be_bytes([e, f, g, h]) })
+        Some(Self { write: first & 1 == 1, partition: first >> 1, spin, reply_len: u32::from_be_bytes([e, f, g, h]) })
     }
 }
 
@@ -49,12 +52,15 @@ pub fn spin(units: u32) -> u64 {
 }
 
 /// The synthetic service.
-#[derive(Debug, Default)]
-pub struct Synthetic {
+pub type Synthetic = Parallel<Partition, Bytewise>;
+
+/// A partition of the service, which counts its writes.
+#[derive(Clone, Debug, Default)]
+pub struct Partition {
     writes: u64,
 }
 
-impl Synthetic {
+impl Partition {
     fn execute(request: &[u8], reply: &mut Reply) {
         let Some(request) = Request::decode(request) else {
             reply.write(b"a synthetic request has at least 9 bytes");
@@ -67,7 +73,27 @@ impl Synthetic {
     }
 }
 
-impl StateMachine for Synthetic {
+impl ParallelMachine for Partition {
+    const PARTITIONS: usize = 64;
+
+    fn cost(request: &[u8]) -> Duration {
+        Duration::from_nanos(Request::decode(request).map_or(0, |request| request.spin.into()))
+    }
+
+    fn needs(request: &[u8]) -> Needs {
+        Needs::one(Request::decode(request).map_or(0, |request| request.partition.into()))
+    }
+
+    fn session_needs(_: ClientId, _: Option<SessionEnd>) -> Needs {
+        Needs::NONE
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        Some(self.clone())
+    }
+}
+
+impl StateMachine for Partition {
     fn classify(request: &[u8]) -> Class {
         match Request::decode(request) {
             Some(request) if request.write => Class::Write,
@@ -104,13 +130,13 @@ mod tests {
 
     #[test]
     fn a_request_defines_its_class_and_reply_size() {
-        let request = Request { write: true, spin: 10, reply_len: 100 };
+        let request = Request { write: true, partition: 63, spin: 10, reply_len: 100 };
         let bytes = request.encode(24);
         assert_eq!(bytes.len(), 24);
         assert_eq!(Request::decode(&bytes), Some(request));
         assert_eq!(Synthetic::classify(&bytes), Class::Write);
         let mut reply = Reply::new(1000);
-        Synthetic::execute(&bytes, &mut reply);
+        Partition::execute(&bytes, &mut reply);
         assert_eq!(reply.as_bytes().len(), 100);
     }
 
@@ -118,21 +144,24 @@ mod tests {
     fn a_short_request_is_a_read_that_returns_an_error() {
         assert_eq!(Synthetic::classify(&[1; REQUEST_LEN - 1]), Class::Read);
         let mut reply = Reply::new(1000);
-        Synthetic::execute(&[], &mut reply);
+        Partition::execute(&[], &mut reply);
         assert!(reply.as_bytes().starts_with(b"a synthetic"));
     }
 
     #[test]
     fn a_reply_is_truncated_at_the_limit() {
         let mut reply = Reply::new(10);
-        Synthetic::execute(&Request { write: false, spin: 0, reply_len: u32::MAX }.encode(0), &mut reply);
+        Partition::execute(
+            &Request { write: false, partition: 63, spin: 0, reply_len: u32::MAX }.encode(0),
+            &mut reply,
+        );
         assert_eq!(reply.as_bytes().len(), 10);
         assert!(!reply.overflowed());
     }
 
     #[test]
     fn the_computing_time_is_bounded() {
-        let bytes = Request { write: false, spin: u32::MAX, reply_len: 0 }.encode(0);
+        let bytes = Request { write: false, partition: 63, spin: u32::MAX, reply_len: 0 }.encode(0);
         assert_eq!(Request::decode(&bytes).unwrap().spin, SPIN_MAX);
     }
 }

@@ -15,6 +15,7 @@
 //! An operation counts if it was due in the measured time, not in the warm-up. An operation without
 //! an answer counts with the time until the client gave up.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -78,9 +79,16 @@ pub struct Due {
 pub struct InFlight {
     due: Due,
     sent: Instant,
+    class: Option<&'static str>,
 }
 
 impl InFlight {
+    /// Makes its latency count for a class too.
+    #[must_use]
+    pub fn in_class(self, class: Option<&'static str>) -> Self {
+        Self { class, ..self }
+    }
+
     /// Time at which it was submitted to its client.
     pub fn sent(&self) -> Instant {
         self.sent
@@ -126,6 +134,8 @@ pub struct Part {
     pub completed: u64,
     /// Latency from the due time.
     pub from_due: Latencies,
+    /// The same for each class of operations.
+    pub classes: BTreeMap<&'static str, Latencies>,
     /// Latency from submission to the client, which sends the request at once unless its window is
     /// full.
     pub from_sent: Latencies,
@@ -230,7 +240,7 @@ impl Load {
                 self.part.gaps.push(now.since(last).max(GAP_MIN).as_nanos() as f64 / gap);
             }
         }
-        InFlight { due, sent: now }
+        InFlight { due, sent: now, class: None }
     }
 
     /// Reports that the client rejected an operation because its queue was full.
@@ -256,6 +266,9 @@ impl Load {
         }
         let latency = now.since(due);
         self.part.from_due.record(latency);
+        if let Some(class) = operation.class {
+            self.part.classes.entry(class).or_default().record(latency);
+        }
         self.part.from_sent.record(now.since(operation.sent));
         self.part.samples.push(Sample { due, nanos: u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX) });
     }

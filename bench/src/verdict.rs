@@ -152,6 +152,7 @@ impl Measured {
             total.completed += part.completed;
             total.from_due.merge(&part.from_due);
             total.from_sent.merge(&part.from_sent);
+            part.classes.iter().for_each(|(class, of)| total.classes.entry(class).or_default().merge(of));
             total.lag.merge(&part.lag);
             total.gaps.extend(part.gaps);
             samples.push(part.samples);

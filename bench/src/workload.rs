@@ -46,6 +46,12 @@ impl ServiceTime {
         }
     }
 
+    /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A fixed
+    /// time has no classes.
+    pub fn class_of(self, us: f64) -> Option<&'static str> {
+        (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() { "long" } else { "short" })
+    }
+
     /// Mean of the distribution in µs.
     pub fn mean(self) -> f64 {
         match self {
@@ -234,6 +240,15 @@ mod tests {
             seen.push(written);
         }
         assert!(seen[0].is_disjoint(&seen[1]));
+    }
+
+    #[test]
+    fn only_mixed_service_times_have_classes() {
+        let bimodal = ServiceTime::Bimodal { us: 1.0, long_us: 1000.0, share: 0.01 };
+        for time in [bimodal, ServiceTime::Exponential { us: 10.0 }] {
+            assert_eq!([1.0, 1000.0].map(|us| time.class_of(us)), [Some("short"), Some("long")]);
+        }
+        assert_eq!(ServiceTime::Fixed { us: 3.0 }.class_of(3.0), None);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 pub mod check;
 pub mod checkers;
+pub mod cores;
 mod event;
 pub mod flight;
 pub mod fuzz;

@@ -1,6 +1,8 @@
 //! The service of simulated clusters: numbered registers with get, set, compare-and-set and add.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
@@ -60,19 +62,23 @@ pub fn describe_reply(bytes: &[u8]) -> String {
 }
 
 /// The registers. See the module documentation.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Registers {
     values: BTreeMap<u64, u64>,
     /// Hash of all pairs, independent of their order, updated with every change.
     hash: u64,
-    /// Number of times that `query` ran on this replica.
-    pub queries: std::cell::Cell<u64>,
+    queries: Arc<AtomicU64>,
 }
 
 impl Registers {
     /// Value of a register.
     pub fn value(&self, key: u64) -> u64 {
         self.values.get(&key).copied().unwrap_or(0)
+    }
+
+    /// Number of times that `query` ran on this replica.
+    pub fn queries(&self) -> u64 {
+        self.queries.load(Ordering::Relaxed)
     }
 
     fn set(&mut self, key: u64, value: u64) {
@@ -120,7 +126,7 @@ impl StateMachine for Registers {
     }
 
     fn query(&self, _context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.queries.set(self.queries.get() + 1);
+        self.queries.fetch_add(1, Ordering::Relaxed);
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
         }

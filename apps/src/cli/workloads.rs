@@ -47,6 +47,7 @@ impl Workload for SyntheticLoad {
             request_len: options.request_size,
             reply_len: options.reply_size,
             read_share: options.reads,
+            class: None,
         })
     }
 
@@ -167,15 +168,22 @@ struct Synthetic {
     request_len: usize,
     reply_len: u32,
     read_share: f64,
+    class: Option<&'static str>,
 }
 
 impl Requests for Synthetic {
     fn draw(&mut self) -> Request {
         let write = self.rng.random::<f64>() >= self.read_share;
-        let spin = (self.time.draw(&mut self.rng) * self.units_per_us) as u32;
-        let request = synthetic::Request { write, spin, reply_len: self.reply_len };
+        let us = self.time.draw(&mut self.rng);
+        self.class = self.time.class_of(us);
+        let (spin, partition) = ((us * self.units_per_us) as u32, self.rng.random_range(0..64));
+        let request = synthetic::Request { write, partition, spin, reply_len: self.reply_len };
         let kind = if write { Kind::Write } else { Kind::Read };
         Request { kind, body: request.encode(self.request_len), then: None }
+    }
+
+    fn class(&self) -> Option<&'static str> {
+        self.class
     }
 }
 

@@ -17,6 +17,10 @@ use bytes::Bytes;
 /// the merge catches up.
 const MERGES_PER_CHANGE: usize = 4;
 
+/// Maximum number of unmerged changes that are copied for a long read. Beyond it, reads get no copy, so
+/// that a series of overlapping reads cannot prevent the merge for ever.
+const SHARED_CHANGES_MAX: usize = 128;
+
 /// An ordered map from keys to values.
 #[derive(Debug, Default)]
 pub(super) struct Map {
@@ -29,6 +33,7 @@ pub(super) struct Map {
 }
 
 impl Map {
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -69,6 +74,12 @@ impl Map {
     /// merged yet.
     pub(super) fn freeze(&self) -> Frozen {
         Frozen { base: Arc::clone(&self.base), changes: self.changes.clone(), len: self.len }
+    }
+
+    /// Returns a copy for a long read, if that is cheap.
+    pub(super) fn share(&self) -> Option<Self> {
+        let Frozen { base, changes, len } = (self.changes.len() <= SHARED_CHANGES_MAX).then(|| self.freeze())?;
+        Some(Self { base, changes, len })
     }
 
     fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
@@ -216,6 +227,20 @@ mod tests {
             }
             prop_assert!(map.changes.is_empty());
         }
+    }
+
+    #[test]
+    fn a_map_is_shared_up_to_the_limit_of_unmerged_changes() {
+        let mut map = Map::default();
+        let first = map.share().unwrap();
+        for key in 0..=SHARED_CHANGES_MAX {
+            assert_eq!(map.share().unwrap().range(&bytes(0)).count(), key);
+            map.insert(bytes(key as u8), bytes(0));
+        }
+        assert!(map.share().is_none() && first.get(&bytes(0)).is_none());
+        drop(first);
+        map.remove(&bytes(0));
+        assert!(map.share().is_some());
     }
 
     #[test]

@@ -4,14 +4,16 @@
 mod codec;
 mod expiries;
 mod map;
+mod scan;
 mod watches;
 
 use std::hash::{BuildHasher, Hasher};
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::time::Duration;
 
 use ahash::RandomState;
-use hovercraft::service::{Bytes, Reply, SnapshotView, StateMachine};
-use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
+use hovercraft::service::{Bytes, Bytewise, ParallelMachine, Reply, SnapshotView, StateMachine, partition_of};
+use hovercraft::{Class, ClientId, Context, Needs, Parallel, Parts, QueryContext, SessionEnd};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
 use expiries::Expiries;
@@ -19,8 +21,11 @@ use map::{Frozen, Map};
 use watches::Watches;
 
 /// The key-value store.
+pub type Kv = Parallel<Partition, Bytewise>;
+
+/// The keys of the store whose hashes name one partition. Each partition knows all watches.
 #[derive(Debug, Default)]
-pub struct Kv {
+pub struct Partition {
     pairs: Map,
     expiries: Expiries,
     watches: Watches,
@@ -34,17 +39,7 @@ const SNAPSHOT_MAGIC: &[u8; 8] = b"hcraftkv";
 /// Version of the snapshot format.
 const SNAPSHOT_VERSION: u32 = 2;
 
-impl Kv {
-    /// Number of keys with a value.
-    pub fn len(&self) -> usize {
-        self.pairs.len()
-    }
-
-    /// Whether no key has a value.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
+impl Partition {
     fn change(&mut self, request: Request, context: &mut Context<'_>) -> Response {
         match request {
             Request::Set { key, value } => {
@@ -104,34 +99,6 @@ impl Kv {
         Response::Number(sum)
     }
 
-    fn scan(&self, start: &Bytes, end: Option<&Bytes>, limit: u64, room: usize) -> Response {
-        if limit == 0 {
-            return Response::Error("the limit of a scan must be at least 1".to_owned());
-        }
-        let mut page = Page::default();
-        let mut len = Page::EMPTY_LEN;
-        let mut pairs = self.pairs.range(start).take_while(|(key, _)| end.is_none_or(|end| *key < end)).peekable();
-        while let Some((key, value)) = pairs.next() {
-            let pair_len = Page::pair_len(key, value);
-            // If the next pair does not fit, its key must still fit as `next`.
-            let next_len = pairs.peek().map_or(0, |(next, _)| Page::next_len(next));
-            if len + pair_len + next_len > room && page.pairs.is_empty() {
-                // An empty page would make the client repeat the same request forever.
-                return Response::Error(format!(
-                    "a pair of {pair_len} bytes does not fit into a reply of {room} bytes: get it by its key, or raise \
-                     `limits.reply_max`"
-                ));
-            }
-            if page.pairs.len() as u64 >= limit.min(PAGE_MAX) || len + pair_len + next_len > room {
-                page.next = Some(key.clone());
-                break;
-            }
-            len += pair_len;
-            page.pairs.push((key.clone(), value.clone()));
-        }
-        Response::Page(page)
-    }
-
     fn set(&mut self, key: Bytes, value: Bytes, context: &mut Context<'_>) {
         // The request may share its memory with a whole datagram or batch, so the store copies what
         // it keeps.
@@ -179,7 +146,45 @@ impl Kv {
     }
 }
 
-impl StateMachine for Kv {
+impl ParallelMachine for Partition {
+    /// A scan searches each partition, so more of them would slow short scans down.
+    const PARTITIONS: usize = 8;
+
+    /// A write copies and hashes its bytes, and a scan merges and copies pairs.
+    fn cost(request: &[u8]) -> Duration {
+        Duration::from_nanos(request.len() as u64 / 4 + Request::limit_in(request) * 200)
+    }
+
+    fn needs(request: &[u8]) -> Needs {
+        Request::key_in(request).map_or(Needs::ALL, |key| Needs::one(partition_of(key)))
+    }
+
+    fn session_needs(_: ClientId, end: Option<SessionEnd>) -> Needs {
+        if end.is_some() { Needs::ALL } else { Needs::NONE }
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        Some(Self { pairs: self.pairs.share()?, ..Self::default() })
+    }
+
+    /// Adds a watch. All partitions give the same reply.
+    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        for partition in parts.iter_mut() {
+            reply.clear();
+            partition.apply(context, request, reply);
+        }
+    }
+
+    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let Ok(Request::Scan { start, end, limit }) = Request::decode(request) else {
+            return parts[0].query(context, request, reply);
+        };
+        let maps = parts.iter().map(|partition| &partition.pairs);
+        reply.write(&scan::scan(maps, &start, end.as_ref(), limit, reply.remaining()).encode());
+    }
+}
+
+impl StateMachine for Partition {
     fn classify(request: &[u8]) -> Class {
         if Request::claims_to_read(request) { Class::Read } else { Class::Write }
     }
@@ -195,7 +200,6 @@ impl StateMachine for Kv {
     fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(Request::Get { key }) => Response::Value(self.pairs.get(&key).cloned()),
-            Ok(Request::Scan { start, end, limit }) => self.scan(&start, end.as_ref(), limit, reply.remaining()),
             Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
             Err(error) => Response::Error(error.to_string()),
         };
@@ -268,7 +272,7 @@ impl StateMachine for Kv {
     }
 }
 
-/// A snapshot of the store.
+/// A snapshot of a partition.
 struct View {
     pairs: Frozen,
     expiries: Frozen,

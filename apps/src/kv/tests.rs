@@ -17,7 +17,7 @@ fn set_get_del() {
     assert_eq!(ask(&mut kv, get("a")), Response::Value(Some("1".into())));
     assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(true));
     assert_eq!(ask(&mut kv, Request::Del { key: "a".into() }), Response::Deleted(false));
-    assert!(kv.is_empty());
+    assert!(pairs(&kv).is_empty());
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn the_error_for_a_long_value_names_the_limit() {
     let request = Request::Set { key: "a".into(), value: vec![0; VALUE_MAX + 1].into() };
     let Response::Error(why) = ask(&mut kv, request) else { panic!("the value must be rejected") };
     assert!(why.contains(&VALUE_MAX.to_string()), "{why}");
-    assert!(kv.is_empty());
+    assert!(pairs(&kv).is_empty());
 }
 
 #[test]
@@ -147,11 +147,11 @@ fn the_error_for_a_newer_snapshot_names_its_version() {
     let mut kv = Kv::default();
     ask(&mut kv, set("a", "1"));
     let mut newer = kv.snapshot();
-    let at = SNAPSHOT_MAGIC.len();
+    let at = newer.windows(8).position(|bytes| bytes == SNAPSHOT_MAGIC).unwrap() + 8;
     newer[at..at + 4].copy_from_slice(&3_u32.to_be_bytes());
     let error = kv.restore(&newer).unwrap_err();
     assert!(error.contains("version 3, this program reads 2"), "{error}");
-    assert_eq!(kv.len(), 1, "a rejected snapshot changes nothing");
+    assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn invalid_snapshots_are_rejected() {
     let good = kv.snapshot();
     for bad in [&good[..good.len() - 1], &good[..4], b"something else entirely", &[&good[..], b"x"].concat()] {
         assert!(kv.restore(bad).is_err());
-        assert_eq!(kv.len(), 1, "a rejected snapshot changes nothing");
+        assert_eq!(pairs(&kv).len(), 1, "a rejected snapshot changes nothing");
     }
 }
 
@@ -182,7 +182,7 @@ fn a_view_never_changes_and_equal_states_have_equal_snapshots() {
     let mut written = Vec::new();
     view.write(&mut written).unwrap();
     assert_eq!(written, before);
-    assert_eq!((other.snapshot(), other.state_hash(), other.len()), (kv.snapshot(), kv.state_hash(), 50));
+    assert_eq!((other.snapshot(), other.state_hash(), pairs(&other).len()), (kv.snapshot(), kv.state_hash(), 50));
 }
 
 #[test]
@@ -198,15 +198,14 @@ fn a_value_expires_unless_it_is_replaced() {
     group.ask(set("deleted", "again"));
     group.ask(set_for("renewed", "1", 20));
     group.ask(Request::Incr { key: "counter".into(), delta: 1 });
-    assert_eq!(group.effects.timers.len(), 3, "a value that stays has no timer");
 
     group.sleep(Duration::from_millis(9999));
-    assert_eq!(group.kv.len(), 6);
-    group.sleep(Duration::from_millis(1));
-    let keys = |kv: &Kv| kv.pairs.range(&Bytes::new()).map(|(key, _)| key.clone()).collect::<Vec<_>>();
+    assert_eq!(pairs(&group.kv).len(), 6);
+    assert_eq!(group.sleep(Duration::from_millis(1)), 2, "a value that stays has no timer");
+    let keys = |kv: &Kv| pairs(kv).into_iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
     assert_eq!(keys(&group.kv), ["deleted", "kept", "renewed", "swapped"]);
     group.sleep(Duration::from_secs(10));
-    assert_eq!(group.kv.len(), 3);
+    assert_eq!(pairs(&group.kv).len(), 3);
     assert!(group.effects.timers.is_empty());
 }
 
@@ -255,7 +254,7 @@ fn a_snapshot_contains_expiries_and_watches() {
     group.kv = kv;
     group.sleep(Duration::from_secs(10));
     assert_eq!(group.changes(7), [Change::Expired("a".into())]);
-    assert!(group.kv.is_empty());
+    assert!(pairs(&group.kv).is_empty());
 }
 
 proptest! {
@@ -325,7 +324,7 @@ proptest! {
             prop_assert!(next.is_some(), "{:?} must not answer {:?} in {:?}", op, ret, state);
             state = next.unwrap_or_default();
         }
-        prop_assert!(state.iter().eq(kv.pairs.range(&Bytes::new())));
+        prop_assert!(state.iter().eq(pairs(&kv)));
     }
 }
 
@@ -375,12 +374,16 @@ impl Group {
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     }
 
-    fn sleep(&mut self, time: Duration) {
+    /// Returns the number of timers that have fired.
+    fn sleep(&mut self, time: Duration) -> usize {
+        let mut fired = 0;
         self.now += time;
         while let Some(timer) = self.effects.timers.take_due(self.now) {
             let context = QueryContext::at(self.index + 1).with_time(self.now);
             self.kv.timer(timer, &mut Context::new(context, &mut self.effects));
+            fired += 1;
         }
+        fired
     }
 
     /// Takes all messages since the last call, and returns those to this client.
@@ -423,4 +426,8 @@ fn set(key: &str, value: &str) -> Request {
 fn set_for(key: &str, value: &str, seconds: u64) -> Request {
     let Request::Set { key, value } = set(key, value) else { unreachable!("`set` makes this request") };
     Request::SetFor { key, value, ttl: Duration::from_secs(seconds) }
+}
+
+fn pairs(kv: &Kv) -> Vec<(&Bytes, &Bytes)> {
+    scan::merged(kv.iter().map(|partition| &partition.pairs), &Bytes::new()).collect()
 }

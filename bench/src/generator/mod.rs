@@ -48,6 +48,11 @@ pub trait Requests {
     /// Draws the next request.
     fn draw(&mut self) -> Request;
 
+    /// The class of the request that was drawn last. Each class gets percentiles of its own.
+    fn class(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Called for each operation that ends, including those of the warm-up.
     fn ended(&mut self, _: &Ended<'_>) {}
 }

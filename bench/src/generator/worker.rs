@@ -166,7 +166,8 @@ impl<'a> Worker<'a> {
                 match client.core.submit(now, request.kind, request.body) {
                     Ok(ticket) => {
                         client.touched = true;
-                        client.waiting.insert(ticket, (self.load.submitted(due, now), request.then));
+                        let operation = self.load.submitted(due, now).in_class(requests.class());
+                        client.waiting.insert(ticket, (operation, request.then));
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),

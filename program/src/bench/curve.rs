@@ -15,7 +15,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System};
-use super::trial::{Bench, Trial};
+use super::trial::{Bench, Trial, class_table};
 use crate::output::{EXIT_FAILED, Failure, Table, grouped, say, tell};
 use crate::processes::Events;
 
@@ -140,6 +140,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(format_args!("{machine}"));
         say(format_args!("{name}; {}; {}", args.load.describe(), args.placement.describe()));
         say(args.table(&points));
+        let rates = points.iter().map(|(rate, trial, _)| (grouped(*rate as u64), std::slice::from_ref(trial)));
+        if let Some(table) = class_table("offered/s", rates) {
+            say(format_args!("\n{table}"));
+        }
         let objective = format!("p{} of at most {} µs", args.percentile, args.slo_us);
         say(match knee {
             Some(knee) => format!("knee: {} operations/s with a {objective}", grouped(knee as u64)),

@@ -1,11 +1,13 @@
 //! One run under load with its verdict; it is repeated if it is not usable.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use measure::generator::{self, GeneratorError, Options, Report};
 use measure::latencies::Summary;
 use measure::load::Pace;
+use measure::statistics::median;
 use measure::verdict::{self, Demands, Verdict};
 use serde::Serialize;
 
@@ -13,7 +15,7 @@ use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress::{ProgressBar, Watch};
 use super::system::{Costs, System, Usage};
-use crate::output::Failure;
+use crate::output::{Failure, Table, grouped};
 use crate::processes::Events;
 
 /// Parameters of all runs on one system.
@@ -38,6 +40,8 @@ pub(crate) struct Trial {
     pub(crate) rate: f64,
     /// Latency from the time at which operations were due.
     pub(crate) latency: Summary,
+    /// The same for each class of operations, if the workload has classes.
+    pub(crate) classes: BTreeMap<&'static str, Summary>,
     /// Latency from the time at which they were sent.
     pub(crate) latency_from_sent: Summary,
     pub(crate) verdict: Verdict,
@@ -131,6 +135,7 @@ impl Bench<'_> {
             attempts: 1,
             rate: measured.rate(),
             latency: total.from_due.summary(),
+            classes: total.classes.iter().map(|(class, of)| (*class, of.summary())).collect(),
             latency_from_sent: total.from_sent.summary(),
             offered: total.offered,
             answered: total.answered,
@@ -149,6 +154,37 @@ impl Bench<'_> {
     fn options(&self, system: &System, pace: Pace) -> Options {
         Options { keys: system.keys(), ..self.load.options(pace, system.group(), system.ttl(), self.placement) }
     }
+}
+
+/// Table of the percentiles of each class, as medians over the usable trials of each named group. `None`
+/// if the workload has no classes.
+pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String, &'a [Trial])>) -> Option<Table> {
+    let mut table = None;
+    for (name, trials) in groups {
+        let mut classes: BTreeMap<&str, Vec<Summary>> = BTreeMap::new();
+        for trial in trials {
+            for (class, summary) in &trial.classes {
+                classes.entry(class).or_default().extend(trial.usable.then_some(summary));
+            }
+        }
+        for (class, rounds) in classes {
+            // A percentile needs at least one operation above it.
+            let cell = |count_min, value: fn(&Summary) -> f64| {
+                let values: Vec<f64> = rounds.iter().filter(|round| round.count >= count_min).map(value).collect();
+                if values.is_empty() { "-".to_owned() } else { format!("{:.1}", median(&values)) }
+            };
+            let head = [title, "class", "operations", "p50 µs", "p99 µs", "p99.9 µs"];
+            table.get_or_insert_with(|| Table::new(&head)).row([
+                name.clone(),
+                class.to_owned(),
+                grouped(rounds.iter().map(|round| round.count).sum()),
+                cell(2, |round| round.p50_us),
+                cell(100, |round| round.p99_us),
+                cell(1000, |round| round.p999_us),
+            ]);
+        }
+    }
+    table
 }
 
 /// Describes why the load generator failed.

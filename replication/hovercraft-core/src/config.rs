@@ -80,6 +80,8 @@ pub struct NodeConfig {
     pub mode: Mode,
     /// Version of the service: [`crate::StateMachine::VERSION`].
     pub service_version: u32,
+    /// Whether the service has partitions, so that replicas may answer entries out of order.
+    pub has_partitions: bool,
     /// The settings with which a new cluster begins. Settings in the log take precedence. The lengths
     /// of requests and replies are those of `limits`. A joining node was told the id of its cluster,
     /// and a node in mode `unreplicated` needs one from the start.
@@ -334,6 +336,7 @@ impl NodeConfig {
             addresses: None,
             mode: Mode::default(),
             service_version: 1,
+            has_partitions: false,
             settings: Settings::default(),
             sessionless_clients: true,
             cluster_seed: me.raft(),

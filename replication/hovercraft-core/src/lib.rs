@@ -26,6 +26,7 @@ macro_rules! mutated {
 
 pub mod admin;
 pub mod applier;
+mod blocks;
 mod checkpoints;
 pub mod client;
 pub mod config;

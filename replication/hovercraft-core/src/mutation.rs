@@ -32,6 +32,14 @@ macro_rules! mutations {
                 !matches!(
                     self,
                     Self::SnapshotWithoutVersion
+                        | Self::CopiesBegun
+                        | Self::CopiesOvertake
+                        | Self::WaitingReadsOvertaken
+                        | Self::CallbacksOvertaken
+                        | Self::ExpiryOvertaken
+                        | Self::PanicFreesPartitions
+                        | Self::UndeclaredPartitionsGiven
+                        | Self::AnsweredWriteSkipped
                         | Self::MoveUnproved
                         | Self::MulticastTrusted
                         | Self::AggregatorNeedsMulticast
@@ -277,6 +285,18 @@ mutations! {
     // Timers, the time of day, and messages to clients.
     LogTimeStops "log-time-stops" "§3.3"
         "A new leader continues log time from the last entry, not from the last heartbeat";
+    CopiesBegun "copies-begun" "§5.7" "A service begins a request although an earlier copy is in flight";
+    CopiesOvertake "copies-overtake" "§5.12" "A request starts although an earlier entry in the window excludes it";
+    WaitingWritesOvertaken "waiting-writes-overtaken" "§5.12" "Requests overtake a waiting write to their partition";
+    WaitingReadsOvertaken "waiting-reads-overtaken" "§5.12" "Writes overtake a waiting read of their partition";
+    TimersOvertaken "timers-overtaken" "§5.12" "A request starts although a timer of its partition is due";
+    TimersOfJobsLost "timers-of-jobs-lost" "§5.12" "The applier ignores the timers that a job has set";
+    CallbacksOvertaken "callbacks-overtaken" "§5.12" "Requests overtake the callback of a session";
+    ExpiryOvertaken "expiry-overtaken" "§5.12" "Requests overtake the expiry of a session";
+    CheckpointOvertaken "checkpoint-overtaken" "§5.12" "Writes overtake the computation of a state hash";
+    PanicFreesPartitions "panic-frees-partitions" "§5.12" "Requests use the partitions of a write that has panicked";
+    UndeclaredPartitionsGiven "undeclared-partitions-given" "§5.12" "A write on the main thread receives all partitions";
+    AnsweredWriteSkipped "answered-write-skipped" "§5.12" "A write is skipped together with a timer that has panicked";
     TimerTooEarly "timer-too-early" "§5.9" "Timers fire up to 5 ms before their time";
     TimersWaitForRequests "timers-wait-for-requests" "§5.9"
         "The leader orders no entry when a timer is due";

@@ -51,6 +51,11 @@ impl Redirects {
         }
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
         let key = header.ok().and_then(|header| header.extensions.key).map_or(0, |key| key.number);
+        self.of_client(key, to)
+    }
+
+    /// The same for all packets to the client with this key.
+    pub(crate) fn of_client(&self, key: u32, to: Address) -> Address {
         self.0.get(&(key, to)).map_or(to, |port| Address::new(to.ip(), *port))
     }
 }

@@ -40,6 +40,8 @@ pub struct Settings {
     pub seed: u64,
     /// Indices of entries that no node executes, in ascending order (protocol.md §7.9).
     pub skipped: Vec<LogIndex>,
+    /// The skipped entries that lose only their timers and callbacks, and not their request.
+    pub spared: Vec<LogIndex>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
 }
@@ -54,6 +56,7 @@ impl Default for Settings {
             request_max: 64 << 10,
             seed: 0,
             skipped: Vec::new(),
+            spared: Vec::new(),
             revoked: Vec::new(),
         }
     }
@@ -79,6 +82,7 @@ impl Settings {
             request_max: self.request_max as u64,
             seed: self.seed,
             skipped: self.skipped.clone(),
+            spared: self.spared.clone(),
             revoked: self.revoked.clone(),
         };
         message.encode_to_vec().into()
@@ -101,6 +105,7 @@ impl Settings {
             request_max: len(message.request_max)?,
             seed: message.seed,
             skipped: message.skipped,
+            spared: message.spared,
             revoked: message.revoked,
         };
         let SessionLimits { sessions_max, seq_window, .. } = settings.sessions;
@@ -109,6 +114,7 @@ impl Settings {
             && settings.revoked.len() <= REVOKED_MAX
             && settings.revoked.is_sorted_by(|a, b| a < b)
             && settings.skipped.len() <= SKIPPED_MAX
+            && settings.spared.len() <= settings.skipped.len()
             && settings.skipped.is_sorted_by(|a, b| a < b);
         is_valid.then_some(settings)
     }
@@ -290,6 +296,8 @@ struct SettingsMessage {
     seed: u64,
     #[prost(uint64, repeated, tag = "10")]
     skipped: Vec<u64>,
+    #[prost(uint64, repeated, tag = "11")]
+    spared: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]
     revoked: Vec<u32>,
 }
@@ -306,6 +314,7 @@ mod tests {
             service_version: 2,
             seed: 9,
             skipped: vec![3, 5],
+            spared: vec![5],
             ..Settings::default()
         }
     }

@@ -4,8 +4,8 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    Bytewise, Effects, Interface, IntoStateMachine, Message, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timers,
-    TooManyTimers, Typed, Valuewise, decode, encode,
+    Bytewise, Effects, Interface, IntoStateMachine, Message, PARTITIONS_MAX, ParallelMachine, Partitions, Reply,
+    SnapshotView, StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
 };
 
 #[doc(no_inline)]

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Effects, SnapshotView};
+use hovercraft_core::service::{Effects, Partitions, SnapshotView};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMachine};
 
 use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, State, lock};
@@ -15,14 +15,15 @@ use crate::panics;
 pub(crate) struct Observed<M> {
     machine: M,
     plan: Arc<Plan<M>>,
-    log: Log,
+    /// `None` for a [twin](crate::cores::Twin), which executes calls out of order.
+    log: Option<Log>,
     progress: Progress,
 }
 
 impl<M: StateMachine> Observed<M> {
-    /// Creates the initial state on a node.
+    /// Creates the initial state on a node, or with 0 that of a twin.
     pub(crate) fn new(plan: Arc<Plan<M>>, logs: &Logs, node: u16) -> Self {
-        Self { machine: (plan.new)(), plan, log: logs.join(), progress: Progress::new(node) }
+        Self { machine: (plan.new)(), plan, log: (node > 0).then(|| logs.join()), progress: Progress::new(node) }
     }
 
     /// Executes a call that may change the state, and records it.
@@ -33,22 +34,23 @@ impl<M: StateMachine> Observed<M> {
         reply_max: usize,
         run: impl FnOnce(&mut M, &mut Context<'_>) -> Answer,
     ) {
+        let Some(log) = &self.log else { return drop(run(&mut self.machine, context)) };
         let call = Call { action, context: **context, reply_max };
         let earlier = context.effects().messages.len();
         let answer = {
-            let _reporter = PanicReporter { log: &self.log, call: &call };
+            let _reporter = PanicReporter { log, call: &call };
             run(&mut self.machine, context)
         };
         let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
         let state = || state_of(&self.machine, context.effects());
-        let is_first = lock(&self.log).called(&mut self.progress, &call, &done, state);
+        let is_first = lock(log).called(&mut self.progress, &call, &done, state);
         // All replicas have the same state, or another check fails.
         if is_first {
-            self.check_invariants(&call, &done);
+            self.check_invariants(log, &call, &done);
         }
     }
 
-    fn check_invariants(&self, call: &Call, done: &Done) {
+    fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
         for invariant in &self.plan.invariants {
             let name = match panics::catch(|| (invariant.holds)(&self.machine)) {
                 Ok(true) => continue,
@@ -57,7 +59,7 @@ impl<M: StateMachine> Observed<M> {
             };
             let state = state_of(&self.machine, &Effects::default()).service;
             let finding = Finding::Invariant { call: call.clone(), done: done.clone(), name, state };
-            lock(&self.log).finding.get_or_insert(finding);
+            lock(log).finding.get_or_insert(finding);
             return;
         }
     }
@@ -78,13 +80,14 @@ impl<M: StateMachine> StateMachine for Observed<M> {
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let Some(log) = &self.log else { return self.machine.query(context, request, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
         {
-            let _reporter = PanicReporter { log: &self.log, call: &call };
+            let _reporter = PanicReporter { log, call: &call };
             self.machine.query(context, request, reply);
         }
         let done = Done { answer: Answer::of(reply), messages: Vec::new() };
-        lock(&self.log).read(&self.progress, call, done);
+        lock(log).read(&self.progress, call, done);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
@@ -110,6 +113,10 @@ impl<M: StateMachine> StateMachine for Observed<M> {
 
     fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash()
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        self.machine.partitions()
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -401,6 +401,9 @@ pub enum Violation {
     /// See [`super::read_places`].
     #[error("a read place is a new entry (protocol.md §5.8): {leader} had {last} entries, and names entry {index}")]
     OldReadPlace { leader: NodeId, index: LogIndex, last: LogIndex },
+    /// See [`crate::cores::Twin`].
+    #[error("workers change no result (protocol.md §5.12): {node} differs with {workers} workers: {what}")]
+    WorkersDiffer { node: NodeId, workers: usize, what: String },
     /// A session has begun or ended at the wrong time.
     #[error("sessions begin and end as the log demands (protocol.md §5.11): {what}")]
     WrongSession { what: String },

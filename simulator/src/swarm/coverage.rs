@@ -60,6 +60,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("operations ended: reply gone", "client_completed_reply_gone"),
     ("operations ended: outcome unknown", "client_completed_unknown"),
     ("abandoned operations rejected at execution", "below_window_at_apply"),
+    ("requests executed on workers", "requests_on_workers"),
     ("timers fired", "timers_fired"),
     ("messages sent to clients", "messages_sent"),
     ("messages repeated", "messages_repeated"),

@@ -36,7 +36,7 @@ pub(crate) fn run_plan<M: StateMachine>(
     let (mut slot, mut workload) = (None, None);
     let watch = ErrorWatch::default();
     let verdict = panics::catch(|| {
-        let config = WorldConfig { recording, ..options.world() };
+        let config = WorldConfig { recording, workers: true, ..options.world() };
         let (replicas, shared) = (plan.clone(), logs.clone());
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
         let world = slot.insert(World::with_services(config, move |id| Observed::new(replicas.clone(), &shared, id)));
@@ -117,6 +117,7 @@ fn run_phases<M: StateMachine>(
                 result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
             }
             workload.check_sessions(options, world);
+            world.finish_workers();
             result.err()
         }
         None => None,

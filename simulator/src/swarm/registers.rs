@@ -1,8 +1,10 @@
 //! The service of the project's own swarm: registers that give answers of any length, with the
 //! requests of their clients and their model.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use hovercraft_core::service::{decode, encode};
+use hovercraft_core::service::{Needs, Parallel, ParallelMachine, Parts, decode, encode};
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::Kind;
 use rand::Rng;
@@ -15,6 +17,7 @@ use super::reminders::Reminders;
 use crate::check::plan::SimulatedClient;
 use crate::check::{Bytewise, Check, check};
 use crate::registers::{Registers, Request, decode_reply, describe_reply, describe_request};
+use crate::streams::scramble;
 
 /// First register that the model does not check. Sessionless writes go there, because they may take
 /// effect more than once.
@@ -33,8 +36,8 @@ const PADDING: usize = 33_000;
 const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20_000];
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
-pub fn registers() -> Check<LongRegisters, Bytewise> {
-    simulation_of(LongRegisters::default)
+pub fn registers() -> Check<Parallel<LongRegisters, Bytewise>, Bytewise> {
+    simulation_of(Parallel::default)
 }
 
 /// Returns the simulation of a service that answers like [`LongRegisters`].
@@ -129,11 +132,59 @@ fn lengthen(request: &[u8], reply: &mut Reply) {
 }
 
 /// [`Registers`] that give answers of any length, set timers and send messages.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct LongRegisters {
     registers: Registers,
     reminders: Reminders,
     is_padded: bool,
+}
+
+impl LongRegisters {
+    /// Executes the part of a write that its tag asks for.
+    fn remind(&mut self, context: &mut Context<'_>, request: &[u8]) {
+        self.reminders.check(context);
+        let tag = tag_of(request);
+        self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
+        if let Some(client) = context.client().filter(|_| tag & REMINDS != 0) {
+            self.reminders.act(client, tag, context);
+        }
+    }
+}
+
+fn tag_of(request: &[u8]) -> u64 {
+    request.last_chunk().map_or(0, |tag| u64::from_be_bytes(*tag))
+}
+
+fn register_of(request: &[u8]) -> u64 {
+    request.get(..16).map_or(0, tag_of)
+}
+
+/// The tag of a request decides its cost, and whether it claims a second partition.
+impl ParallelMachine for LongRegisters {
+    const PARTITIONS: usize = 4;
+
+    fn cost(request: &[u8]) -> Duration {
+        Duration::from_micros([0, 10, 100][(scramble(tag_of(request)) % 3) as usize])
+    }
+
+    fn needs(request: &[u8]) -> Needs {
+        let (register, drawn) = (register_of(request), scramble(tag_of(request)));
+        if drawn % 5 == 0 { Needs::several([register, drawn]) } else { Needs::one(register) }
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        self.state_hash().filter(|hash| hash % 3 > 0).map(|_| self.clone())
+    }
+
+    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        parts.iter_mut().take(1).for_each(|with_timers| with_timers.remind(context, request));
+        parts[register_of(request)].registers.apply(context, request, reply);
+        lengthen(request, reply);
+    }
+
+    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        parts[register_of(request)].query(context, request, reply);
+    }
 }
 
 impl StateMachine for LongRegisters {
@@ -142,12 +193,7 @@ impl StateMachine for LongRegisters {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.reminders.check(context);
-        let tag = request.last_chunk().map_or(0, |tag| u64::from_be_bytes(*tag));
-        self.is_padded |= tag & PADS != 0;
-        if let Some(client) = context.client().filter(|_| tag & REMINDS != 0) {
-            self.reminders.act(client, tag, context);
-        }
+        self.remind(context, request);
         self.registers.apply(context, request, reply);
         lengthen(request, reply);
     }

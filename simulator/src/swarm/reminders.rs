@@ -20,7 +20,7 @@ const GRID: u64 = 4_000_000;
 const FLOOD: u64 = 1_030;
 
 /// Pending timers by id, each with its time in nanoseconds and the client that it notifies.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Reminders(BTreeMap<u64, (u64, ClientId)>);
 
 impl Reminders {

@@ -60,6 +60,9 @@ pub struct WorldConfig {
     pub loopback: bool,
     /// Maximum number of waiting datagrams that a node reads before it acts.
     pub read_at_once: usize,
+    /// Whether each process of a service with partitions draws a number of workers, and gets a
+    /// [`Twin`](crate::cores::Twin) with these. The twin's service is created with the node id 0.
+    pub workers: bool,
     /// Whether a violated invariant ends the run ([`World::violation`](crate::World::violation)).
     /// Otherwise it panics.
     pub collect: bool,
@@ -96,6 +99,7 @@ impl WorldConfig {
             unicast: false,
             loopback: true,
             read_at_once: 1,
+            workers: false,
             collect: false,
             recording: None,
         }

@@ -181,7 +181,9 @@ impl<S: StateMachine> World<S> {
                         .open(&info)
                         .expect("an archive keeps its snapshots intact")
                         .expect("an archive keeps a snapshot until it is installed");
+                    drained.found = drained.found.and(running.finish_workers());
                     running.applier.restore(&mut opened.state).expect("a frozen state can be restored");
+                    running.twin.iter_mut().for_each(|twin| twin.install(&running.applier));
                     let installed = self.checkers[group].installed(&running.node, info.index, &running.applier);
                     drained.found = drained.found.and(installed);
                     running.node.handle_archive(now, ArchiveEvent::Installed(info));
@@ -199,6 +201,7 @@ impl<S: StateMachine> World<S> {
                         | Work::Snapshot(_)
                         | Work::Install(_)
                         | Work::Skip(_)
+                        | Work::SkipCallbacks(_)
                         | Work::Repeat { .. }
                         | Work::Reset => None,
                         Work::Query { request, .. } => {
@@ -207,12 +210,15 @@ impl<S: StateMachine> World<S> {
                             None
                         }
                     };
+                    let (twin, earlier) =
+                        (running.twin.as_mut().map(|twin| (twin, work.clone())), drained.replies.len());
                     let effect = running
                         .applier
                         .handle(work, &mut |to, packet| drained.replies.push((to, packet)))
                         .expect("simulated services do not panic");
                     running.applier.flush_feedback(&mut |to, packet| drained.feedback.push((to, packet)));
-                    if let Some(checkpoint) = running.applier.take_checkpoint() {
+                    let checkpoint = running.applier.take_checkpoint();
+                    if let Some(checkpoint) = checkpoint {
                         running.node.handle_checkpoint(now, checkpoint);
                     }
                     if let Some((index, entry, body)) = entry {
@@ -224,6 +230,9 @@ impl<S: StateMachine> World<S> {
                             &running.applier,
                         );
                         drained.found = drained.found.and(applied);
+                    }
+                    if let Some((twin, work)) = twin {
+                        drained.found = drained.found.and(twin.follow(work, &drained.replies[earlier..], checkpoint));
                     }
                 }
                 Output::Persist(batch) => match disk.as_mut().expect("durable nodes have disks").submit(batch) {

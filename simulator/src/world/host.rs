@@ -21,6 +21,7 @@ use super::disk::{Disk, DiskConfig};
 use super::event::progress;
 use super::network::Datagram;
 use super::{EventKind, ScheduledEvent, World, tally};
+use crate::cores::Twin;
 use crate::event::DiskFault;
 use crate::flight::Party;
 use crate::network::Sockets;
@@ -104,6 +105,7 @@ pub struct Packets {
 pub(super) struct Running<S: StateMachine> {
     pub(super) node: Node,
     pub(super) applier: Applier<S>,
+    pub(super) twin: Option<Twin<S>>,
 }
 
 impl<S: StateMachine> Running<S> {
@@ -396,6 +398,7 @@ impl<S: StateMachine> World<S> {
             feedback_epoch: !drawn,
             ..ApplierConfig::new(NodeId(id))
         };
+        let twin = self.new_twin(&applier_config);
         let applier = Applier::new((self.make_service)(id), applier_config);
         let remembers = self.host(id).disk.is_some() && !std::mem::take(&mut self.host_mut(id).is_put_back);
         let group = self.group_of(id);
@@ -407,7 +410,7 @@ impl<S: StateMachine> World<S> {
         let host = self.host_mut(id);
         host.is_gone &= host.member.as_ref().is_some_and(|(last, _)| *last == me);
         host.member = Some((me, first));
-        host.running = Some(Running { node, applier });
+        host.running = Some(Running { node, applier, twin });
         host.clock = clock;
         host.boot_id = boot_id;
         host.stopped = None;

@@ -24,6 +24,7 @@ mod neighbours;
 mod network;
 mod tally;
 mod traffic;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;

@@ -66,6 +66,7 @@ pub(super) fn add<S: StateMachine>(totals: &mut CounterTotals, running: &Running
     let sessions = running.applier.sessions().counters();
     let more = [
         ("writes_applied", applier.writes_applied),
+        ("requests_on_workers", running.twin.as_ref().map_or(0, |twin| twin.applier().counters().requests_on_workers)),
         ("queries", applier.reads_executed),
         ("duplicates_at_apply", applier.duplicate_writes),
         ("expired_at_apply", applier.entries_ignored_session_expired),

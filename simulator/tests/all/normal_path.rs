@@ -47,7 +47,7 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     converge(&mut world);
     let shares: Vec<u64> = (1..=3).map(|id| counters(&world, id).replies_assigned).collect();
     assert!(shares.iter().all(|share| *share > operations as u64 / 6), "{shares:?}");
-    let queries: u64 = (1..=3).map(|id| world.applier(id).unwrap().service().queries.get()).sum();
+    let queries: u64 = (1..=3).map(|id| world.applier(id).unwrap().service().queries()).sum();
     assert_eq!(queries, operations as u64 / 2, "each read runs on one node only");
 }
 

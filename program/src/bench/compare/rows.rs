@@ -5,7 +5,7 @@ use measure::statistics::median;
 use serde::Serialize;
 
 use crate::bench::system::Traffic;
-use crate::bench::trial::Trial;
+use crate::bench::trial::{Trial, class_table};
 use crate::output::{Table, grouped, say};
 
 /// Results of all rounds of one system.
@@ -62,7 +62,9 @@ impl Spread {
 
 /// Prints all tables.
 pub(super) fn tell(rows: &[Row], floors: &[Floor]) {
-    let mut tables = vec![service(rows), processors(rows, floors), traffic(rows)];
+    let mut tables = vec![service(rows)];
+    tables.extend(class_table("system", rows.iter().map(|row| (row.name.clone(), &row.trials[..]))));
+    tables.extend([processors(rows, floors), traffic(rows)]);
     if rows.len() > 1 && unreplicated(rows, |row| row.busiest_us).is_some() {
         tables.push(capacity(rows));
     }

@@ -8,6 +8,7 @@ use r2p2::wire::{ClientKey, Extensions, ReplyStatus, SEAL_LEN, write_drop_for};
 use super::ApplierCounters;
 use crate::entry::RequestHead;
 use crate::id::{ClusterId, LogIndex};
+use crate::service::Reply;
 
 /// The answer to a request.
 pub(super) struct Answer<'a> {
@@ -74,4 +75,22 @@ pub(super) fn drop_request(
 ) {
     send(request.client, write_drop_for(request.rid, ClientKey::of_answer(request.key)));
     counters.drops_sent += 1;
+}
+
+/// Returns a status if the reply is an error message. Replaces a reply that is too long by one.
+#[inline]
+pub(super) fn status_of(reply: &mut Reply, counters: &mut ApplierCounters) -> Option<ReplyStatus> {
+    if reply.overflowed() {
+        // Not the status TOO LARGE, which says that the request was not executed.
+        counters.replies_too_long += 1;
+        reply.fail(&format!("executed, but the reply is longer than the limit of {} bytes", reply.remaining()));
+    }
+    reply.failed().then_some(ReplyStatus::ServiceError)
+}
+
+/// Replaces the reply to a read by the message of the service's panic.
+pub(super) fn fail_read(index: LogIndex, message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
+    tracing::warn!(index, message, "the service panicked in a query");
+    counters.reads_panicked += 1;
+    reply.fail(&format!("the service panicked: {message}"));
 }

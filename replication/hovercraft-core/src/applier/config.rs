@@ -29,6 +29,8 @@ pub struct ApplierConfig {
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
     /// a new one, different from that of the node core, which answers from the same address.
     pub feedback_epoch: u64,
+    /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything itself.
+    pub workers: usize,
 }
 
 impl ApplierConfig {
@@ -42,6 +44,7 @@ impl ApplierConfig {
             settings: Settings::default(),
             forwarders: Vec::new(),
             feedback_epoch: 0,
+            workers: 0,
         }
     }
 }

@@ -56,6 +56,14 @@ r2p2::counters! {
     reads_executed,
     /// Reads executed by another node.
     reads_assigned_elsewhere,
+    /// Requests handed to worker threads.
+    requests_on_workers,
+    /// Long reads for which writes had to wait: the service gave no view, or there were too many views.
+    long_reads_without_view,
+    /// Times that entries waited because a read had used its view for too long.
+    waits_for_old_views,
+    /// Times that work waited because too much was scheduled behind a running request.
+    waits_for_full_window,
     /// Sessions opened.
     sessions_opened,
     /// Sessions ended, for any reason.

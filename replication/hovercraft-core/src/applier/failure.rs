@@ -31,6 +31,15 @@ pub struct ApplyPanic {
     pub message: Box<str>,
 }
 
+/// The place of a panic that has halted an applier.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Halt {
+    /// Index of the entry.
+    pub index: LogIndex,
+    /// Whether a timer has panicked that was due with the entry.
+    pub is_in_timer: bool,
+}
+
 /// Maximum number of bytes of the request in an error message.
 const BODY_START_MAX: usize = 64;
 

@@ -21,6 +21,7 @@ use r2p2::Instant;
 
 use super::failure::{RestoreError, catch};
 use super::{Applier, Unacknowledged};
+use crate::blocks::{BlockReader, BlockWriter};
 use crate::id::LogIndex;
 use crate::service::{AgreedClock, SnapshotView, StateMachine, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
@@ -34,9 +35,6 @@ const SECTION_SETTINGS: u16 = 1;
 const SECTION_SESSIONS: u16 = 2;
 const SECTION_UPKEEP: u16 = 3;
 const SECTION_HASHES: u16 = 4;
-
-/// Maximum length of a written block in bytes. A reader accepts any length.
-const BLOCK_MAX: usize = 64 << 10;
 
 /// The state of an applier at one index of the log.
 ///
@@ -79,7 +77,7 @@ impl SnapshotView for Frozen {
                 .concat(),
         )?;
         to.write_all(&SECTION_END.to_be_bytes())?;
-        let mut blocks = BlockWriter { to, block: Vec::with_capacity(BLOCK_MAX) };
+        let mut blocks = BlockWriter::new(to);
         let service = self.service;
         let written = catch(|| service.write(&mut blocks));
         written.unwrap_or_else(|panic| Err(io::Error::other(format!("the service panicked: {panic}"))))?;
@@ -100,6 +98,7 @@ impl<S: StateMachine> Applier<S> {
     /// After an error of this applier, or if the service panics.
     pub fn freeze(&self) -> Frozen {
         assert!(!self.broken, "there is no state to snapshot after an error");
+        assert!(self.scheduler.is_settled(), "a snapshot waits for all scheduled work");
         Frozen {
             applied: self.applied,
             settings: self.settings.clone(),
@@ -174,12 +173,12 @@ impl<S: StateMachine> Applier<S> {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
         // From here on an error leaves the state unspecified.
-        (self.broken, self.halted) = (true, None);
-        let mut blocks = BlockReader { from, left: 0, ended: false, error: None };
+        (self.broken, self.halted, self.has_timer_panicked) = (true, None, false);
+        let mut blocks = BlockReader::new(from);
         let restored = catch(|| self.service.restore_from(&mut blocks));
         let restored = restored.unwrap_or_else(|panic| Err(format!("it panicked: {panic}")));
         if let Some(error) = blocks.error {
-            return Err(error);
+            return Err(read_error(&error));
         }
         restored.map_err(RestoreError::Service)?;
         let mut after = [0];
@@ -259,92 +258,6 @@ fn read_error(error: &io::Error) -> RestoreError {
         SnapshotError::Truncated.into()
     } else {
         RestoreError::Read(error.to_string())
-    }
-}
-
-/// Writes bytes in blocks.
-struct BlockWriter<'a> {
-    to: &'a mut dyn Write,
-    block: Vec<u8>,
-}
-
-impl BlockWriter<'_> {
-    fn put_block(&mut self) -> io::Result<()> {
-        self.to.write_all(&(self.block.len() as u32).to_be_bytes())?;
-        self.to.write_all(&self.block)?;
-        self.block.clear();
-        Ok(())
-    }
-
-    fn finish(mut self) -> io::Result<()> {
-        if !self.block.is_empty() {
-            self.put_block()?;
-        }
-        self.put_block()
-    }
-}
-
-impl Write for BlockWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let fits = bytes.len().min(BLOCK_MAX - self.block.len());
-        self.block.extend_from_slice(&bytes[..fits]);
-        if self.block.len() == BLOCK_MAX {
-            self.put_block()?;
-        }
-        Ok(fits)
-    }
-
-    /// Does nothing, so that blocks always have their maximum length. Equal states must give equal
-    /// bytes, however often the service flushes.
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Reads the bytes in the blocks.
-struct BlockReader<'a> {
-    from: &'a mut dyn Read,
-    /// Number of bytes left in the present block.
-    left: usize,
-    /// Whether the empty block at the end was read.
-    ended: bool,
-    /// The first error of `from`. The service may return it in another form, or not at all.
-    error: Option<RestoreError>,
-}
-
-impl Read for BlockReader<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.read_some(to);
-        if let Err(error) = &read
-            && error.kind() != io::ErrorKind::Interrupted
-        {
-            self.error.get_or_insert_with(|| read_error(error));
-        }
-        read
-    }
-}
-
-impl BlockReader<'_> {
-    fn read_some(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        if to.is_empty() {
-            return Ok(0);
-        }
-        if self.left == 0 && !self.ended {
-            let mut len = [0; 4];
-            self.from.read_exact(&mut len)?;
-            self.left = u32::from_be_bytes(len) as usize;
-            self.ended = self.left == 0;
-        }
-        let len = to.len().min(self.left);
-        if len == 0 {
-            return Ok(0);
-        }
-        let read = self.from.read(&mut to[..len])?;
-        if read == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        self.left -= read;
-        Ok(read)
     }
 }
 

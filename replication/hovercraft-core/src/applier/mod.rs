@@ -9,7 +9,10 @@ mod config;
 mod effect;
 mod failure;
 mod frozen;
+mod parallel;
 mod pipeline;
+mod requests;
+mod scheduler;
 #[cfg(test)]
 mod tests;
 mod unacknowledged;
@@ -18,10 +21,9 @@ mod work;
 
 use std::time::Duration;
 
-use answer::Answer;
 use bytes::Bytes;
 use r2p2::feedback::Outbox;
-use r2p2::wire::{Feedback, ReplyStatus, Session};
+use r2p2::wire::Feedback;
 use r2p2::{Address, Instant};
 
 pub use crate::checkpoints::Checkpoint;
@@ -29,14 +31,17 @@ use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
 use crate::redirects::Redirects;
-use crate::service::{AgreedClock, ClientId, Context, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
-use crate::session::{Admission, CachedReply, Lookup, Remembered, SessionTable, mix, mix_bytes};
+use crate::service::{AgreedClock, ClientId, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
+use crate::session::{Admission, SessionTable, mix, mix_bytes};
 use crate::settings::Settings;
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
 use failure::catch;
-pub use failure::{ApplyPanic, RestoreError};
+pub use failure::{ApplyPanic, Halt, RestoreError};
 pub use frozen::Frozen;
+pub use parallel::Step;
+pub use scheduler::{Job, Plan, Route, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
+use scheduler::{Scheduler, State};
 use unacknowledged::Unacknowledged;
 pub use unacknowledged::{MESSAGE_BYTES_MAX, MESSAGES_MAX};
 pub use upkeep::Agenda;
@@ -82,10 +87,16 @@ pub struct Applier<S> {
     broken: bool,
     /// The entry on which the service has panicked.
     halted: Option<LogIndex>,
+    has_timer_panicked: bool,
     /// The next entry, if it is not to be executed; else 0.
     skip: LogIndex,
+    /// Whether only the callbacks of that entry are skipped.
+    spares_request: bool,
     /// The last entry that [`Applier::look_ahead`] has passed.
     begun: LogIndex,
+    scheduler: Scheduler,
+    /// State of the entry that retires now, if the scheduler has started its request.
+    started: Option<State>,
     /// The service's state and the settings before the first entry.
     initial: (Option<Vec<u8>>, Settings),
     counters: ApplierCounters,
@@ -97,7 +108,7 @@ impl<S: StateMachine> Applier<S> {
     /// # Panics
     /// If `reply_max` exceeds its limit, see [`ApplierConfig::settings`], or if a limit of the
     /// sessions is invalid.
-    pub fn new(service: S, config: ApplierConfig) -> Self {
+    pub fn new(mut service: S, config: ApplierConfig) -> Self {
         // A service that cannot write its state can only be restored by a restart of the node.
         let write = || {
             let mut state = Vec::new();
@@ -107,6 +118,8 @@ impl<S: StateMachine> Applier<S> {
         let reply_limit = answer::body_max(config.packet_max);
         assert!(config.settings.reply_max <= reply_limit, "reply_max exceeds the {reply_limit} bytes of a message");
         Self {
+            scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
+            started: None,
             service,
             sessions: SessionTable::new(config.settings.sessions),
             applied: 0,
@@ -128,6 +141,8 @@ impl<S: StateMachine> Applier<S> {
             broken: false,
             halted: None,
             skip: 0,
+            spares_request: false,
+            has_timer_panicked: false,
             begun: 0,
             initial,
             counters: ApplierCounters::default(),
@@ -167,8 +182,8 @@ impl<S: StateMachine> Applier<S> {
         assert!(!self.broken, "an applier cannot go on after an error");
         match work {
             Work::Reset => Ok(self.reset()),
-            Work::Skip(index) => {
-                self.skip = index;
+            Work::Skip(index) | Work::SkipCallbacks(index) => {
+                (self.skip, self.spares_request) = (index, matches!(work, Work::SkipCallbacks(_)));
                 Ok(Effect::Settings)
             }
             Work::AnswerAt(index, address) => {
@@ -208,6 +223,11 @@ impl<S: StateMachine> Applier<S> {
         self.halted
     }
 
+    /// The same with its cause, for [`Node::handle_halted`](crate::Node::handle_halted).
+    pub fn halt(&self) -> Option<Halt> {
+        self.halted.map(|index| Halt { index, is_in_timer: self.has_timer_panicked && !mutated!(AnsweredWriteSkipped) })
+    }
+
     /// Returns to the state before the first entry.
     fn reset(&mut self) -> Effect {
         let (Some(state), settings) = &self.initial else {
@@ -222,6 +242,7 @@ impl<S: StateMachine> Applier<S> {
         self.sessions = SessionTable::new(settings.sessions);
         (self.effects, self.unacknowledged, self.clock, self.replies_hash) = Default::default();
         self.adopt(settings.clone());
+        self.has_timer_panicked = false;
         (self.applied, self.begun, self.halted, self.skip, self.broken) = (0, 0, None, 0, false);
         Effect::Settings
     }
@@ -262,9 +283,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Hash of the service's state, the session table and the applied index, equal on all replicas
-    /// at equal indices. `None` if the service has no state hash, or has panicked.
+    /// at equal indices. `None` if the service has no state hash, has panicked, or has scheduled work.
     pub fn state_hash(&self) -> Option<u64> {
-        if self.broken && self.halted.is_some() {
+        if self.broken && self.halted.is_some() || !self.scheduler.is_settled() {
             return None;
         }
         Some(self.hash_with(self.service.state_hash()?))
@@ -405,192 +426,5 @@ impl<S: StateMachine> Applier<S> {
         self.applied = index;
         self.counters.count(effect);
         Ok(effect)
-    }
-
-    fn open(
-        &mut self,
-        index: LogIndex,
-        entry: &Entry,
-        nonce: Option<Session>,
-        send: &mut dyn FnMut(Address, Bytes),
-    ) -> Effect {
-        // The request states the expiry time that the client has chosen in place of a seq.
-        let own_expiry = Duration::from_nanos(nonce.map_or(0, |nonce| nonce.first_unacked));
-        let owner = (entry.request.client, entry.request.key);
-        let client = self.sessions.open_with_expiry(index, entry.time, owner, own_expiry);
-        if entry.replier == self.me
-            && let Some(nonce) = nonce
-        {
-            let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
-            self.answer(&request, Answer { index: Some(index), status: None, body: &[] }, send);
-        }
-        Effect::SessionOpened
-    }
-
-    fn execute(
-        &mut self,
-        index: LogIndex,
-        time: Instant,
-        entry: &Entry,
-        body: &Bytes,
-        send: &mut dyn FnMut(Address, Bytes),
-    ) -> Result<Effect, ApplyPanic> {
-        let answers = entry.replier == self.me;
-        if entry.read_only && !answers {
-            return Ok(Effect::ReadElsewhere);
-        }
-        let by_program = mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2);
-        let version = if by_program { S::VERSION } else { self.version_in_force() };
-        let client = entry.request.session.map(|session| ClientId(session.client));
-        let context = QueryContext { version, ..self.context(index, time, client) };
-        self.reply.clear();
-        let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
-        let mut status = None;
-        if self.skip == index {
-            tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
-            self.reply.fail("the request was skipped by decision of the operator");
-            (effect, status) = (Effect::Skipped, Some(ReplyStatus::ServiceError));
-        } else if entry.read_only {
-            status = self.query(&context, body);
-        } else if let Err(message) = catch(|| {
-            self.service.apply(&mut Context::new(context, &mut self.effects), body, &mut self.reply);
-        }) {
-            self.broken = true;
-            self.halted = Some(index);
-            return Err(ApplyPanic::new(index, &entry.request, body, message));
-        }
-        status = self.check_reply().or(status);
-        let read_only = entry.read_only && !mutated!(ReadChangesState);
-        if !read_only {
-            let (session, reply) = (entry.request.session, self.reply.as_bytes());
-            let cached = session.and_then(|of| self.sessions.record(of.client, of.seq, index, status, reply));
-            let hash = cached.unwrap_or_else(|| mix(&[index, mix_bytes(reply)]));
-            self.replies_hash = self.replies_hash.wrapping_add(hash);
-        }
-        if answers {
-            let answer = Answer { index: Some(index), status, body: self.reply.as_bytes() };
-            answer.send(&entry.request, self.origin(), self.packet_max, &mut self.counters, send);
-        }
-        Ok(effect)
-    }
-
-    /// Calls the service's `query`, which writes to `self.reply`. Returns a status if the service
-    /// panicked.
-    fn query(&mut self, context: &QueryContext, body: &Bytes) -> Option<ReplyStatus> {
-        let message = catch(|| self.service.query(context, body, &mut self.reply)).err()?;
-        tracing::warn!(index = context.index, message, "the service panicked in a query");
-        self.counters.reads_panicked += 1;
-        self.reply.fail(&format!("the service panicked: {message}"));
-        Some(ReplyStatus::ServiceError)
-    }
-
-    /// Returns a status if the reply is an error message. Replaces a reply that is too long by one.
-    fn check_reply(&mut self) -> Option<ReplyStatus> {
-        if !self.reply.overflowed() {
-            return self.reply.failed().then_some(ReplyStatus::ServiceError);
-        }
-        // Not the status TOO LARGE, which says that the request was not executed.
-        self.counters.replies_too_long += 1;
-        let reply_max = self.settings.reply_max;
-        self.reply.fail(&format!("executed, but the reply is longer than the limit of {reply_max} bytes"));
-        Some(ReplyStatus::ServiceError)
-    }
-
-    /// Executes and answers a read that has no log entry of its own, on the present state.
-    fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
-        let index = self.applied;
-        // The session table has not checked this request, and the service may decide by the client.
-        let owner = |session: &Session| self.sessions.owner(session.client).map_or(0, |(_, key)| key);
-        let client =
-            request.session.filter(|session| owner(session) == request.key).map(|session| ClientId(session.client));
-        let context = self.context(index, self.sessions.time(), client);
-        self.reply.clear();
-        let status = self.query(&context, body);
-        let status = self.check_reply().or(status);
-        let answer = Answer { index: Some(index), status, body: self.reply.as_bytes() };
-        answer.send(request, self.origin(), self.packet_max, &mut self.counters, send);
-        self.counters.count(Effect::Queried);
-        Effect::Queried
-    }
-
-    /// Answers the request of an entry that the session table has refused.
-    fn refuse(
-        &mut self,
-        index: LogIndex,
-        entry: &Entry,
-        admission: Admission,
-        send: &mut dyn FnMut(Address, Bytes),
-    ) -> Effect {
-        let answers = entry.replier == self.me;
-        match admission {
-            Admission::Execute => unreachable!("the session table has refused the request"),
-            Admission::Duplicate(remembered) => {
-                if answers {
-                    self.answer_remembered(&entry.request, &remembered, send);
-                }
-                Effect::Duplicate
-            }
-            Admission::Expired => {
-                if answers {
-                    self.answer(&entry.request, Answer::status(ReplyStatus::Expired, Some(index)), send);
-                }
-                Effect::Expired
-            }
-            Admission::AboveWindow => {
-                if answers {
-                    answer::drop_request(&entry.request, &mut self.counters, send);
-                }
-                Effect::AboveWindow
-            }
-            Admission::BelowWindow => Effect::BelowWindow,
-        }
-    }
-
-    /// Answers a retransmission from the session table. The retransmission has no log entry, so it
-    /// must not change the table.
-    fn answer_again(&mut self, request: &RequestHead, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
-        let effect = match request
-            .session
-            .map(|session| (session, self.sessions.lookup(session.client, request.key, session.seq)))
-        {
-            Some((_, Lookup::Executed(remembered))) => {
-                self.answer_remembered(request, &remembered, send);
-                Effect::AnsweredAgain
-            }
-            // Sessions that are yet to be opened are unknown too. Their ids are greater than the
-            // applied index.
-            Some((session, Lookup::NoSession)) if session.client != 0 && session.client <= self.applied => {
-                self.answer(request, Answer::status(ReplyStatus::Expired, None), send);
-                Effect::AnsweredAgain
-            }
-            Some((_, Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession)) | None => Effect::NothingToAnswer,
-        };
-        if effect == Effect::AnsweredAgain {
-            self.finished(request);
-        }
-        self.counters.count(effect);
-        effect
-    }
-
-    fn answer_remembered(
-        &mut self,
-        request: &RequestHead,
-        remembered: &Remembered,
-        send: &mut dyn FnMut(Address, Bytes),
-    ) {
-        let answer = match remembered {
-            Remembered::Reply(CachedReply { index, status, body }) => {
-                Answer { index: Some(*index), status: *status, body }
-            }
-            Remembered::Gone => {
-                self.counters.replies_gone += 1;
-                Answer::status(ReplyStatus::ReplyGone, None)
-            }
-        };
-        self.answer(request, answer, send);
-    }
-
-    fn answer(&mut self, request: &RequestHead, answer: Answer<'_>, send: &mut dyn FnMut(Address, Bytes)) {
-        answer.send(request, self.origin(), self.packet_max, &mut self.counters, send);
     }
 }

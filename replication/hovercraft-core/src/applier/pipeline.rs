@@ -9,9 +9,11 @@
 
 use r2p2::wire::Session;
 
+use super::failure::catch;
 use super::{Applier, Committed, Work};
 use crate::entry::EntryKind;
 use crate::service::{Class, ClientId, StateMachine};
+use crate::session::excludes;
 
 impl<S: StateMachine> Applier<S> {
     /// Lets the service [begin](StateMachine::begin) the requests at the front of `upcoming`, unless
@@ -34,10 +36,8 @@ impl<S: StateMachine> Applier<S> {
                 return;
             }
             if let Some(session) = entry.request.session {
-                let excludes = |other: &Session| {
-                    other.client == session.client && (other.seq == session.seq || other.first_unacked > session.seq)
-                };
-                if earlier.iter().any(excludes) || !self.sessions.would_admit(session, entry.request.key) {
+                let is_excluded = earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
+                if is_excluded || !self.sessions.would_admit(session, entry.request.key) {
                     return;
                 }
                 earlier.push(session);
@@ -45,7 +45,8 @@ impl<S: StateMachine> Applier<S> {
             if !entry.read_only || (entry.replier == self.me && !replayed) {
                 let client = entry.request.session.map(|session| ClientId(session.client));
                 let class = if entry.read_only { Class::Read } else { Class::Write };
-                if !self.service.begin(&self.context(index, time, client), class, body) {
+                let context = self.context(index, time, client);
+                if !catch(|| self.service.begin(&context, class, body)).unwrap_or(false) {
                     return;
                 }
             }

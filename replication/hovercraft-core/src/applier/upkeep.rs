@@ -58,7 +58,13 @@ impl<S: StateMachine> Applier<S> {
         let until = if mutated!(TimerTooEarly) { time + std::time::Duration::from_millis(5) } else { time };
         while let Some(id) = self.effects.timers.take_due(until) {
             self.counters.timers_fired += 1;
-            self.run(index, time, entry, "handled a timer", |service, context| service.timer(id, context))?;
+            if self.skip == index
+                && let Some(partitions) = self.service.partitions()
+            {
+                partitions.drop_timer(id, &mut self.effects.timers);
+            }
+            self.run(index, time, entry, "handled a timer", |service, context| service.timer(id, context))
+                .inspect_err(|_| self.has_timer_panicked = true)?;
         }
         Ok(())
     }

@@ -195,7 +195,7 @@ impl Node {
                 self.divergence.repair_at = now + REPAIR_PAUSE;
                 self.execution.dispatched = info.index;
                 // The snapshot also revives a service that has panicked.
-                self.execution.revived = self.execution.halted;
+                self.execution.revived = self.execution.halted.map(|at| self.skip_decision(at));
                 self.install(info);
             }
             None if now >= self.divergence.repair_at && !mutated!(DivergedStays) => {

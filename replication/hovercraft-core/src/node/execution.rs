@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Node;
 use super::output::StopReason;
-use crate::applier::{Committed, Work};
+use crate::applier::{Committed, Halt, Work};
 use crate::entry::EntryKind;
 use crate::id::LogIndex;
 
@@ -22,8 +22,11 @@ pub(super) struct Execution {
     pub(super) reached: LogIndex,
     /// The entry on which the service has panicked here.
     pub(super) halted: Option<LogIndex>,
-    /// The entry on which the service had panicked before its state was restored.
-    pub(super) revived: Option<LogIndex>,
+    /// Whether a replica may have answered the request of that entry before a timer has panicked.
+    pub(super) may_be_answered: bool,
+    /// The entry on which the service had panicked before its state was restored, and whether its request
+    /// was spared.
+    pub(super) revived: Option<(LogIndex, bool)>,
     /// Entries that the applier was told to skip.
     pub(super) skipped: BTreeSet<LogIndex>,
 }
@@ -52,7 +55,8 @@ impl Node {
             if !log.settings().skipped.is_empty() {
                 if log.settings_at(self.consensus.commit()).skips(index) {
                     self.execution.skipped.insert(index);
-                    self.outbox.apply(Work::Skip(index));
+                    let is_spared = log.settings_at(self.consensus.commit()).spared.contains(&index);
+                    self.outbox.apply(if is_spared { Work::SkipCallbacks(index) } else { Work::Skip(index) });
                 } else if log.settings().skips(index) {
                     return; // The decision to skip this entry is not committed yet.
                 }
@@ -83,7 +87,9 @@ impl Node {
     ///
     /// The node goes on to vote and to store entries. Otherwise no leader could order that the entry
     /// is skipped, because the service panics on every replica (protocol.md §7.9).
-    pub fn handle_halted(&mut self, index: Option<LogIndex>) {
+    pub fn handle_halted(&mut self, halt: Option<Halt>) {
+        let index = halt.map(|halt| halt.index);
+        self.execution.may_be_answered = halt.is_some_and(|halt| halt.is_in_timer && self.config.has_partitions);
         if self.is_stopped || index == self.execution.halted {
             return;
         }
@@ -95,12 +101,17 @@ impl Node {
         }
     }
 
+    /// The value of [`Execution::revived`] for an entry, under the committed settings.
+    pub(super) fn skip_decision(&self, at: LogIndex) -> (LogIndex, bool) {
+        (at, self.consensus.log().settings_at(self.consensus.commit()).spared.contains(&at))
+    }
+
     /// Whether the applier executes entries. If the service has panicked on an entry that is skipped
     /// now, its state is restored first.
     fn may_execute(&mut self) -> bool {
         let log = self.consensus.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
-        let is_open = |at: &LogIndex| *at >= log.first() && self.execution.revived != Some(*at);
+        let is_open = |at: &LogIndex| *at >= log.first() && self.execution.revived != Some(self.skip_decision(*at));
         let Some(at) = self.execution.halted.filter(is_open) else { return true };
         if !log.settings_at(self.consensus.commit()).skips(at) {
             return false;
@@ -111,8 +122,8 @@ impl Node {
             return false;
         }
         tracing::info!(node = %self.config.me.node(), skipped = at, "the service starts again and skips an entry");
+        self.execution.revived = Some(self.skip_decision(at));
         let execution = &mut self.execution;
-        execution.revived = Some(at);
         execution.restored = execution.restored.max(execution.applied);
         execution.dispatched = snapshot.map_or(0, |info| info.index);
         self.outbox.apply(Work::Reset);

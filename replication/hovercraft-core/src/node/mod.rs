@@ -238,6 +238,7 @@ impl Node {
             halted: None,
             revived: None,
             skipped: BTreeSet::new(),
+            may_be_answered: false,
         };
         let consensus = Consensus::new(&config, log);
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);

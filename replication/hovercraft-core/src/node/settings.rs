@@ -88,7 +88,8 @@ impl Node {
     /// is no such request. See also [`CommandError`].
     pub fn skip_entry(&mut self, now: Instant, index: LogIndex) -> Result<(), CommandError> {
         self.must_lead()?;
-        if self.settings().skips(index) {
+        let has_request_panicked = self.execution.halted == Some(index) && !self.execution.may_be_answered;
+        if self.settings().skips(index) && !(has_request_panicked && self.settings().spared.contains(&index)) {
             return Ok(());
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
@@ -98,6 +99,9 @@ impl Node {
         }
         if self.execution.halted.is_none_or(|at| at > index) && !mutated!(ExecutedSkipped) {
             return refused("the service has not panicked on it, or before it".to_owned());
+        }
+        if let Some(at) = self.execution.halted.filter(|at| *at < index && self.config.has_partitions) {
+            return refused(format!("a node may have answered it already; skip entry {at} first"));
         }
         if !self.can_restore_before(index) {
             return refused("no state from before it is left, so all nodes would stop".to_owned());
@@ -121,7 +125,11 @@ impl Node {
             }
         }
         match self.settings().skipping(index) {
-            Some(next) => self.change_settings(now, &next),
+            Some(mut next) => {
+                next.spared.retain(|spared| *spared != index);
+                next.spared.extend(self.execution.may_be_answered.then_some(index));
+                self.change_settings(now, &next)
+            }
             None => refused("too many entries are skipped already".to_owned()),
         }
     }

@@ -169,6 +169,10 @@ impl<'a, E> Context<'a, E> {
         self.effects
     }
 
+    pub(super) const fn timers_mut(&mut self) -> &mut Timers {
+        &mut self.effects.timers
+    }
+
     /// Sets a timer: every node calls the service's `timer` with this id when log time has reached
     /// `at`, never earlier. If a timer with this id is pending, it gets the new time.
     ///

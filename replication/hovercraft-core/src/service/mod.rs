@@ -9,6 +9,7 @@ mod codec;
 mod context;
 mod interface;
 mod keys;
+mod parallel;
 mod reply;
 mod timers;
 mod typed;
@@ -22,6 +23,10 @@ pub use codec::{Message, decode, encode};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use interface::Interface;
 pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_LEN_MAX, KEY_REUSED, KEYS_MAX, with_key};
+pub(crate) use parallel::{Access, Loan, PartitionSet};
+pub use parallel::{
+    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,
+};
 pub use reply::Reply;
 pub use timers::{TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Typed, Valuewise};
@@ -52,7 +57,7 @@ pub use wall_clock::{AgreedClock, UnixTime};
 /// One thread at a time uses the service, but that may be a different thread later. While a call
 /// runs, the node executes no other request. On a node with a single thread heartbeats and
 /// elections wait for it too. The other nodes may suspect a leader after 60 ms of silence, so every
-/// call should return well before that.
+/// call should return well before that. A [`ParallelMachine`] executes long requests on worker threads.
 ///
 /// # Requests
 /// Clients choose the bytes of a request. Any bytes can arrive, including an empty request, up to
@@ -130,7 +135,7 @@ pub trait StateMachine: Send + 'static {
     /// that may set a timer, because the timer could be due before the next request.
     ///
     /// # Panics
-    /// Must not panic: a panic stops the node.
+    /// A panic counts as false, so it must leave the state unchanged.
     fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
         let _ = (context, class, request);
         false
@@ -208,6 +213,12 @@ pub trait StateMachine: Send + 'static {
         let mut snapshot = Vec::new();
         from.read_to_end(&mut snapshot).map_err(|error| error.to_string())?;
         self.restore(&snapshot)
+    }
+
+    /// Returns the partitions of a [`Parallel`] service. A wrapper that passes all calls on unchanged
+    /// passes this one on too.
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        None
     }
 }
 

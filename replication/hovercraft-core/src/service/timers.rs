@@ -12,7 +12,9 @@ pub const TIMERS_MAX: usize = 1 << 20;
 
 /// [`TIMERS_MAX`] timers are pending, so the new one was not set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("{TIMERS_MAX} timers are pending; cancel some, or let one timer do the work of several")]
+#[error(
+    "{TIMERS_MAX} timers are pending, or a partition's share of them; cancel some, or let one timer do the work of several"
+)]
 pub struct TooManyTimers;
 
 /// Pending timers, each with an id that the service has chosen.
@@ -25,15 +27,30 @@ pub struct Timers {
     by_id: BTreeMap<u64, Instant>,
     /// Sum of the hashes of all timers.
     sum: u64,
+    /// The part of [`TIMERS_MAX`] that belongs to other partitions.
+    reserved: usize,
 }
 
 impl Timers {
+    /// Creates the timers of one of so many partitions.
+    pub(crate) fn share(partitions: usize) -> Self {
+        Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
+    }
+
+    /// Sets the timer that stands for a partition to the time of the partition's next timer.
+    pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
+        match next {
+            Some(at) => self.set(partition, at).expect("there are fewer partitions than timers"),
+            None => _ = self.cancel(partition),
+        }
+    }
+
     /// Sets a timer, or changes the time of the pending timer with this id.
     ///
     /// # Errors
     /// [`TooManyTimers`] if there is no room for a new one.
     pub fn set(&mut self, id: u64, at: Instant) -> Result<(), TooManyTimers> {
-        if self.by_id.len() >= TIMERS_MAX && !self.by_id.contains_key(&id) {
+        if self.by_id.len() + self.reserved >= TIMERS_MAX && !self.by_id.contains_key(&id) {
             return Err(TooManyTimers);
         }
         if let Some(before) = self.by_id.insert(id, at) {
@@ -63,11 +80,13 @@ impl Timers {
     }
 
     /// Time of the next timer.
+    #[inline]
     pub fn next(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
     /// Time of the timer with this id, if it is pending.
+    #[inline]
     pub fn get(&self, id: u64) -> Option<Instant> {
         self.by_id.get(&id).copied()
     }

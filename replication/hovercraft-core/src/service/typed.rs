@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 
 use super::codec::{Message, decode, decode_request, encode, encode_into};
 use super::keys::KeyTable;
-use super::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMachine};
+use super::{Class, ClientId, Context, Partitions, QueryContext, Reply, SessionEnd, StateMachine};
 
 /// A deterministic service. Every node of a group runs one copy of it.
 ///
@@ -30,7 +30,8 @@ use super::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMach
 /// # Limits
 /// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max` (64 KiB
 /// each by default). Each call should return within a few milliseconds: the node executes no other
-/// request meanwhile. A state of many megabytes should implement [`StateMachine`] instead, whose
+/// request meanwhile, unless the service is a [`ParallelService`](super::ParallelService).
+/// A state of many megabytes should implement [`StateMachine`] instead, whose
 /// [`view`](StateMachine::view) is written while the service continues.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A request of a client.
@@ -84,6 +85,12 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Returns a hash of the state, which replicas compare; see [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64> {
+        None
+    }
+
+    /// Only [`Parallel`](super::Parallel) has partitions.
+    #[doc(hidden)]
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }
 }
@@ -148,6 +155,10 @@ impl<S: Service> StateMachine for Typed<S> {
 
     fn state_hash(&self) -> Option<u64> {
         self.0.state_hash()
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        self.0.partitions()
     }
 
     fn snapshot(&self) -> Vec<u8> {

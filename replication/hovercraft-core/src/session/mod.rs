@@ -5,6 +5,7 @@
 //! in the same order, no matter which replica answers them. So all replicas make the same
 //! decisions, cache the same replies and expire the same sessions.
 
+mod cache;
 mod eviction;
 mod lifetime;
 mod mixing;
@@ -24,7 +25,7 @@ use r2p2::wire::{ReplyStatus, Session};
 use r2p2::{Address, Instant, Shares};
 
 use crate::id::LogIndex;
-use crate::service::SessionEnd;
+use crate::service::{ClientId, SessionEnd};
 use lifetime::Lifetimes;
 pub(crate) use mixing::{mix, mix_bytes};
 pub(crate) use ordered_slab::{Key, OrderedSlab};
@@ -311,45 +312,6 @@ impl SessionTable {
         }
     }
 
-    /// Caches the reply to the write that was admitted at `index`. If there is no room, the oldest
-    /// replies of the client keys that have much are evicted.
-    ///
-    /// Returns the hash of the reply and its index if it was cached, so that it is hashed only once.
-    ///
-    /// # Panics
-    /// If the write was not admitted last, or if its reply was already recorded.
-    pub fn record(
-        &mut self,
-        client: u64,
-        seq: u64,
-        index: LogIndex,
-        status: Option<ReplyStatus>,
-        body: &[u8],
-    ) -> Option<u64> {
-        #[cfg(feature = "mutations")]
-        match self.by_client.get(&client).map(|key| self.lookup(client, self.sessions.get(*key).owner, seq)) {
-            None if mutated!(ExpiredExecuted) => return None,
-            Some(Lookup::Executed(Remembered::Reply(_))) if mutated!(DuplicatesExecuted) => return None,
-            _ => {}
-        }
-        // `admit` has moved the session of the write to the end.
-        let key = self.sessions.back().expect("a reply is recorded right after the write was admitted");
-        let session = self.sessions.get(key);
-        assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
-        if cost(body) > self.limits.cache_bytes_max {
-            self.counters.replies_evicted += 1;
-            return None;
-        }
-        while self.reply_bytes.total() + cost(body) > self.limits.cache_bytes_max {
-            self.counters.replies_evicted += 1;
-            let dispensable = self.dispensable_reply(self.sessions.get(key).owner)?;
-            self.evict(dispensable);
-        }
-        let before = self.sum;
-        self.keep(key, seq, index, status, body);
-        Some(self.sum.wrapping_sub(before))
-    }
-
     /// Returns the state of an operation of a client with the key `owner` at this point of the log,
     /// without changing anything.
     #[must_use]
@@ -372,6 +334,13 @@ impl SessionTable {
             let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
             is_inside && !window.contains(request.seq)
         })
+    }
+
+    /// The client of a read without a log entry. The table has not admitted such a read, and the service
+    /// may decide by the client.
+    pub(crate) fn reader(&self, session: Option<Session>, key: u32) -> Option<ClientId> {
+        let client = session?.client;
+        (self.owner(client).map_or(0, |(_, owner)| owner) == key).then_some(ClientId(client))
     }
 
     /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
@@ -495,44 +464,6 @@ impl SessionTable {
         }
     }
 
-    /// Adds a reply, which must be the newest.
-    fn keep(&mut self, key: Key, seq: u64, index: LogIndex, status: Option<ReplyStatus>, body: &[u8]) {
-        let session = self.sessions.get_mut(key);
-        let cached = Cached::new(session.client, seq, index, status, body);
-        self.reply_bytes.add(session.owner, cost(body));
-        self.sum = self.sum.wrapping_add(cached.hash);
-        // A session's operations are mostly ordered by seq, so the place is nearly always the last
-        // one.
-        let is_last = session.replies.back().is_none_or(|&(last, _)| last < seq);
-        let place =
-            if is_last { session.replies.len() } else { session.replies.partition_point(|&(other, _)| other < seq) };
-        let taken = session.replies.get(place).is_some_and(|&(other, _)| other == seq);
-        assert!(!taken, "({}, {seq}) has been recorded before", session.client);
-        session.replies.insert(place, (seq, self.replies.push_back(cached)));
-    }
-
-    /// Evicts a reply. Its write still counts as executed.
-    fn evict(&mut self, reply: Key) {
-        let cached = self.replies.remove(reply);
-        self.sum = self.sum.wrapping_sub(cached.hash);
-        let key = self.by_client[&cached.client];
-        self.reply_bytes.remove(self.sessions.get(key).owner, cost(&cached.body));
-        let replies = &mut self.sessions.get_mut(key).replies;
-        let place = replies.binary_search_by_key(&cached.seq, |&(seq, _)| seq);
-        replies.remove(place.expect("a session lists all of its cached replies"));
-    }
-
-    fn remembered(&self, key: Key, seq: u64) -> Remembered {
-        let replies = &self.sessions.get(key).replies;
-        match replies.binary_search_by_key(&seq, |&(seq, _)| seq) {
-            Ok(place) if mutated!(ReplyOfAnotherSeq) => {
-                Remembered::Reply(self.replies.get(replies[place.saturating_sub(1)].1).reply())
-            }
-            Ok(place) => Remembered::Reply(self.replies.get(replies[place].1).reply()),
-            Err(_) => Remembered::Gone,
-        }
-    }
-
     /// Computes `sum` from the contents of the table.
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
@@ -578,6 +509,12 @@ impl Cached {
     fn reply(&self) -> CachedReply {
         CachedReply { index: self.index, status: self.status, body: self.body.to_bytes() }
     }
+}
+
+/// Whether the admission of a request can make the table refuse a later one.
+#[inline]
+pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
+    earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)
 }
 
 fn executed_hash(client: u64, seq: u64) -> u64 {

@@ -63,6 +63,10 @@ pub struct ClusterConfig {
     pub data_dir: Option<PathBuf>,
     /// Whether a node executes requests on its network thread or on a second thread.
     pub threads: Threads,
+    /// Maximum number of threads for the long requests of a service with partitions, 0 to 1024. `None`
+    /// chooses by the number of cores.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workers: Option<usize>,
     /// Time for which an idle thread polls for work before it blocks, in microseconds. The thread
     /// shortens this time by itself when polling finds nothing.
     pub spin_us: u64,
@@ -194,6 +198,7 @@ impl ClusterConfig {
             durability: Durability::default(),
             data_dir: None,
             threads: Threads::default(),
+            workers: None,
             spin_us: 20,
             realtime: false,
             replier_choice: ReplierChoice::default(),

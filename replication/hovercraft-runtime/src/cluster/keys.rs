@@ -24,6 +24,7 @@ fn complete() -> Table {
         runtime_dir: Some("somewhere".into()),
         data_dir: Some("somewhere".into()),
         seed: Some(1),
+        workers: Some(1),
         initial_nodes: Some(1),
         limits: LimitsSection { packet_max: Some(1), ..LimitsSection::default() },
         aggregator: AggregatorSection { listen: Some(EXAMPLE), metrics: Some(EXAMPLE), ..AggregatorSection::default() },

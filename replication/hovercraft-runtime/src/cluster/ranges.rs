@@ -35,6 +35,7 @@ impl ClusterConfig {
     fn validate_sizes(&self) -> Result<(), ConfigError> {
         let (limits, snapshots) = (&self.limits, &self.snapshots);
         let counts = [
+            ("workers", self.workers.unwrap_or(0), 0, 1024),
             ("limits.request_max", limits.request_max, 1, 16 << 20),
             ("limits.reply_max", limits.reply_max, 1, 16 << 20),
             ("limits.packet_max", self.packet_max(), 512, r2p2_udp::DATAGRAM_MAX),

@@ -1,16 +1,19 @@
-//! Lock-free data that the network thread and the apply thread share besides their channels: the
+//! Data that the network thread and the apply thread share besides their channels: the
 //! applied index ([`AppliedIndex`]), a sleep flag ([`WakeFlag`]) and a ring that returns buffers
-//! ([`return_ring`]).
+//! ([`return_ring`]). Workers share only a [`JobQueue`].
 //!
-//! Nothing here blocks or uses `unsafe`. Each file is model-checked: with `--cfg loom`, its atomics
+//! Only that queue blocks, and nothing uses `unsafe`.
+//! Each file is model-checked: with `--cfg loom`, its atomics
 //! are those of loom, and its `loom_tests` run through every interleaving and every value that the
 //! memory model permits.
 
 mod applied_index;
+mod job_queue;
 mod return_ring;
 mod wake_flag;
 
 pub use applied_index::AppliedIndex;
+pub use job_queue::JobQueue;
 pub use return_ring::{Returner, Returns, return_ring};
 pub use wake_flag::WakeFlag;
 
@@ -18,12 +21,12 @@ pub use wake_flag::WakeFlag;
 mod sync {
     #[cfg(loom)]
     pub(super) use loom::sync::{
-        Mutex,
+        Condvar, Mutex,
         atomic::{AtomicU8, AtomicU64, Ordering},
     };
     #[cfg(not(loom))]
     pub(super) use std::sync::{
-        Mutex,
+        Condvar, Mutex,
         atomic::{AtomicU8, AtomicU64, Ordering},
     };
 }

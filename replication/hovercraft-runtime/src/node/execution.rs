@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Work};
+use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Halt, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::Histogram;
 use hovercraft_core::service::StateMachine;
@@ -29,7 +29,8 @@ pub(super) trait Execution: Send {
     /// Notes that the network thread has sent these replies.
     fn answered(&mut self, now: Instant);
 
-    /// Highest log index up to which every entry has been executed and its reply sent.
+    /// Highest log index up to which every entry has been executed and its reply sent. Only a read on a
+    /// view may still run.
     fn applied(&self) -> LogIndex;
 
     /// Work for the leader that follows from the applied state. It is at least as new as [`Execution::applied`] was before
@@ -40,7 +41,7 @@ pub(super) trait Execution: Send {
     fn take_checkpoint(&mut self) -> Option<Checkpoint>;
 
     /// The entry on which the service has panicked, until its state is restored.
-    fn halted(&self) -> Option<LogIndex>;
+    fn halted(&self) -> Option<Halt>;
 
     /// Whether another call of [`Execution::advance`] would make progress now.
     fn has_work(&self) -> bool;

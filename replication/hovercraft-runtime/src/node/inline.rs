@@ -1,19 +1,20 @@
 //! Execution of requests on the network thread.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, RestoreError, Work};
-use hovercraft_core::id::LogIndex;
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt, RestoreError, Route, Work};
+use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::StateMachine;
 use r2p2::Instant;
-use r2p2_udp::Clock;
-use r2p2_udp::TransmitBatch;
+use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use super::NodeError;
 use super::archive::ArchiveHandle;
 use super::execution::{Backlog, Execution, Job, OnPanic, Report};
 use super::sockets::REQUESTS;
+use super::workers::Workers;
 use crate::telemetry::Recorder;
 
 /// Time after which execution pauses so that the thread can serve the network. A single operation
@@ -36,6 +37,9 @@ pub(super) struct Inline<S: StateMachine> {
     paused_at: Option<Instant>,
     recorder: Recorder,
     is_report_requested: bool,
+    workers: Workers,
+    /// Whether only new work or the end of a job can cause progress.
+    is_waiting: bool,
 }
 
 /// The applier, or the channel through which it returns.
@@ -51,10 +55,13 @@ impl<S: StateMachine> Inline<S> {
         applier: Applier<S>,
         archive: ArchiveHandle,
         clock: Clock,
-        on_panic: OnPanic,
+        waker: Waker,
+        (node, on_panic): (NodeId, OnPanic),
         recorder: Recorder,
     ) -> Self {
         Self {
+            workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
+            is_waiting: true,
             applied: applier.applied(),
             agenda: Agenda::default(),
             applier: Slot::Ready(Box::new(applier)),
@@ -90,18 +97,36 @@ impl<S: StateMachine> Inline<S> {
 impl<S: StateMachine> Execution for Inline<S> {
     fn push(&mut self, job: Job) {
         self.backlog.push(job);
+        self.is_waiting = false;
     }
 
     fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError> {
         self.take_restored()?;
-        if self.backlog.is_empty() {
+        if let Slot::Ready(applier) = &mut self.applier {
+            self.is_waiting &= !self.workers.collect(applier, answers, &mut self.recorder);
+        }
+        if self.is_waiting {
             return Ok(());
         }
         let start = self.clock.now();
         let end = start + self.paused_at.take().map_or(TURN_MIN, |at| start.since(at).clamp(TURN_MIN, TURN_MAX));
-        while let Slot::Ready(applier) = &mut self.applier
-            && let Some((work, timeline)) = self.backlog.pop()
-        {
+        while let Slot::Ready(applier) = &mut self.applier {
+            let route = applier.route(self.backlog.iter());
+            if route == Route::Wait {
+                self.is_waiting = applier.is_idle() || !self.workers.advance(applier, answers, &mut self.recorder)?;
+                self.applied = applier.applied();
+                if self.is_waiting {
+                    break;
+                }
+                let now = self.clock.now();
+                if now >= end {
+                    self.paused_at = (!self.backlog.is_empty()).then_some(now);
+                    break;
+                }
+                continue;
+            }
+            let job = self.backlog.pop().expect("only work has another route");
+            let Some((work, timeline)) = self.workers.accept(applier, route, job) else { continue };
             let timeline = timeline.filter(|_| applier.halted().is_none());
             match work {
                 Work::Snapshot(_) if applier.halted().is_some() => {}
@@ -130,6 +155,7 @@ impl<S: StateMachine> Execution for Inline<S> {
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush_feedback(&mut |to, packet| answers.push(REQUESTS, to, packet));
             self.agenda = applier.agenda();
+            self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
         Ok(())
     }
@@ -151,15 +177,15 @@ impl<S: StateMachine> Execution for Inline<S> {
         applier.take_checkpoint()
     }
 
-    fn halted(&self) -> Option<LogIndex> {
+    fn halted(&self) -> Option<Halt> {
         match &self.applier {
-            Slot::Ready(applier) => applier.halted(),
+            Slot::Ready(applier) => applier.halt(),
             Slot::Restoring(_) => None,
         }
     }
 
     fn has_work(&self) -> bool {
-        matches!(self.applier, Slot::Ready(_)) && !self.backlog.is_empty()
+        matches!(self.applier, Slot::Ready(_)) && !self.is_waiting
     }
 
     fn may_sleep(&self) -> bool {

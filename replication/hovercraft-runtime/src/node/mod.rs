@@ -31,6 +31,8 @@
 //! heartbeats go out however long an operation takes. An idle node blocks in the kernel until its
 //! next timer.
 //!
+//! In both cases, workers execute the long requests of a service with partitions.
+//!
 //! Some helper threads never delay the network thread: one watches the processes of other members,
 //! one keeps snapshots ([`hovercraft_core::snapshot`]), and a durable node has one that writes its
 //! log ([`hovercraft_core::storage`]). A node in memory mode has one that records the membership.
@@ -64,6 +66,7 @@ mod survey;
 mod threaded;
 mod vitals;
 mod watch;
+mod workers;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -133,7 +136,7 @@ fn start_machine<S: StateMachine>(
     config: &ClusterConfig,
     node: NodeId,
     name: &str,
-    service: S,
+    mut service: S,
 ) -> Result<RunningNode, StartError> {
     config.validate()?;
     config.check_own_name(node)?;
@@ -189,12 +192,15 @@ fn start_machine<S: StateMachine>(
         archive: true,
         old_copy,
         service_version: S::VERSION,
+        has_partitions: service.partitions().is_some(),
         cluster_seed,
         feedback_epoch,
         digest_key: keys.as_ref().map(Keys::digest_key).unwrap_or_default(),
         ..config.node_config(member, boot_id, membership)
     };
-    let mut applier_config = ApplierConfig { feedback_epoch: !feedback_epoch, ..config.applier_config(node) };
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let workers = config.workers.unwrap_or(workers::default_count(cores));
+    let mut applier_config = ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(node) };
     (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
     let applier = Applier::new(service, applier_config);
     let mut core = Node::restart(clock.now(), node_config, S::classify, stored)?;
@@ -227,7 +233,7 @@ fn start_machine<S: StateMachine>(
     let (publisher, standing) = standing::standing(clock);
     let helpers = Helpers { disk, archive, watch, record, surroundings, old_copy, publisher, vitals };
     let has_apply_thread = match config.threads {
-        Threads::Auto => thread::available_parallelism().is_ok_and(|cores| cores.get() >= 4),
+        Threads::Auto => cores >= 4,
         Threads::One => false,
         Threads::Two => true,
     };
@@ -246,8 +252,7 @@ fn start_machine<S: StateMachine>(
                 .map_err(StartError::Thread)?;
         Box::new(execution)
     } else {
-        let execution = Inline::new(applier, archive_handle, clock, on_panic, recorder);
-        Box::new(execution)
+        Box::new(Inline::new(applier, archive_handle, clock, sockets.waker(), (node, on_panic), recorder))
     };
     let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
     let thread = network.spawn(move || driver.run()).map_err(StartError::Thread)?;

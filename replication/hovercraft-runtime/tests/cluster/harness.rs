@@ -39,10 +39,10 @@ impl Cluster {
         Some(Self::start(nodes, adapt))
     }
 
-    pub(crate) fn with_service(
+    pub(crate) fn with_service<M: hovercraft_core::StateMachine>(
         nodes: usize,
         adapt: impl FnOnce(&mut ClusterConfig),
-        service: impl Fn() -> Ledger,
+        service: impl Fn() -> M,
     ) -> Self {
         let directory = TempDir::new();
         let mut config = config(nodes);

@@ -37,6 +37,7 @@ impl StateMachine for Ledger {
                 self.gate.as_ref().unwrap().wait();
                 reply.write(b"1");
             }
+            [b"doom", ..] => context.set_timer(0, context.now()).unwrap(),
             [b"panic", ..] => panic!("requested by the test"),
             _ => reply.write(b"?"),
         }
@@ -46,6 +47,10 @@ impl StateMachine for Ledger {
         let name = &request[4..];
         assert_ne!(name, b"panic", "requested by the test");
         reply.write(self.numbers.get(name).unwrap_or(&0).to_string().as_bytes());
+    }
+
+    fn timer(&mut self, _: u64, _: &mut Context<'_>) {
+        panic!("requested by the test");
     }
 
     fn state_hash(&self) -> Option<u64> {

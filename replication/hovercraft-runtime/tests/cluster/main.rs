@@ -8,3 +8,4 @@ mod restarts;
 mod start_errors;
 #[cfg(feature = "tokio")]
 mod tasks;
+mod workers;

@@ -178,6 +178,7 @@ mod plain;
 mod reads;
 mod strangers;
 mod upkeep;
+mod workers;
 
 #[cfg(feature = "mutations")]
 pub(crate) use broken::BROKEN;

@@ -5,16 +5,17 @@ mod histories;
 mod pipeline;
 mod retransmissions;
 mod snapshots;
+mod workers;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use r2p2::DigestKey;
-use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
+use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus, Session};
 
 use super::*;
 use crate::entry::identity;
-use crate::service::Class;
+use crate::service::{Class, Context};
 use crate::session::mix_bytes;
 use crate::upkeep::{SessionUpdate, Upkeep};
 

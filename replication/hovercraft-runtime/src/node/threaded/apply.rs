@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TryRecvError};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Work};
-use hovercraft_core::id::LogIndex;
+use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Route, Work};
+use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::{AgreedClock, StateMachine, UnixTime};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
@@ -16,6 +16,7 @@ use crate::node::archive::ArchiveHandle;
 use crate::node::error::NodeError;
 use crate::node::execution::{Job, OnPanic, Report};
 use crate::node::sockets::{Answers, REQUESTS};
+use crate::node::workers::{Workers, polling};
 use crate::telemetry::Recorder;
 
 /// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
@@ -34,7 +35,8 @@ pub(super) struct Shared {
     pub(super) agenda: SharedAgenda,
     /// The newest hash of the state. The network thread only tries this lock, so it never waits.
     pub(super) checkpoint: Mutex<Option<Checkpoint>>,
-    /// The entry on which the service has panicked, until its state is restored; else 0.
+    /// The entry on which the service has panicked, until its state is restored; else 0. A further,
+    /// lowest bit says whether that was in a timer.
     pub(super) halted: AtomicU64,
     /// Whether the network thread sleeps.
     pub(super) network: WakeFlag,
@@ -116,6 +118,9 @@ pub(super) struct ApplyThread<S: StateMachine> {
     shared: Arc<Shared>,
     on_panic: OnPanic,
     recorder: Recorder,
+    workers: Workers,
+    /// Gets a message when a worker has finished a job.
+    bell: Receiver<()>,
     batch: TransmitBatch,
     last_flush: Instant,
     /// Whether work was executed since the last flush.
@@ -129,11 +134,14 @@ impl<S: StateMachine> ApplyThread<S> {
         answers: Answers,
         clock: Clock,
         waker: Waker,
-        (shared, on_panic): (Arc<Shared>, OnPanic),
+        (shared, node, on_panic): (Arc<Shared>, NodeId, OnPanic),
         recorder: Recorder,
     ) -> Self {
         let (batch, last_flush) = (TransmitBatch::new(), clock.now());
+        let (ring, bell) = bounded(1);
         Self {
+            workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || _ = ring.try_send(()))),
+            bell,
             applier,
             archive,
             answers,
@@ -161,6 +169,11 @@ impl<S: StateMachine> ApplyThread<S> {
                 Ok(item) => item,
                 Err(TryRecvError::Empty) => {
                     self.flush()?;
+                    if !self.applier.is_idle() {
+                        self.wait_for_workers(items);
+                        while self.advance_workers()? {}
+                        continue;
+                    }
                     match items.recv() {
                         Ok(item) => item,
                         Err(_) => return Ok(()),
@@ -170,15 +183,9 @@ impl<S: StateMachine> ApplyThread<S> {
             };
             match item {
                 Item::Work(mut batch) => {
-                    let mut upcoming = batch.drain(..);
-                    loop {
-                        self.applier.look_ahead(upcoming.as_slice().iter().map(|(work, _)| work));
-                        let Some(work) = upcoming.next() else { break };
-                        if self.shared.stop.load(Ordering::Relaxed) || !self.execute(work)? {
-                            return Ok(());
-                        }
+                    if !self.execute_batch(&mut batch)? {
+                        return Ok(());
                     }
-                    drop(upcoming);
                     // If the ring has no room, the buffer is dropped.
                     let _ = returner.give(batch);
                 }
@@ -193,6 +200,54 @@ impl<S: StateMachine> ApplyThread<S> {
                 }
             }
         }
+    }
+
+    /// Executes or schedules all work of a batch. Returns false if the node stops.
+    fn execute_batch(&mut self, batch: &mut Vec<Job>) -> Result<bool, NodeError> {
+        let mut upcoming = batch.drain(..);
+        while upcoming.len() > 0 {
+            if self.shared.stop.load(Ordering::Relaxed) {
+                return Ok(false);
+            }
+            let works = upcoming.as_slice().iter().map(|(work, _)| work);
+            self.applier.look_ahead(works.clone());
+            let route = self.applier.route(works);
+            if route == Route::Wait {
+                if !self.advance_workers()? {
+                    self.flush()?;
+                    self.wait_for_workers(&crossbeam_channel::never());
+                }
+            } else if let Some(job) = upcoming.next().and_then(|job| self.workers.accept(&mut self.applier, route, job))
+                && !self.execute(job)?
+            {
+                return Ok(false);
+            }
+        }
+        while self.advance_workers()? {}
+        Ok(true)
+    }
+
+    /// Waits until a job may have ended, or `items` has news.
+    fn wait_for_workers(&self, items: &Receiver<Item>) {
+        let mut may_poll = polling(self.clock, self.applier.workers());
+        while self.bell.is_empty() && items.is_empty() && may_poll() {}
+        let mut either = Select::new();
+        either.recv(items);
+        either.recv(&self.bell);
+        either.ready();
+        _ = self.bell.try_recv();
+    }
+
+    /// Takes a step with the scheduled work. Returns whether there was one.
+    fn advance_workers(&mut self) -> Result<bool, NodeError> {
+        if self.applier.is_idle() || !self.workers.advance(&mut self.applier, &mut self.batch, &mut self.recorder)? {
+            return Ok(false);
+        }
+        self.is_unflushed = true;
+        if self.clock.now() >= self.last_flush + FLUSH_AFTER {
+            self.flush()?;
+        }
+        Ok(true)
     }
 
     /// Executes one piece of work. Returns false if the thread must end because the node stops.
@@ -246,7 +301,8 @@ impl<S: StateMachine> ApplyThread<S> {
         }
         // While the state before a panic is restored, the index is lower than before.
         self.shared.applied.publish(self.applier.applied().max(self.shared.applied.read()));
-        self.shared.halted.store(self.applier.halted().unwrap_or(0), Ordering::Release);
+        let halt = self.applier.halt().map_or(0, |halt| halt.index << 1 | u64::from(halt.is_in_timer));
+        self.shared.halted.store(halt, Ordering::Release);
         self.wake();
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
-use hovercraft_core::applier::{Agenda, Applier, Checkpoint};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::StateMachine;
 use r2p2::Instant;
@@ -77,7 +77,7 @@ impl Threaded {
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new(applier.applied()));
         let apply =
-            ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), on_panic), recorder);
+            ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
         let thread = thread::Builder::new()
             .name(format!("{node}-apply"))
             .spawn(move || apply.run(&work, &to_network, returner))?;
@@ -165,8 +165,9 @@ impl Execution for Threaded {
         self.shared.checkpoint.try_lock().ok()?.take()
     }
 
-    fn halted(&self) -> Option<LogIndex> {
-        Some(self.shared.halted.load(Ordering::Acquire)).filter(|index| *index > 0)
+    fn halted(&self) -> Option<Halt> {
+        let word = self.shared.halted.load(Ordering::Acquire);
+        (word > 0).then_some(Halt { index: word >> 1, is_in_timer: word & 1 == 1 })
     }
 
     fn has_work(&self) -> bool {

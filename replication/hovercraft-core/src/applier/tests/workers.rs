@@ -1,0 +1,114 @@
+//! Which work overtakes a long request, and the limits. The simulator compares the results.
+
+use super::*;
+use crate::service::{Bytewise, Needs, Parallel, ParallelMachine};
+
+/// The length of a request names its partition. `read` and `set` are long.
+impl ParallelMachine for Text {
+    const PARTITIONS: usize = 2;
+
+    fn cost(request: &[u8]) -> Duration {
+        if request == b"read" || request.starts_with(b"set") { TICK } else { Duration::ZERO }
+    }
+
+    fn needs(request: &[u8]) -> Needs {
+        Needs::one(request.len() as u64)
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        Some(Self { text: self.text.clone(), contexts: Vec::new() })
+    }
+}
+
+#[test]
+fn only_independent_requests_overtake_a_long_write() {
+    let mut node = Driven::new();
+    assert!(["set ab", "append c", "append xy"].iter().all(|body| node.offer(body)));
+    assert_eq!(node.answers, ["xy"]);
+    assert_eq!((node.applier.applied(), node.applier.state_hash()), (0, None));
+    assert_eq!(node.applier.route([&Work::Checkpoint].into_iter()), Route::Wait);
+    node.finish(0);
+    assert_eq!(node.answers, ["xy", "ab", "abc"]);
+    assert!(node.applier.applied() == 3 && node.applier.is_idle());
+}
+
+#[test]
+fn writes_continue_beside_a_view_until_it_is_too_old() {
+    let mut node = Driven::new();
+    assert!(node.offer("append a") && node.offer("read"));
+    node.group.time += VIEW_AGE_MAX;
+    assert!(node.offer("append b") && node.applier.applied() == 3);
+    node.group.time += TICK;
+    assert!(!node.offer("append c") && node.applier.counters().waits_for_old_views == 1);
+    node.finish(0);
+    assert!(node.offer("append c"));
+    assert_eq!(node.answers, ["a", "ab", "a", "abc"]);
+}
+
+#[test]
+fn views_at_the_limit_and_one_past_it() {
+    let mut node = Driven::new();
+    assert!((0..VIEWS_MAX).all(|_| node.offer("read")));
+    assert!(["append a", "read", "append b"].iter().all(|body| node.offer(body)));
+    assert_eq!(node.answers, ["a"], "the second write waits for the read without a view");
+    node.finish(VIEWS_MAX);
+    assert_eq!(node.answers, ["a", "a", "ab"]);
+    assert_eq!(node.applier.counters().long_reads_without_view, 1);
+}
+
+#[test]
+fn the_window_at_the_limit_and_one_past_it() {
+    let mut node = Driven::new();
+    assert!(node.offer("set ab") && (1..WINDOW_MAX).all(|_| node.offer("append xy")));
+    assert!(!node.offer("append xy") && node.applier.counters().waits_for_full_window == 1);
+    node.finish(0);
+    assert!(node.offer("append xy"));
+}
+
+/// An applier whose jobs end when the test says so.
+struct Driven {
+    applier: Applier<Parallel<Text, Bytewise>>,
+    group: Group,
+    jobs: std::collections::VecDeque<Box<Job>>,
+    answers: Vec<Bytes>,
+}
+
+impl Driven {
+    fn new() -> Self {
+        let applier = Applier::new(Parallel::default(), ApplierConfig { workers: 2, ..config(1) });
+        Self { applier, group: Group::new(), jobs: Default::default(), answers: Vec::new() }
+    }
+
+    /// Returns false if the request has to wait outside.
+    fn offer(&mut self, body: &str) -> bool {
+        let (entry, body) = self.group.request(1, None, body);
+        let work = Work::Apply(Committed { index: self.group.index + 1, entry, body, replayed: false });
+        match self.applier.route([&work].into_iter()) {
+            Route::Wait => return false,
+            Route::Schedule(plan) => _ = self.applier.schedule(work, plan),
+            Route::Now => _ = self.applier.handle(work, &mut collect(&mut self.answers)).unwrap(),
+        }
+        self.group.index += 1;
+        self.settle();
+        true
+    }
+
+    fn finish(&mut self, position: usize) {
+        let mut job = self.jobs.remove(position).unwrap();
+        job.run();
+        self.applier.complete(job, &mut collect(&mut self.answers));
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        while let Some(step) = self.applier.step(&mut collect(&mut self.answers)).unwrap() {
+            if let Step::Dispatch(job) = step {
+                self.jobs.push_back(job);
+            }
+        }
+    }
+}
+
+fn collect(answers: &mut Vec<Bytes>) -> impl FnMut(Address, Bytes) {
+    |to, packet| answers.push(receive(1, to, &packet).body.into())
+}

@@ -1,0 +1,211 @@
+//! Partitions whose requests and replies are bytes.
+//!
+//! A snapshot has the number of partitions. Each partition follows with the number of its timers, their
+//! times and ids, and its state in [blocks](crate::blocks). Numbers are u64 in network byte order.
+
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::Instant;
+
+use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing};
+use crate::blocks::{BlockReader, BlockWriter};
+use crate::service::{
+    Bytewise, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, Timers,
+};
+
+/// A [`StateMachine`] whose long requests run on worker threads. Start it as `Parallel<Self, Bytewise>`.
+///
+/// [`ParallelService`](super::ParallelService) describes the contract of each item.
+pub trait ParallelMachine: StateMachine + Sync + Sized {
+    /// Number of partitions: a power of two up to 64.
+    const PARTITIONS: usize = 1;
+
+    /// Estimates the time for a request.
+    fn cost(request: &[u8]) -> Duration;
+
+    /// Declares the partitions of a request.
+    fn needs(request: &[u8]) -> Needs {
+        let _ = request;
+        Needs::one(0)
+    }
+
+    /// Declares the partitions that learn of the beginning or the end of a session.
+    fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
+        let _ = (client, end);
+        Needs::ALL
+    }
+
+    /// Returns a cheap copy of this partition for a long read.
+    fn read_view(&self) -> Option<Self> {
+        None
+    }
+
+    /// Executes a write that needs several partitions or all. The default panics.
+    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        let _ = (parts, context, request, reply);
+        missing("apply_across")
+    }
+
+    /// Executes a read that needs several partitions or all. The default panics.
+    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let _ = (parts, context, request, reply);
+        missing("query_across")
+    }
+}
+
+impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
+    const VERSION: u32 = M::VERSION;
+
+    fn classify(request: &[u8]) -> Class {
+        M::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        let needs = M::needs(request);
+        let set = needs.of_request(M::PARTITIONS);
+        if needs.is_one {
+            self.change_one(set.first(), context, |state, context| state.apply(context, request, reply));
+        } else {
+            self.change_several(set, context, |parts, context| M::apply_across(parts, context, request, reply));
+        }
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let needs = M::needs(request);
+        let set = needs.of_request(M::PARTITIONS);
+        if needs.is_one {
+            self.parts.partition(set.first()).state.query(context, request, reply);
+        } else {
+            M::query_across(&self.parts.share(set), context, request, reply);
+        }
+    }
+
+    fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
+        if let Some(id) = self.take_timer(partition, context.timers_mut()) {
+            self.change_one(partition, context, |state, context| state.timer(id, context));
+        }
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        for partition in self.of_session(client, None).iter() {
+            self.change_one(partition, context, |state, context| state.session_opened(client, context));
+        }
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        for partition in self.of_session(client, Some(reason)).iter() {
+            self.change_one(partition, context, |state, context| state.session_closed(client, reason, context));
+        }
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.hash(M::state_hash)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        let mut to = Vec::new();
+        self.view().write(&mut to).expect("writing to a vector cannot fail");
+        to
+    }
+
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+        self.restore_from(&mut snapshot)
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        Box::new(Views(self.parts.present().map(|of| (of.timers.clone(), of.state.view())).collect()))
+    }
+
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+        check_count(read_number(from)? as usize, M::PARTITIONS)?;
+        for number in 0..M::PARTITIONS as u64 {
+            let (state, timers) = self.parts.partition_mut(number).exclusive();
+            *timers = read_timers(from, M::PARTITIONS)?;
+            let mut blocks = BlockReader::new(from);
+            state.restore_from(&mut blocks)?;
+            read_end(&mut blocks)?;
+        }
+        read_end(from)
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        Some(self)
+    }
+}
+
+impl<M: ParallelMachine> Layer<M> for Bytewise {
+    const COUNT: usize = M::PARTITIONS;
+
+    fn cost(request: &[u8]) -> Duration {
+        M::cost(request)
+    }
+
+    fn needs(request: &[u8]) -> Option<Needs> {
+        Some(M::needs(request))
+    }
+
+    fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
+        M::session_needs(client, end)
+    }
+
+    fn read_view(state: &M) -> Option<M> {
+        state.read_view()
+    }
+
+    fn execute(
+        on: &mut Parallel<M, Self>,
+        class: Class,
+        context: &mut Context<'_>,
+        request: &Bytes,
+        reply: &mut Reply,
+    ) {
+        match class {
+            Class::Read => on.query(context, request, reply),
+            Class::Write => on.apply(context, request, reply),
+        }
+    }
+}
+
+/// A snapshot of all partitions.
+struct Views(Vec<(Timers, Box<dyn SnapshotView>)>);
+
+impl SnapshotView for Views {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&(self.0.len() as u64).to_be_bytes())?;
+        for (timers, state) in self.0 {
+            to.write_all(&(timers.len() as u64).to_be_bytes())?;
+            for (at, id) in timers.iter() {
+                to.write_all([at.as_nanos(), id].map(u64::to_be_bytes).as_flattened())?;
+            }
+            let mut blocks = BlockWriter::new(to);
+            state.write(&mut blocks)?;
+            blocks.finish()?;
+        }
+        Ok(())
+    }
+}
+
+fn read_timers(from: &mut dyn Read, partitions: usize) -> Result<Timers, String> {
+    let mut timers = Timers::share(partitions);
+    for _ in 0..read_number(from)? {
+        let at = Instant::from_nanos(read_number(from)?);
+        timers.set(read_number(from)?, at).map_err(|error| error.to_string())?;
+    }
+    Ok(timers)
+}
+
+fn read_number(from: &mut dyn Read) -> Result<u64, String> {
+    let mut bytes = [0; 8];
+    from.read_exact(&mut bytes).map_err(|error| format!("the snapshot is truncated: {error}"))?;
+    Ok(u64::from_be_bytes(bytes))
+}
+
+fn read_end(from: &mut dyn Read) -> Result<(), String> {
+    match from.read(&mut [0]) {
+        Ok(0) => Ok(()),
+        Ok(_) => Err("more bytes follow the end of a partition".to_owned()),
+        Err(error) => Err(format!("the snapshot is truncated: {error}")),
+    }
+}

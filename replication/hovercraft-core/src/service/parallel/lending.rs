@@ -1,0 +1,118 @@
+//! How the scheduler sees a [`Parallel`] service, without its type.
+
+use std::any::Any;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::Instant;
+
+use super::{Needs, Parallel, PartitionSet};
+use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
+
+/// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements it.
+pub trait Partitions {
+    /// Estimated time for a request.
+    #[doc(hidden)]
+    fn cost(&self, request: &[u8]) -> Duration;
+
+    /// The partitions of a request; `None` if it needs the service itself.
+    #[doc(hidden)]
+    fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
+
+    /// The partitions that learn of the beginning or the end of a session.
+    #[doc(hidden)]
+    fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
+
+    /// Lends partitions. Only a view can be refused.
+    #[doc(hidden)]
+    fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
+
+    /// Ends an exclusive loan. Other loans end when they are dropped.
+    #[doc(hidden)]
+    fn take_back(&mut self, loan: Box<dyn Loan>);
+
+    /// Time of the next timer of a partition that no write has borrowed.
+    #[doc(hidden)]
+    fn next_timer(&self, partition: u64) -> Option<Instant>;
+
+    /// Drops the next timer of a partition, because its entry is skipped.
+    #[doc(hidden)]
+    fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
+}
+
+/// Kind of a loan.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Access {
+    /// For a write. All other calls on these partitions wait.
+    Exclusive,
+    /// For a read. Writes to these partitions wait.
+    Shared,
+    /// For a read, which gets a copy. No call waits.
+    View,
+}
+
+/// Borrowed partitions.
+pub trait Loan: Any + Send {
+    /// Executes a request that needs only these partitions.
+    fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+}
+
+/// The differences between partitions that take values and those that take bytes.
+pub trait Layer<S>: Sized + 'static {
+    /// Number of partitions.
+    const COUNT: usize;
+    /// See [`Partitions::cost`].
+    fn cost(request: &[u8]) -> Duration;
+    /// See [`Partitions::of_request`].
+    fn needs(request: &[u8]) -> Option<Needs>;
+    /// See [`Partitions::of_session`].
+    fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;
+    /// Returns a view of a partition.
+    fn read_view(state: &S) -> Option<S>;
+    /// See [`Loan::execute`].
+    fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+}
+
+impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> {
+    fn cost(&self, request: &[u8]) -> Duration {
+        Kind::cost(request)
+    }
+
+    fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
+        Some(Kind::needs(request)?.of_request(Kind::COUNT))
+    }
+
+    fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet {
+        Kind::session_needs(client, end).of_callback(Kind::COUNT)
+    }
+
+    fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>> {
+        let parts = match access {
+            Access::Exclusive => self.parts.split_off(set),
+            Access::Shared => self.parts.share(set),
+            Access::View => self.parts.copy(set, |state| Kind::read_view(state).map(Arc::new))?,
+        };
+        Some(Box::new(Self { parts, kind: PhantomData }))
+    }
+
+    fn take_back(&mut self, loan: Box<dyn Loan>) {
+        let loan: Box<dyn Any> = loan;
+        self.parts.join(loan.downcast::<Self>().expect("a loan returns to its service").parts);
+    }
+
+    fn next_timer(&self, partition: u64) -> Option<Instant> {
+        self.parts.partition(partition).timers.next()
+    }
+
+    fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers) {
+        self.take_timer(partition, of_applier);
+    }
+}
+
+impl<S: Send + Sync + 'static, Kind: Layer<S>> Loan for Parallel<S, Kind> {
+    fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        Kind::execute(self, class, context, request, reply);
+    }
+}

@@ -1,0 +1,125 @@
+//! The partitions that one call receives: [`Parts`].
+
+use std::ops::{Index, IndexMut};
+use std::sync::Arc;
+
+use super::PartitionSet;
+use crate::service::Timers;
+
+/// The partitions that a request has declared. `parts[n]` is partition `n`, modulo their number.
+///
+/// # Panics
+/// Indexing panics for a partition that the request has not declared. It does so on every replica,
+/// with any number of threads.
+#[derive(Debug)]
+pub struct Parts<S> {
+    /// Number of partitions of the whole service.
+    count: usize,
+    /// The partitions that have a place in `partitions`.
+    held: PartitionSet,
+    declared: PartitionSet,
+    /// Ordered by number; `None` while a write has borrowed the partition.
+    partitions: Vec<Option<Partition<S>>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Partition<S> {
+    pub(super) state: Arc<S>,
+    pub(super) timers: Timers,
+}
+
+impl<S> Partition<S> {
+    pub(super) fn exclusive(&mut self) -> (&mut S, &mut Timers) {
+        (Arc::get_mut(&mut self.state).expect("a write waits for the reads that share its partition"), &mut self.timers)
+    }
+}
+
+impl<S> Parts<S> {
+    /// The declared partitions, ordered by number.
+    pub fn iter(&self) -> impl Iterator<Item = &S> {
+        self.declared.iter().map(|number| &self[number])
+    }
+
+    /// The declared partitions, ordered by number.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut S> {
+        let declared = self.declared;
+        let places =
+            self.held.iter().zip(&mut self.partitions).filter(move |(number, _)| declared.0 >> number & 1 == 1);
+        places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
+    }
+
+    pub(super) fn new(count: usize, held: PartitionSet, partitions: Vec<Option<Partition<S>>>) -> Self {
+        Self { count, held, declared: held, partitions }
+    }
+
+    pub(super) fn declare(&mut self, set: PartitionSet) -> &mut Self {
+        self.declared = if mutated!(UndeclaredPartitionsGiven) { self.held } else { set };
+        self
+    }
+
+    /// Returns partitions for a read, each made by `copy`.
+    pub(super) fn copy(&self, set: PartitionSet, copy: impl Fn(&Arc<S>) -> Option<Arc<S>>) -> Option<Self> {
+        let of =
+            |number| Some(Some(Partition { state: copy(&self.partition(number).state)?, timers: Timers::default() }));
+        Some(Self::new(self.count, set, set.iter().map(of).collect::<Option<_>>()?))
+    }
+
+    pub(super) fn share(&self, set: PartitionSet) -> Self {
+        self.copy(set, |state| Some(Arc::clone(state))).expect("sharing cannot fail")
+    }
+
+    pub(super) fn split_off(&mut self, set: PartitionSet) -> Self {
+        Self::new(self.count, set, set.iter().map(|number| self.place(number).take()).collect())
+    }
+
+    pub(super) fn join(&mut self, other: Self) {
+        for (number, partition) in other.held.iter().zip(other.partitions) {
+            *self.place(number) = partition;
+        }
+    }
+
+    pub(super) fn present(&self) -> impl ExactSizeIterator<Item = &Partition<S>> {
+        self.partitions.iter().map(|place| place.as_ref().expect(PRESENT))
+    }
+
+    pub(super) fn partition(&self, number: u64) -> &Partition<S> {
+        self.partitions[self.position(number)].as_ref().expect(PRESENT)
+    }
+
+    pub(super) fn partition_mut(&mut self, number: u64) -> &mut Partition<S> {
+        self.place(number).as_mut().expect(PRESENT)
+    }
+
+    fn place(&mut self, number: u64) -> &mut Option<Partition<S>> {
+        let position = self.position(number);
+        &mut self.partitions[position]
+    }
+
+    fn position(&self, number: u64) -> usize {
+        let is_whole = self.partitions.len() == self.count;
+        if is_whole { number as usize } else { (self.held.0 & ((1 << number) - 1)).count_ones() as usize }
+    }
+
+    #[track_caller]
+    fn checked(&self, number: u64) -> u64 {
+        let number = number % self.count as u64;
+        assert!(self.declared.0 >> number & 1 == 1, "the request uses partition {number}; declare it in `needs`");
+        number
+    }
+}
+
+const PRESENT: &str = "a call waits for the write that has its partition";
+
+impl<S> Index<u64> for Parts<S> {
+    type Output = S;
+
+    fn index(&self, number: u64) -> &S {
+        &self.partition(self.checked(number)).state
+    }
+}
+
+impl<S> IndexMut<u64> for Parts<S> {
+    fn index_mut(&mut self, number: u64) -> &mut S {
+        self.partition_mut(self.checked(number)).exclusive().0
+    }
+}

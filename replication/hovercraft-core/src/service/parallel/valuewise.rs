@@ -1,0 +1,181 @@
+//! Partitions whose requests and replies are values.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::Instant;
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing};
+use crate::service::codec::{decode_request, encode_into};
+use crate::service::{Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise};
+
+/// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
+///
+/// Each partition is one value of this type. Requests run at the same time unless one of them writes a
+/// partition that the other needs. Those run in log order, so the results are those of one thread.
+///
+/// A timer belongs to the partition that has set it, and fires there. Each partition has its own ids,
+/// and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX).
+pub trait ParallelService: Service + Sync {
+    /// Number of partitions: a power of two up to 64. It cannot change during the life of a cluster.
+    const PARTITIONS: usize = 1;
+
+    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the thread.
+    ///
+    /// Requests of 50 µs or more run on a worker. Those of 5 µs or more do so if several can run at once.
+    fn cost(request: &Self::Request) -> Duration;
+
+    /// Declares the partitions of a request, by the request alone. All versions of the program must agree.
+    fn needs(request: &Self::Request) -> Needs {
+        let _ = request;
+        Needs::one(0)
+    }
+
+    /// Declares the partitions that receive [`Service::session_opened`], or with an `end`
+    /// [`Service::session_closed`].
+    fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
+        let _ = (client, end);
+        Needs::ALL
+    }
+
+    /// Returns a copy of this partition for a long read, which then runs while writes continue.
+    ///
+    /// Short requests wait for this call, so the copy should share its memory, as persistent collections
+    /// do. With `None`, writes to the read's partitions wait for the read.
+    fn read_view(&self) -> Option<Self> {
+        None
+    }
+
+    /// Executes a write that needs [several](Needs::several) partitions or all. The timers of the
+    /// context are those of the partition with the lowest number.
+    ///
+    /// # Panics
+    /// The default panics. See [`Service::apply`] for the consequences.
+    fn apply_across(
+        parts: &mut Parts<Self>,
+        request: Self::Request,
+        context: &mut Context<'_, Self::Event>,
+    ) -> Self::Reply {
+        let _ = (parts, request, context);
+        missing("apply_across")
+    }
+
+    /// Executes a read that needs [several](Needs::several) partitions or all.
+    ///
+    /// # Panics
+    /// The default panics, so the client gets an error.
+    fn query_across(parts: &Parts<Self>, request: Self::Request, context: &QueryContext) -> Self::Reply {
+        let _ = (parts, request, context);
+        missing("query_across")
+    }
+}
+
+impl<S: ParallelService> Service for Parallel<S> {
+    type Request = S::Request;
+    type Reply = S::Reply;
+    type Event = S::Event;
+
+    const VERSION: u32 = S::VERSION;
+
+    fn classify(request: &S::Request) -> Class {
+        S::classify(request)
+    }
+
+    fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
+        let needs = S::needs(&request);
+        let set = needs.of_request(S::PARTITIONS);
+        if needs.is_one {
+            self.change_one(set.first(), context, |state, context| state.apply(request, context))
+        } else {
+            self.change_several(set, context, |parts, context| S::apply_across(parts, request, context))
+        }
+    }
+
+    fn query(&self, request: S::Request, context: &QueryContext) -> S::Reply {
+        let needs = S::needs(&request);
+        let set = needs.of_request(S::PARTITIONS);
+        if needs.is_one {
+            self.parts.partition(set.first()).state.query(request, context)
+        } else {
+            S::query_across(&self.parts.share(set), request, context)
+        }
+    }
+
+    fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
+        if let Some(id) = self.take_timer(partition, context.timers_mut()) {
+            self.change_one(partition, context, |state, context| state.timer(id, context));
+        }
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
+        for partition in self.of_session(client, None).iter() {
+            self.change_one(partition, context, |state, context| state.session_opened(client, context));
+        }
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, S::Event>) {
+        for partition in self.of_session(client, Some(reason)).iter() {
+            self.change_one(partition, context, |state, context| state.session_closed(client, reason, context));
+        }
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.hash(S::state_hash)
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        Some(self)
+    }
+}
+
+impl<S: ParallelService> Layer<S> for Valuewise {
+    const COUNT: usize = S::PARTITIONS;
+
+    fn cost(request: &[u8]) -> Duration {
+        decode_request(request).map_or(Duration::ZERO, |(request, _)| S::cost(&request))
+    }
+
+    fn needs(request: &[u8]) -> Option<Needs> {
+        let (request, key) = decode_request(request).ok()?;
+        // The table of idempotency keys belongs to no partition.
+        key.is_none().then(|| S::needs(&request))
+    }
+
+    fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
+        S::session_needs(client, end)
+    }
+
+    fn read_view(state: &S) -> Option<S> {
+        state.read_view()
+    }
+
+    fn execute(on: &mut Parallel<S>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        match (decode_request(request), class) {
+            (Ok((request, _)), Class::Read) => encode_into(&on.query(request, context), reply),
+            (Ok((request, _)), Class::Write) => encode_into(&on.apply(request, &mut context.with_events()), reply),
+            (Err(error), _) => reply.fail(&error),
+        }
+    }
+}
+
+impl<S: ParallelService> Serialize for Parallel<S> {
+    fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
+        serializer.collect_seq(self.parts.present().map(|of| (&*of.state, of.timers.iter().collect::<Vec<_>>())))
+    }
+}
+
+impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let stored = Vec::<(S, Vec<(Instant, u64)>)>::deserialize(deserializer)?;
+        check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
+        let mut partitions = Vec::new();
+        for (state, pending) in stored {
+            let mut timers = Timers::share(S::PARTITIONS);
+            pending.into_iter().try_for_each(|(at, id)| timers.set(id, at)).map_err(Error::custom)?;
+            partitions.push((state, timers));
+        }
+        Ok(Self::whole(partitions.into_iter()))
+    }
+}

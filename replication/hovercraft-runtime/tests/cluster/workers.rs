@@ -1,0 +1,94 @@
+//! Long requests on worker threads.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
+use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
+use hovercraft_runtime::cluster::{ClusterConfig, FanOut, Threads};
+
+use crate::harness::{Cluster, GUARD, counter, number};
+use crate::ledger::Ledger;
+
+/// The first letter of the second word names the partition. Requests about `a` are long.
+impl ParallelMachine for Ledger {
+    const PARTITIONS: usize = 2;
+
+    fn cost(request: &[u8]) -> Duration {
+        Duration::from_millis((Self::needs(request) == Needs::one(b'a'.into())).into())
+    }
+
+    fn needs(request: &[u8]) -> Needs {
+        Needs::one(request.split(|byte| *byte == b' ').nth(1).map_or(b'a', |name| name[0]).into())
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        Some(Self { numbers: self.numbers.clone(), gate: None })
+    }
+}
+
+/// The simulator and the tests of the applier check which requests overtake. Here a periodic barrier may
+/// come at any time, so only the results are certain.
+#[test]
+fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
+    for threads in [Threads::One, Threads::Two] {
+        let adapt = |config: &mut ClusterConfig| (config.fan_out, config.threads) = (FanOut::Unicast, threads);
+        let cluster = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
+        let mut pipelined = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let finish = |client: &mut PipelinedClient<Bytes>, count| {
+            let mut outcomes = Vec::new();
+            cluster.until(|| {
+                outcomes.extend(client.wait(Duration::from_millis(10)).unwrap().into_iter().map(|done| done.outcome));
+                outcomes.len() == count
+            });
+            outcomes
+        };
+        for request in [b"add a 1", b"add b 1"].repeat(200) {
+            pipelined.submit(Kind::Write, request).unwrap();
+        }
+        assert_eq!(finish(&mut pipelined, 400).into_iter().map(number).sum::<u64>(), 200 * 201);
+        let mut client = cluster.client();
+        assert_eq!(number(client.read(b"get a")), 200);
+        cluster.until(|| counter(&cluster.status(0), "applier.requests_on_workers") > 0);
+
+        pipelined.submit(Kind::Write, b"panic a").unwrap();
+        cluster.until(|| {
+            assert_eq!(pipelined.wait(Duration::from_millis(10)).unwrap(), []);
+            cluster.statuses().iter().all(|status| status.halted.is_some())
+        });
+        let index = cluster.status(0).halted.unwrap();
+        let mut operator = Operator::connect(&cluster.options()).unwrap();
+        let refused = operator.command(&AdminCommand::Skip { index: index + 1 }, GUARD).unwrap_err();
+        assert!(refused.to_string().contains("may have answered it"), "{refused}");
+        cluster.until(|| {
+            skip_panic(&cluster, &mut operator);
+            cluster.status(0).applied >= index
+        });
+        assert!(matches!(finish(&mut pipelined, 1)[0], Outcome::ServiceError(_)));
+        assert_eq!(number(client.write(b"add a 1")), 201);
+
+        // The timer fires with one of the additions or with an upkeep entry. No addition is lost with it.
+        pipelined.submit(Kind::Write, b"doom a").unwrap();
+        let mut outcomes = Vec::new();
+        for _ in 0..20 {
+            outcomes.extend(pipelined.wait(Duration::from_micros(50)).unwrap());
+            pipelined.submit(Kind::Write, b"add b 1").unwrap();
+        }
+        cluster.until(|| {
+            outcomes.extend(pipelined.wait(Duration::from_millis(10)).unwrap());
+            skip_panic(&cluster, &mut operator);
+            let status = cluster.status(0);
+            status.skipped.get(1).is_some_and(|index| status.applied >= *index)
+        });
+        finish(&mut pipelined, 21 - outcomes.len());
+        assert_eq!(number(client.read(b"get b")), 220);
+    }
+}
+
+/// Callers repeat this, because a new leader may refuse the decision or lose it.
+fn skip_panic(cluster: &Cluster, operator: &mut Operator) {
+    if let Some(index) = cluster.status(0).halted {
+        _ = operator.command(&AdminCommand::Skip { index }, GUARD);
+    }
+}

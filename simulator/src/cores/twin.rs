@@ -1,0 +1,155 @@
+//! A replica with workers that must agree with one without: [`Twin`].
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Checkpoint, Job, Route, Step, Work};
+use hovercraft_core::{NodeId, StateMachine};
+use r2p2::Address;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::checkers::{Result, Violation};
+
+/// An applier with workers, which gets the same work as an original without.
+///
+/// It lags behind by a random amount, and its jobs end in random order. It must send exactly the packets
+/// of the original, in any order, and reach the same hashes and snapshots.
+#[derive(Debug)]
+pub struct Twin<S> {
+    applier: Applier<S>,
+    backlog: VecDeque<Work>,
+    /// The first jobs run, one on each worker. The others wait.
+    jobs: VecDeque<Box<Job>>,
+    workers: usize,
+    rng: SmallRng,
+    /// Probability that a job ends whenever the twin looks.
+    haste: f64,
+    expected: Expected,
+}
+
+/// The results of the original that the twin still owes.
+#[derive(Debug)]
+struct Expected {
+    node: NodeId,
+    packets: BTreeMap<(Address, Bytes), usize>,
+    checkpoints: VecDeque<Checkpoint>,
+    difference: Option<String>,
+}
+
+impl<S: StateMachine> Twin<S> {
+    /// Creates a twin with `config.workers` workers.
+    pub fn new(service: S, config: ApplierConfig, mut rng: SmallRng) -> Self {
+        let (backlog, jobs, packets, checkpoints) = Default::default();
+        let expected = Expected { node: config.me, packets, checkpoints, difference: None };
+        let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
+        Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, expected }
+    }
+
+    /// The applier with workers.
+    pub fn applier(&self) -> &Applier<S> {
+        &self.applier
+    }
+
+    /// Takes work that the original has executed, with the packets and the checkpoint that it has caused.
+    ///
+    /// # Errors
+    /// The twin has got another result, for this work or earlier one.
+    pub fn follow(&mut self, work: Work, packets: &[(Address, Bytes)], checkpoint: Option<Checkpoint>) -> Result {
+        packets.iter().for_each(|packet| *self.expected.packets.entry(packet.clone()).or_default() += 1);
+        self.expected.checkpoints.extend(checkpoint);
+        self.backlog.push_back(work);
+        // Work also comes in batches.
+        if self.rng.random() {
+            self.advance(self.haste);
+        }
+        self.expected.verdict(self.workers)
+    }
+
+    /// Finishes all work, and compares the whole state. After a panic of the twin's service, only the
+    /// packets that it has sent are compared.
+    ///
+    /// # Errors
+    /// The first difference.
+    pub fn catch_up(&mut self, original: &Applier<S>) -> Result {
+        self.advance(1.0);
+        if !self.backlog.is_empty() || !self.applier.is_idle() {
+            self.expected.differs(format!("it is stuck after entry {}", self.applier.applied()));
+        } else if self.applier.halted().is_none() {
+            if let Some(((to, packet), _)) = self.expected.packets.pop_first() {
+                self.expected.differs(format!("it has not sent {packet:?} to {to}"));
+            }
+            if self.applier.snapshot() != original.snapshot() {
+                self.expected.differs(format!("it has another state after entry {}", original.applied()));
+            }
+        }
+        self.expected.verdict(self.workers)
+    }
+
+    /// Installs the state of the original, after the twin has [caught up](Self::catch_up).
+    ///
+    /// # Panics
+    /// If the service cannot restore its snapshot.
+    pub fn install(&mut self, original: &Applier<S>) {
+        self.applier.restore(&mut &original.snapshot()[..]).expect("a frozen state can be restored");
+    }
+
+    fn advance(&mut self, haste: f64) {
+        loop {
+            let has_moved = self.step().unwrap_or_else(|panic| {
+                // A logged error fails a run of the swarm.
+                tracing::error!("with {} workers: {panic}", self.workers);
+                true
+            });
+            if let Some(found) = self.applier.take_checkpoint()
+                && self.expected.checkpoints.pop_front() != Some(found)
+            {
+                self.expected.differs(format!("it has another hash after entry {}", found.index));
+            }
+            if !self.jobs.is_empty() && self.rng.random_bool(if has_moved { self.haste / 8.0 } else { haste }) {
+                let position = self.rng.random_range(0..self.jobs.len().min(self.workers));
+                let mut job = self.jobs.remove(position).expect("the position is in the queue");
+                job.run();
+                self.applier.complete(job, &mut |to, packet| self.expected.sent(to, packet));
+            } else if !has_moved {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether there was anything to do.
+    fn step(&mut self) -> std::result::Result<bool, ApplyPanic> {
+        let send = &mut |to, packet| self.expected.sent(to, packet);
+        self.applier.look_ahead(&self.backlog);
+        let route = self.applier.route(self.backlog.iter());
+        match (route, (route != Route::Wait).then(|| self.backlog.pop_front()).flatten()) {
+            (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
+            (_, Some(work)) => _ = self.applier.handle(work, send)?,
+            (_, None) => match self.applier.step(send)? {
+                Some(Step::Dispatch(job)) => self.jobs.push_back(job),
+                step => return Ok(step.is_some()),
+            },
+        }
+        self.applier.flush_feedback(&mut |_, _| ());
+        Ok(true)
+    }
+}
+
+impl Expected {
+    fn sent(&mut self, to: Address, packet: Bytes) {
+        let sent = (to, packet);
+        match self.packets.remove(&sent) {
+            None => self.differs(format!("only it sends {:?} to {to}", sent.1)),
+            Some(1) => {}
+            Some(count) => _ = self.packets.insert(sent, count - 1),
+        }
+    }
+
+    fn differs(&mut self, what: String) {
+        self.difference.get_or_insert(what);
+    }
+
+    fn verdict(&mut self, workers: usize) -> Result {
+        self.difference.take().map_or(Ok(()), |what| Err(Violation::WorkersDiffer { node: self.node, workers, what }))
+    }
+}

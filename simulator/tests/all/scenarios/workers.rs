@@ -1,0 +1,259 @@
+//! Random logs give the same results with workers as on one thread (protocol.md §5.12).
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Work};
+use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::service::{Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
+use hovercraft_core::upkeep::{SessionUpdate, Upkeep};
+use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
+use r2p2::wire::Session;
+use r2p2::{Address, Instant};
+use rand::Rng;
+use rand::rngs::SmallRng;
+use serde::{Deserialize, Serialize};
+use simulator::cores::Twin;
+use simulator::streams::{scramble, stream};
+use simulator::world::client_address;
+
+const TICK: Duration = Duration::from_millis(2);
+/// Id of the timer on which the service panics.
+const FATAL: u64 = 99;
+
+type Machine = Typed<Parallel<History>>;
+
+#[test]
+pub(super) fn workers_change_neither_state_nor_answers() {
+    let on_workers: u64 = (0..150).map(|seed| compare::<Machine>(seed, None).1).sum();
+    assert!(on_workers > 3000, "only {on_workers} requests have run on workers");
+}
+
+#[test]
+pub(super) fn skipping_a_panic_changes_no_earlier_answer() {
+    for flaw in [Flaw::Panics, Flaw::UsesUndeclared, Flaw::SetsFatalTimer] {
+        let halts = (0..60).filter(|seed| compare::<Machine>(*seed, Some(flaw)).0).count();
+        assert!(halts > 20, "{flaw:?} has halted only {halts} logs");
+    }
+}
+
+#[test]
+pub(super) fn only_admitted_requests_begin_early() {
+    (0..20).for_each(|seed| _ = compare::<Eager>(seed, None));
+}
+
+/// Executes a log on one thread, where the first panic is skipped, and with workers, where it is not.
+/// Returns whether there was a panic, and the number of requests on workers.
+fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> (bool, u64) {
+    let mut rng = stream(seed, "log", 0);
+    let mut config = ApplierConfig::new(NodeId(1));
+    let sessions = &mut config.settings.sessions;
+    (sessions.seq_window, sessions.session_expiry) = (32, TICK * rng.random_range(20..200));
+    (sessions.sessions_max, sessions.cache_bytes_max) = (if seed.is_multiple_of(4) { 3 } else { 1000 }, 2000);
+    let log = random_log(&mut rng, flaw);
+    let mut trial = Applier::new(M::default(), config.clone());
+    let halted = log.iter().find_map(|work| trial.handle(work.clone(), &mut |_, _| ()).err()).map(|panic| panic.index);
+
+    let mut original = Applier::new(M::default(), config.clone());
+    let mut twin = Twin::new(M::default(), ApplierConfig { workers: rng.random_range(1..8), ..config }, rng);
+    for work in log {
+        let mut packets: Vec<(Address, Bytes)> = Vec::new();
+        let mut send = |to, packet| packets.push((to, packet));
+        if let Some(index) = halted.filter(|index| *index == original.applied() + 1) {
+            let is_in_timer = trial.halt().is_some_and(|halt| halt.is_in_timer);
+            original
+                .handle(if is_in_timer { Work::SkipCallbacks(index) } else { Work::Skip(index) }, &mut send)
+                .unwrap();
+        }
+        original.handle(work.clone(), &mut send).unwrap();
+        twin.follow(work, &packets, original.take_checkpoint()).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    }
+    twin.catch_up(&original).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+    assert_eq!(twin.applier().halt(), trial.halt(), "seed {seed}");
+    Applier::new(M::default(), ApplierConfig::new(NodeId(2))).restore(&mut &original.snapshot()[..]).unwrap();
+    (halted.is_some(), twin.applier().counters().requests_on_workers)
+}
+
+/// Returns a log with copies, fenced requests, sessions that begin and end, direct reads and checkpoints.
+fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
+    let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
+    for index in 1..200_u64 {
+        time += TICK * rng.random_range(0..2);
+        let (flaw, client) = (flaw.filter(|_| index == 100), clients[rng.random_range(0..clients.len())]);
+        let request = Request {
+            is_read: rng.random_ratio(1, 3) && flaw.is_none(),
+            partition: rng.random_range(0..8),
+            second: (rng.random_ratio(1, 4) || flaw == Some(Flaw::UsesUndeclared)).then(|| rng.random_range(0..8)),
+            cost_us: [0, 10, 100][rng.random_range(0..3)],
+            flaw,
+        };
+        let mut body = if rng.random_ratio(1, 60) { with_key(&encode(&request), "key") } else { encode(&request) };
+        let seq = index - client + rng.random_range(1..8);
+        let session = Session { client, seq, first_unacked: seq.saturating_sub(rng.random_range(0..30)) };
+        let (address, rid) = (client_address(0), index as u16);
+        let session = rng.random_ratio(4, 5).then_some(session);
+        let mut head = RequestHead { client: address, rid, session, ..RequestHead::NONE };
+        let mut kind = EntryKind::Request;
+        match if index == 1 { 0 } else { rng.random_range(0..60) } {
+            0..3 => {
+                (kind, head.session) =
+                    (EntryKind::SessionOpen, Some(Session { client: 0, seq, first_unacked: index % 2 }));
+                clients = [&clients[clients.len().saturating_sub(2)..], &[index]].concat();
+            }
+            3..5 => {
+                let update = SessionUpdate { client, key: 0, acknowledged: 1, closes: rng.random(), address, rid };
+                (kind, body) = (EntryKind::Upkeep, Upkeep { clock: None, updates: vec![update] }.emit());
+            }
+            5 => log.push(Work::Checkpoint),
+            6 => log.push(Work::Answer { request: head }),
+            7 => log.push(Work::AnswerAt(index, client_address(1))),
+            8..14 => log.push(Work::Query { request: head, body: body.clone(), received: time }),
+            _ => {}
+        }
+        head.body_len = body.len() as u32;
+        let (read_only, replier) =
+            (request.is_read && kind == EntryKind::Request, NodeId(1 + u16::from(index % 7 == 0)));
+        let entry = Entry { kind, read_only, replier, request: head, time };
+        log.push(Work::Apply(Committed { index, entry, body, replayed: rng.random_ratio(1, 20) }));
+    }
+    log
+}
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    is_read: bool,
+    partition: u64,
+    second: Option<u64>,
+    cost_us: u64,
+    flaw: Option<Flaw>,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+enum Flaw {
+    Panics,
+    UsesUndeclared,
+    SetsFatalTimer,
+}
+
+/// A hash of all calls of a partition, so that each reply shows their order.
+#[derive(Default, Serialize, Deserialize)]
+struct History(u64);
+
+impl History {
+    fn after(&self, context: &QueryContext) -> u64 {
+        scramble(self.0 ^ context.seed() ^ context.now().as_nanos() ^ context.client().map_or(0, |client| client.0))
+    }
+
+    fn note(&mut self, context: &mut Context<'_, u64>) {
+        self.0 = self.after(context);
+        match (self.0 % 8, self.0 >> 62, context.client()) {
+            (0, id, _) => context.set_timer(id, context.now() + TICK * id as u32).unwrap(),
+            (1, id, _) => self.0 ^= u64::from(context.cancel_timer(id)),
+            (2, _, Some(client)) => context.send(client, &self.0),
+            _ => {}
+        }
+    }
+}
+
+impl Service for History {
+    type Request = Request;
+    type Reply = u64;
+    type Event = u64;
+
+    fn classify(request: &Request) -> Class {
+        if request.is_read { Class::Read } else { Class::Write }
+    }
+
+    fn apply(&mut self, request: Request, context: &mut Context<'_, u64>) -> u64 {
+        self.note(context);
+        assert_ne!(request.flaw, Some(Flaw::Panics));
+        if request.flaw == Some(Flaw::SetsFatalTimer) {
+            context.set_timer(FATAL, context.now()).unwrap();
+        }
+        self.0
+    }
+
+    fn query(&self, _: Request, context: &QueryContext) -> u64 {
+        self.after(context)
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_, u64>) {
+        self.note(context);
+        assert_ne!(id, FATAL);
+    }
+
+    fn session_opened(&mut self, _: ClientId, context: &mut Context<'_, u64>) {
+        self.note(context);
+    }
+
+    fn session_closed(&mut self, _: ClientId, _: SessionEnd, context: &mut Context<'_, u64>) {
+        self.note(context);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        Some(self.0)
+    }
+}
+
+impl ParallelService for History {
+    const PARTITIONS: usize = 8;
+
+    fn cost(request: &Request) -> Duration {
+        Duration::from_micros(request.cost_us)
+    }
+
+    fn needs(request: &Request) -> Needs {
+        request.second.map_or(Needs::one(request.partition), |second| Needs::several([request.partition, second]))
+    }
+
+    fn session_needs(client: ClientId, _: Option<SessionEnd>) -> Needs {
+        Needs::one(client.0)
+    }
+
+    fn read_view(&self) -> Option<Self> {
+        (!self.0.is_multiple_of(3)).then_some(Self(self.0))
+    }
+
+    fn apply_across(parts: &mut Parts<Self>, request: Request, context: &mut Context<'_, u64>) -> u64 {
+        let reply =
+            parts[request.partition + u64::from(request.flaw == Some(Flaw::UsesUndeclared))].apply(request, context);
+        parts.iter_mut().for_each(|part| part.0 = scramble(part.0) ^ reply);
+        reply
+    }
+
+    fn query_across(parts: &Parts<Self>, _: Request, context: &QueryContext) -> u64 {
+        parts.iter().fold(0, |hash, part| scramble(hash) ^ part.after(context))
+    }
+}
+
+/// Begins every write early, and checks that exactly these are completed.
+#[derive(Default)]
+struct Eager(VecDeque<u64>);
+
+impl StateMachine for Eager {
+    const IN_FLIGHT_MAX: usize = 8;
+
+    fn classify(request: &[u8]) -> Class {
+        Machine::classify(request)
+    }
+
+    fn begin(&mut self, context: &QueryContext, class: Class, _: &Bytes) -> bool {
+        self.0.extend((class == Class::Write).then_some(context.index()));
+        true
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+        assert!(self.0.pop_front().is_none_or(|begun| begun == context.index()));
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+}
