@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::StateMachine;
@@ -19,9 +20,11 @@ use crate::{Party, World};
 /// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
 const HELD_MAX: usize = 256;
 
+/// Time that the node needs to check a snapshot. It suffices for the held entries to arrive meanwhile.
+const SEAL_DELAY: Duration = Duration::from_millis(8);
+
 /// Kinds of messages that are late together.
 const KINDS: &[&[&str]] = &[
-    &["append"],
     &["append"],
     &["append", "heartbeat"],
     &["append_ack"],
@@ -40,20 +43,23 @@ pub(super) struct Stragglers(BTreeMap<FaultId, (u64, Rc<RefCell<Held>>)>);
 #[derive(Debug, Default)]
 struct Held {
     datagrams: Vec<(Party, Party, Bytes)>,
-    /// Whether the node has begun to receive a snapshot in place of the held entries.
-    is_overtaken: bool,
+    node: u16,
 }
 
 impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
     pub(super) fn start<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId, node: u16, rng: &mut SmallRng) {
+        world.set_seal_delay(node, SEAL_DELAY);
+        let shared = Rc::new(RefCell::new(Held { datagrams: Vec::new(), node }));
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
-        let kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
-        let shared = Rc::new(RefCell::new(Held::default()));
+        let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
+        // A follower that only lacks entries can still fetch a snapshot.
+        if world.leader().is_none_or(|leader| Party::Node(leader) != node) && rng.random_bool(0.4) {
+            kinds = vec![&"append"];
+        }
         let held = shared.clone();
         let rule = world.lose_when(move |flight| {
             let mut held = held.borrow_mut();
-            held.is_overtaken |= flight.from == node && flight.what == "receiving" && kinds.contains(&&"append");
             let is_affected = match (flight.from, flight.to) {
                 (from, Party::Aggregator(0)) => from == node,
                 (from @ (Party::Node(_) | Party::Aggregator(_)), to) => to == node && from != node,
@@ -68,9 +74,9 @@ impl Stragglers {
         self.0.insert(id, (rule, shared));
     }
 
-    /// Delivers held entries while their node receives a snapshot, which is then outdated.
+    /// Delivers held entries while their node checks a snapshot, which is then outdated.
     pub(super) fn act<S: StateMachine>(&mut self, world: &mut World<S>) {
-        if let Some((&id, _)) = self.0.iter().find(|(_, (_, held))| held.borrow().is_overtaken) {
+        while let Some((&id, _)) = self.0.iter().find(|(_, (_, held))| world.is_sealing(held.borrow().node)) {
             self.end(world, id);
         }
     }
@@ -86,10 +92,11 @@ impl Stragglers {
     pub(super) fn end<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);
+        world.set_seal_delay(held.borrow().node, Duration::ZERO);
         for (from, to, packet) in held.take().datagrams {
             let address = |party| if let Party::Node(id) = party { world.peers_of(id) } else { aggregator_address() };
             let (from, to) = (address(from), address(to));
-            world.send_raw(from, to, packet);
+            world.arrive_late(from, to, packet);
         }
     }
 }

@@ -34,6 +34,8 @@ pub(super) struct Archive {
     /// Pending jobs; the first one is in progress.
     work: VecDeque<Job>,
     is_full: bool,
+    /// Additional time for the check of a received snapshot.
+    seal_delay: Duration,
 }
 
 /// A job for the archive.
@@ -47,7 +49,14 @@ impl Archive {
     /// Creates an empty archive.
     pub(super) fn new(config: DiskConfig, seed: u64) -> Self {
         let rng = SmallRng::seed_from_u64(seed ^ 0xa2c4);
-        Self { config, rng, kept: MemoryArchive::new(), work: VecDeque::new(), is_full: false }
+        Self {
+            config,
+            rng,
+            kept: MemoryArchive::new(),
+            work: VecDeque::new(),
+            is_full: false,
+            seal_delay: Duration::ZERO,
+        }
     }
 
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
@@ -78,6 +87,7 @@ impl Archive {
             // Caches make these fast.
             Job::Work(ArchiveWork::Read { .. } | ArchiveWork::Receive(_)) => whole / 16,
             Job::Take(..) => (whole * 8).min(HANGS_FOR_MAX),
+            Job::Work(ArchiveWork::Seal) => whole + self.seal_delay,
             Job::Work(_) => whole,
         })
     }
@@ -130,6 +140,16 @@ impl Archive {
     /// Sets whether the archive has no room, independent of the disk's fault.
     pub(super) fn set_full(&mut self, is_full: bool) {
         self.is_full = is_full;
+    }
+
+    /// Sets the additional time for the check of a received snapshot.
+    pub(super) fn set_seal_delay(&mut self, delay: Duration) {
+        self.seal_delay = delay;
+    }
+
+    /// Whether the archive is checking a received snapshot.
+    pub(super) fn is_sealing(&self) -> bool {
+        matches!(self.work.front(), Some(Job::Work(ArchiveWork::Seal)))
     }
 
     /// Changes how long jobs take.

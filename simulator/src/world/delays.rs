@@ -17,6 +17,16 @@ pub(super) struct ServiceDelay {
 }
 
 impl<S: StateMachine> World<S> {
+    /// Sets the additional time that a node needs to check a received snapshot.
+    pub(crate) fn set_seal_delay(&mut self, id: u16, delay: Duration) {
+        self.host_mut(id).archive.set_seal_delay(delay);
+    }
+
+    /// Whether a node is checking a received snapshot.
+    pub(crate) fn is_sealing(&self, id: u16) -> bool {
+        self.host(id).archive.is_sealing()
+    }
+
     /// Sets the time after which a node learns that its service has executed an entry.
     pub fn set_service_delay(&mut self, id: u16, delay: Duration) {
         self.host_mut(id).service.delay = delay;

@@ -39,7 +39,7 @@ pub(super) struct Imposter {
 impl Imposter {
     /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always have some.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
-        let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now");
+        let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk");
         if is_rare || self.rng.random_bool(self.share) { ATTEMPTS } else { 0 }
     }
 }
@@ -146,7 +146,7 @@ fn for_node(
             | Message::Probed(_)
     );
     let (mut at, mut tail, mut is_counted) = (from, Tail::Whole, true);
-    let what = match rng.random_range(0..19) {
+    let what = match rng.random_range(0..21) {
         0 => {
             envelope.term = NUMBER_MAX;
             "a term beyond the limit"
@@ -215,6 +215,18 @@ fn for_node(
         18 if node.cluster().is_complete() => {
             envelope.cluster.0 = node.cluster().0 ^ 1 << rng.random_range(0..64);
             "another cluster id"
+        }
+        19 if is_node && node.consensus().is_leader() => {
+            (envelope.term, is_counted) = (node.consensus().term(), false);
+            message =
+                Message::AppendAck(AppendAck { matched: node.consensus().log().last() + 1, ..AppendAck::default() });
+            "an acknowledgement beyond the leader's log"
+        }
+        20 => {
+            let Message::SnapshotChunk(said) = &mut message else { return None };
+            said.chunk.checksum ^= 1;
+            (envelope.term, is_counted) = (node.consensus().term(), false);
+            "a damaged chunk of a snapshot"
         }
         11 | 12 => {
             spoil(rng, &mut message, node)?;
@@ -367,7 +379,7 @@ fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes>
 }
 
 /// Everything that an invalid message must not change.
-fn state(node: &Node) -> [u64; 14] {
+fn state(node: &Node) -> [u64; 15] {
     let (consensus, counters) = (node.consensus(), node.counters());
     let hard_state = consensus.hard_state();
     [
@@ -379,7 +391,8 @@ fn state(node: &Node) -> [u64; 14] {
         consensus.commit(),
         consensus.verified(),
         node.unordered().len() as u64,
-        counters.acks_received,
+        counters.acks_received - counters.acks_ignored_beyond_log,
+        counters.snapshot_chunks_received,
         counters.aggregator_arms_confirmed,
         counters.agg_commits_received,
         counters.bodies_fetched,

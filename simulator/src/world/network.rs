@@ -113,6 +113,16 @@ impl<S: StateMachine> World<S> {
         self.transmit(Party::Raw, from, self.party(to), to, Via::Unicast, packet);
     }
 
+    /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
+    pub(crate) fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes) {
+        let (to, via) = (self.party(address), Via::Unicast);
+        let flight = describe(self.now, self.party(from), to, via, &packet);
+        let (id, what) = (self.number(&flight, [from, address], Sent::default()), flight.what);
+        self.traffic.sent(what);
+        let datagram = Datagram { id, to, address, via, from, what, packet, is_corrupt: false };
+        self.schedule(self.now, ScheduledEvent::Deliver(datagram));
+    }
+
     /// Takes the datagrams that have arrived at an address outside the world.
     pub fn mailbox(&mut self, address: Address) -> Vec<Bytes> {
         self.mailboxes.remove(&address).unwrap_or_default()
