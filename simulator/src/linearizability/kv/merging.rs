@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::{Op, Ret};
 use crate::history::Operation;
 
 /// Merges the orders of all keys into one order of the whole history. Each step is an operation,
 /// and whether it only observes the key. Returns `None` if the orders contradict each other or the
 /// recorded times.
-pub(super) fn merge(operations: &[&Operation<Op, Ret>], orders: &[Vec<(usize, bool)>]) -> Option<Vec<usize>> {
+pub(super) fn merge<Op, Ret>(operations: &[&Operation<Op, Ret>], orders: &[Vec<(usize, bool)>]) -> Option<Vec<usize>> {
     // Operations that must come before each operation: for a read the write that it saw, for a
     // write everything before it.
     let mut after: Vec<BTreeSet<usize>> = vec![BTreeSet::new(); operations.len()];
