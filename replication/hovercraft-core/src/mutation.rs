@@ -7,6 +7,8 @@
 //! whether it is active. Each thread has its own active mutation, so simulations in several threads
 //! do not affect each other. `hovercraft sim mutants` runs the swarm with each of them.
 
+mod reach;
+
 use std::cell::Cell;
 use std::fmt;
 use std::str::FromStr;
@@ -22,81 +24,6 @@ macro_rules! mutations {
         impl Mutation {
             /// All mutations.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
-
-            /// Whether runs of the swarm find the mutation quickly.
-            ///
-            /// The swarm runs all nodes with one version of the service. Some mistakes need a
-            /// schedule that is very unlikely at random, or only cost time. Scenario tests cover
-            /// those.
-            pub const fn shows_in_swarm(self) -> bool {
-                !matches!(
-                    self,
-                    Self::SnapshotWithoutVersion
-                        | Self::CopiesBegun
-                        | Self::CopiesOvertake
-                        | Self::WaitingReadsOvertaken
-                        | Self::CallbacksOvertaken
-                        | Self::ExpiryOvertaken
-                        | Self::PanicFreesPartitions
-                        | Self::UndeclaredPartitionsGiven
-                        | Self::AnsweredWriteSkipped
-                        | Self::MoveUnproved
-                        | Self::MulticastTrusted
-                        | Self::AggregatorNeedsMulticast
-                        | Self::AnswerAtLoggedAddress
-                        | Self::ProbesIgnored
-                        | Self::MovesNotRecorded
-                        | Self::VersionBeforeAllCan
-                        | Self::VersionOfProgram
-                        | Self::SessionsOfOthersUsed
-                        | Self::PlainHintIgnored
-                        | Self::ReadersWrite
-                        | Self::RevocationIgnored
-                        | Self::FirstComeFirstServed
-                        | Self::OneClientBelieved
-                        | Self::AggregatorTrusted
-                        | Self::AnyClientOperates
-                        | Self::FollowersUnheard
-                        | Self::OldCopyAccepted
-                        | Self::StrangersNotAsked
-                        | Self::HintsOfOld
-                        | Self::HintsBehindLog
-                        | Self::RepeatedUpdatesNotPassed
-                        | Self::OwnRemovalTaken
-                        | Self::AggregatorCountsLearners
-                        | Self::AggregatorBelowFirst
-                        | Self::AggCommitOfAnyTerm
-                        | Self::AggregatorWaitedFor
-                        | Self::TurnsIgnored
-                        | Self::OldLifeAccused
-                        | Self::NobodyInherits
-                        | Self::FollowersNotExcused
-                        | Self::ReadPlaceOfAnyTerm
-                        | Self::ReadPlaceOfAnyProcess
-                        | Self::ExecutedSkipped
-                        | Self::HashesIgnored
-                        | Self::RepliesNotCompared
-                        | Self::HashesOfAnyVersion
-                        | Self::MinorityConvicts
-                        | Self::DivergedAnswers
-                        | Self::DivergedLeads
-                        | Self::DivergedServes
-                        | Self::DivergedStays
-                        | Self::EveryNodeAcknowledges
-                        | Self::CopyIgnored
-                        | Self::ReplaysAnswered
-                        | Self::NoticesOmitted
-                        | Self::DeadLeaderBelieved
-                        | Self::LeaderRemovesItself
-                        | Self::SilenceTolerated
-                        | Self::DeafLeaderStays
-                        | Self::StuckLeaderStays
-                        | Self::VerifiedOutlivesTerm
-                        | Self::ChangeWithoutQuorum
-                        | Self::LogTimeStops
-                        | Self::UpdatesNotPassed
-                )
-            }
 
             /// The mutation's name on the command line.
             pub const fn name(self) -> &'static str {

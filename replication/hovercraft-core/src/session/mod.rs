@@ -5,6 +5,7 @@
 //! in the same order, no matter which replica answers them. So all replicas make the same
 //! decisions, cache the same replies and expire the same sessions.
 
+mod admission;
 mod cache;
 mod eviction;
 mod lifetime;
@@ -20,12 +21,12 @@ mod window;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use r2p2::wire::{ReplyStatus, Session};
 use r2p2::{Address, Instant, Shares};
 
 use crate::id::LogIndex;
 use crate::service::{ClientId, SessionEnd};
+pub use admission::{Admission, CachedReply, Lookup, Remembered};
 use lifetime::Lifetimes;
 pub(crate) use mixing::{mix, mix_bytes};
 pub(crate) use ordered_slab::{Key, OrderedSlab};
@@ -65,55 +66,6 @@ impl Default for SessionLimits {
 pub const REPLY_COST: usize = 128;
 
 const _: () = assert!(size_of::<Cached>() + size_of::<(u64, Key)>() + 3 * size_of::<u32>() <= REPLY_COST);
-
-/// Decision about the request of a log entry.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Admission {
-    /// Execute the request. A write counts as executed from now on, and [`SessionTable::record`]
-    /// may add its reply.
-    Execute,
-    /// The write was executed before. Do not execute it, and answer with this.
-    Duplicate(Remembered),
-    /// The client has received the reply or has given up. Neither execute nor answer the request.
-    BelowWindow,
-    /// The seq is above the window. Do not execute the request, and refuse it.
-    AboveWindow,
-    /// The session is unknown or has expired. Do not execute the request, and answer EXPIRED.
-    Expired,
-}
-
-/// Result of a write that was executed before.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Remembered {
-    /// The reply is cached.
-    Reply(CachedReply),
-    /// The reply has been evicted. The client gets the status REPLY GONE.
-    Gone,
-}
-
-/// The original reply to a write.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct CachedReply {
-    /// Index of the entry that executed the write.
-    pub index: LogIndex,
-    /// `None` for success.
-    pub status: Option<ReplyStatus>,
-    /// Body of the reply.
-    pub body: Bytes,
-}
-
-/// State of an operation.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Lookup {
-    /// The operation is a write and was executed.
-    Executed(Remembered),
-    /// The operation is a write that was not executed, or a read.
-    NotExecuted,
-    /// The client has received the reply or has given up.
-    BelowWindow,
-    /// The session is unknown or has expired.
-    NoSession,
-}
 
 /// Counters of a table. They are not replicated: a table restored from a snapshot starts at 0.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]

@@ -5,6 +5,8 @@ mod snapshots;
 
 use std::net::Ipv4Addr;
 
+use bytes::Bytes;
+
 use super::*;
 
 /// A table with two sessions, executed writes and cached replies.

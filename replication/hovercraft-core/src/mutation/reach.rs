@@ -1,0 +1,80 @@
+//! Which deliberate mistakes the swarm has to find.
+
+use super::Mutation;
+
+impl Mutation {
+    /// Whether runs of the swarm find the mutation quickly.
+    ///
+    /// The swarm runs all nodes with one version of the service. Some mistakes need a
+    /// schedule that is very unlikely at random, or only cost time. Scenario tests cover
+    /// those.
+    pub const fn shows_in_swarm(self) -> bool {
+        !matches!(
+            self,
+            Self::SnapshotWithoutVersion
+                | Self::CopiesBegun
+                | Self::CopiesOvertake
+                | Self::WaitingReadsOvertaken
+                | Self::CallbacksOvertaken
+                | Self::ExpiryOvertaken
+                | Self::PanicFreesPartitions
+                | Self::UndeclaredPartitionsGiven
+                | Self::AnsweredWriteSkipped
+                | Self::MoveUnproved
+                | Self::MulticastTrusted
+                | Self::AggregatorNeedsMulticast
+                | Self::AnswerAtLoggedAddress
+                | Self::ProbesIgnored
+                | Self::MovesNotRecorded
+                | Self::VersionBeforeAllCan
+                | Self::VersionOfProgram
+                | Self::SessionsOfOthersUsed
+                | Self::PlainHintIgnored
+                | Self::ReadersWrite
+                | Self::RevocationIgnored
+                | Self::FirstComeFirstServed
+                | Self::OneClientBelieved
+                | Self::AggregatorTrusted
+                | Self::AnyClientOperates
+                | Self::FollowersUnheard
+                | Self::OldCopyAccepted
+                | Self::StrangersNotAsked
+                | Self::HintsOfOld
+                | Self::HintsBehindLog
+                | Self::RepeatedUpdatesNotPassed
+                | Self::OwnRemovalTaken
+                | Self::AggregatorCountsLearners
+                | Self::AggregatorBelowFirst
+                | Self::AggCommitOfAnyTerm
+                | Self::AggregatorWaitedFor
+                | Self::TurnsIgnored
+                | Self::OldLifeAccused
+                | Self::NobodyInherits
+                | Self::FollowersNotExcused
+                | Self::ReadPlaceOfAnyTerm
+                | Self::ReadPlaceOfAnyProcess
+                | Self::ExecutedSkipped
+                | Self::HashesIgnored
+                | Self::RepliesNotCompared
+                | Self::HashesOfAnyVersion
+                | Self::MinorityConvicts
+                | Self::DivergedAnswers
+                | Self::DivergedLeads
+                | Self::DivergedServes
+                | Self::DivergedStays
+                | Self::EveryNodeAcknowledges
+                | Self::CopyIgnored
+                | Self::ReplaysAnswered
+                | Self::NoticesOmitted
+                | Self::DeadLeaderBelieved
+                | Self::LeaderRemovesItself
+                | Self::SilenceTolerated
+                | Self::DeafLeaderStays
+                | Self::StuckLeaderStays
+                | Self::VerifiedOutlivesTerm
+                | Self::ChangeWithoutQuorum
+                | Self::LogTimeStops
+                | Self::UpdatesNotPassed
+        )
+    }
+}
