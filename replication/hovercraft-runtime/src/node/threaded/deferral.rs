@@ -44,3 +44,29 @@ impl Deferral {
         now < self.until && self.entries < ENTRIES_MAX && self.bytes < BYTES_MAX
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::applier::Committed;
+    use hovercraft_core::entry::Entry;
+
+    use super::*;
+
+    /// The deferral of node 1 after writes with this replier and length.
+    fn after(count: usize, replier: u16, len: usize) -> Deferral {
+        let entry = Entry { kind: EntryKind::Request, ..Entry::upkeep(NodeId(replier), len, Instant::ZERO) };
+        let work = Work::Apply(Committed { index: 1, entry, body: vec![0; len].into(), replayed: false });
+        let mut deferral = Deferral::new(Instant::ZERO);
+        (0..count).for_each(|_| deferral.add(&work, NodeId(1)));
+        deferral
+    }
+
+    #[test]
+    fn only_entries_of_other_repliers_wait_and_only_within_limits() {
+        assert!(after(ENTRIES_MAX - 1, 2, 8).holds(Instant::ZERO));
+        assert!(!after(ENTRIES_MAX, 2, 8).holds(Instant::ZERO));
+        assert!(!after(1, 2, BYTES_MAX).holds(Instant::ZERO));
+        assert!(!after(1, 2, 8).holds(Instant::ZERO + INTERVAL));
+        assert!(!after(1, 1, 8).holds(Instant::ZERO));
+    }
+}
