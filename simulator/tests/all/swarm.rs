@@ -72,4 +72,6 @@ const KEPT: &[u64] = &[
     533216048786,
     // An entry whose answer the leader had inherited left the log before the leader answered.
     389267515629,
+    // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long one.
+    171676150287,
 ];

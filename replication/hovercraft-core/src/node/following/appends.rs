@@ -92,6 +92,8 @@ impl Node {
             self.hold(now, term, rest_of(&append, taken));
         }
         if taken == 0 && !is_complete {
+            // The pending Append still has its bodies.
+            self.drop_inline_bodies(&inline);
             return false;
         }
         let (persisted, arm) = (append.persisted, append.arm);
@@ -104,9 +106,7 @@ impl Node {
         self.consensus.step_append(from, term, prefix);
         self.advance(now);
         // If Raft has refused the entries, the bodies that came with them are dropped.
-        for identity in &inline {
-            self.unordered.take(identity);
-        }
+        self.drop_inline_bodies(&inline);
         self.following.leader_persisted = self.following.leader_persisted.max(persisted);
         // A late copy of an armed Append does not show whether later Appends are armed too.
         if arm == 0 || reaches_end {
@@ -175,6 +175,13 @@ impl Node {
             self.unordered.insert_needed(now, head, body.clone());
         }
         is_new.then_some(head.identity)
+    }
+
+    /// Drops bodies that came with an Append and that the log has not taken. No limit applies to them.
+    fn drop_inline_bodies(&mut self, inline: &[Digest]) {
+        for identity in inline {
+            self.unordered.take(identity);
+        }
     }
 
     fn hold(&mut self, now: Instant, term: Term, append: Append) {
