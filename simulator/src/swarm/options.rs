@@ -267,6 +267,9 @@ impl Options {
             }
             self.disk = None;
             self.spares = 0;
+            // Each copy of a request opens a session here (protocol.md §3.3). A client sends one, and a gateway
+            // up to two. The later sessions must not evict the one that the client uses.
+            self.sessions_max = self.sessions_max.max(3);
             (self.joins, self.leaves, self.replaces, self.transfers) = (false, false, false, false);
             (self.settings, self.cluster_ids) = (false, false);
         }
