@@ -45,8 +45,6 @@ pub(super) struct Injector {
     impaired: BTreeMap<FaultId, u16>,
     paths: PathFaults,
     stragglers: Stragglers,
-    /// Nodes with a fault that never ends.
-    affected: BTreeSet<u16>,
 }
 
 /// Start or end of a fault.
@@ -74,7 +72,6 @@ impl Injector {
             impaired: BTreeMap::new(),
             paths: PathFaults::default(),
             stragglers: Stragglers::default(),
-            affected: BTreeSet::new(),
         };
         world.impersonate(options.imposters);
         if options.forgeries {
@@ -93,7 +90,7 @@ impl Injector {
 
     /// Returns the nodes with a fault that never ends.
     pub(super) fn affected(&self) -> &BTreeSet<u16> {
-        &self.affected
+        &self.operator.affected
     }
 
     /// Describes the next membership change that is not finished, if there is one.
@@ -312,7 +309,7 @@ impl Injector {
             world.publish_addresses();
         }
         self.stragglers.heal(world);
-        self.affected = lasting::begin(options, world);
+        self.operator.affected = lasting::begin(options, world);
     }
 
     /// Restarts a node, even if its scheduled crash has not happened yet.

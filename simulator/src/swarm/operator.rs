@@ -39,6 +39,8 @@ pub(super) struct Operator {
     /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
+    /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted entries.
+    pub(super) affected: BTreeSet<u16>,
 }
 
 /// The operator's current task.
@@ -293,7 +295,7 @@ impl Operator {
     /// one. That includes members that are down and will return with their disks.
     fn settled<'a, S: StateMachine>(&self, world: &'a World<S>) -> Option<&'a Membership> {
         let members = world.members()?;
-        let later = |id: &u16| world.epoch(*id) > members.epoch;
+        let later = |id: &u16| world.epoch(*id) > members.epoch && !self.affected.contains(id);
         let returns = members.members.keys().filter(|id| self.is_alive(world, **id)).map(|id| id.node().0);
         let nobody = !world.running().into_iter().chain(returns).any(|id| later(&id));
         (!members.is_joint() && nobody).then_some(members)

@@ -74,4 +74,6 @@ const KEPT: &[u64] = &[
     389267515629,
     // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long one.
     171676150287,
+    // The swarm waited for the uncommitted move of a node that was cut off from the leader for good.
+    18442242589703097758,
 ];
