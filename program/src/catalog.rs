@@ -1,4 +1,4 @@
-//! What the program of this process offers: its services, workloads and own commands.
+//! Services, workloads and own commands of the program of this process.
 
 use std::process::ExitCode;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! What the clients of `demo` send, and whether their history is correct: [`CheckedLoad`].
+//! Requests of the clients of `demo`, and the check of their history: [`CheckedLoad`].
 
 mod load;
 pub(crate) mod recorded;

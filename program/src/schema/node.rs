@@ -1,4 +1,4 @@
-//! What is known about a type, and the schema that follows from it.
+//! The known parts of a type, and the schema that follows from them.
 
 use serde_json::{Map, Value, json};
 
