@@ -7,13 +7,13 @@ mod map;
 mod scan;
 mod watches;
 
-use std::hash::{BuildHasher, Hasher};
+use std::hash::Hasher;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::time::Duration;
 
-use ahash::RandomState;
 use hovercraft::service::{Bytes, Bytewise, ParallelMachine, Reply, SnapshotView, StateMachine, partition_of};
 use hovercraft::{Class, ClientId, Context, Needs, Parallel, Parts, QueryContext, SessionEnd};
+use siphasher::sip::SipHasher13;
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
 use expiries::Expiries;
@@ -359,10 +359,11 @@ fn watch_hash(client: ClientId, prefix: &[u8]) -> u64 {
     hash(&[b"watch", &client.0.to_be_bytes(), prefix])
 }
 
+/// Replicas compare this hash, so it must not depend on the processor or on options of the build.
 fn hash(parts: &[&[u8]]) -> u64 {
-    let mut hasher = RandomState::with_seeds(1, 2, 3, 4).build_hasher();
+    let mut hasher = SipHasher13::new();
     for part in parts {
-        hasher.write_usize(part.len());
+        hasher.write(&(part.len() as u64).to_le_bytes());
         hasher.write(part);
     }
     hasher.finish()
