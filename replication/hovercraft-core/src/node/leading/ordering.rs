@@ -177,7 +177,7 @@ impl Node {
         self.counters.hints_received += 1;
         let may_lead = self.consensus.membership().may_lead(from);
         for identity in &hint.identities {
-            if let Some((head, body)) = self.forgotten(now, identity) {
+            if let Some((head, body)) = self.forgotten(now, identity).or_else(|| self.unanswered(now, from, identity)) {
                 self.take_request(now, head, body);
             } else if !self.has_body(identity) {
                 self.note_missing_body(now, *identity, 0, Some(from));
@@ -187,6 +187,18 @@ impl Node {
             }
         }
         self.fetch_missing_bodies(now);
+    }
+
+    /// Returns a request whose entry is in this log, but has left the log of the follower `by`. Its client
+    /// still retransmits it, and this node may be deaf to clients.
+    fn unanswered(&self, now: Instant, by: MemberId, identity: &Digest) -> Option<(RequestHead, Bytes)> {
+        let log = self.consensus.log();
+        let index = log.find(identity)?;
+        let (record, follower) = (log.get(index)?, self.leading.as_ref()?.follower(by)?);
+        // A Hint about a younger entry may have crossed its Append.
+        let is_past = follower.applied >= index && now.since(record.at) >= self.config.timing.order_age_max;
+        let head = record.entry.request;
+        (is_past && head.session.is_some() && !mutated!(DeafLeaderAnswersAlone)).then(|| (head, record.body.clone()))
     }
 
     /// Returns a sessionless request from the log that no node remembers any more. The same bytes are a
