@@ -113,12 +113,15 @@ fn first_difference<M: StateMachine>(plan: &Arc<Plan<M>>, log: &Executed, end: P
 }
 
 fn difference(value: fn(&[u8]) -> Option<Value>, known: &Bytes, found: &Bytes) -> Option<Difference> {
-    if let (Some(known), Some(found)) = (value(known), value(found)) {
-        return known.difference(&found);
-    }
+    let is_order = match value(known).zip(value(found)).map(|(known, found)| known.difference(&found)) {
+        // Decoding puts the items of a hash map into a new order, which may be equal by chance.
+        Some(None) if known != found => true,
+        Some(difference) => return difference,
+        None => false,
+    };
     let at = known.iter().zip(found.iter()).take_while(|(one, other)| one == other).count();
     let rest = |bytes: &Bytes| bytes[at..].iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    Some(Difference { path: format!("byte {at}"), found: [rest(known), rest(found)], is_order: false })
+    Some(Difference { path: format!("byte {at}"), found: [rest(known), rest(found)], is_order })
 }
 
 fn difference_text(difference: Option<&Difference>) -> String {
