@@ -235,6 +235,8 @@ mutations! {
     UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
     RepeatedUpdatesNotPassed "repeated-updates-not-passed" "§5.11"
         "A follower passes on only those session updates that were sent to it alone";
+    UpdatesWaitForReplier "updates-wait-for-replier" "§5.11"
+        "Keep-alives get no entry while the queues of all repliers are full";
     MessagesNotRepeated "messages-not-repeated" "§5.10"
         "The leader does not repeat unacknowledged messages to clients";
     TimeOfLeader "time-of-leader" "§3.6"

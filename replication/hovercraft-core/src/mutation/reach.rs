@@ -42,6 +42,7 @@ impl Mutation {
                 | Self::HintsOfOld
                 | Self::HintsBehindLog
                 | Self::RepeatedUpdatesNotPassed
+                | Self::UpdatesWaitForReplier
                 | Self::OwnRemovalTaken
                 | Self::AggregatorCountsLearners
                 | Self::AggregatorBelowFirst

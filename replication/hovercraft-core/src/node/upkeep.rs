@@ -28,6 +28,10 @@ use crate::upkeep::{SessionUpdate, UPDATES_MAX, Upkeep};
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);
 
+/// Time after which session updates get an entry although no replier has room. It bounds how fast such
+/// entries fill the window.
+const OVERDUE_AFTER: Duration = Duration::from_millis(100);
+
 /// Maximum number of session updates that wait for an entry. Their clients repeat the others.
 const WAITING_MAX: usize = 65_536;
 
@@ -294,11 +298,14 @@ impl Node {
         } else {
             Some(me)
         };
-        // Without a replier the next tick tries again.
-        let Some(replier) = replier else { return };
-        if is_answered {
+        if let Some(replier) = replier.filter(|_| is_answered) {
             leading.repliers.announce(replier, last + 1);
         }
+        // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the pause.
+        let is_overdue = self.timekeeper.updated_at.is_some_and(|at| now.since(at) >= OVERDUE_AFTER)
+            && !mutated!(UpdatesWaitForReplier);
+        // Without a replier the next tick tries again.
+        let Some(replier) = replier.or(is_overdue.then_some(me)) else { return };
         let time = leading.time(now);
         let body = self.timekeeper.take(now).emit();
         let entry = Entry::upkeep(replier, body.len(), time);

@@ -56,6 +56,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::HintsOfOld, overload::a_resumed_follower_sends_no_hints_for_old_requests),
     (Mutation::HintsBehindLog, bodies::a_follower_behind_a_short_log_sends_no_hints),
     (Mutation::RepeatedUpdatesNotPassed, leases::idle_sessions_survive_a_leader_that_does_not_hear_the_gateway),
+    (Mutation::UpdatesWaitForReplier, leases::an_idle_session_survives_a_pause_of_all_services),
     (Mutation::GatewayRefusesUpdates, leases::idle_sessions_survive_a_gateway_without_credits),
     (Mutation::FollowersNotExcused, overload::a_leader_stays_in_office_while_its_followers_do_not_run),
     (Mutation::ReadPlaceOfThePast, reads::no_read_uses_a_log_position_from_a_deposed_leader),

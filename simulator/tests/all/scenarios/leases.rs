@@ -24,6 +24,20 @@ pub(crate) fn an_idle_session_survives_a_deaf_leader() {
     assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
 }
 
+/// §5.11 [All services pause, and the sessions of living clients expire.]
+#[test]
+pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
+    let cluster = Scenario::cluster(3).with(|config| {
+        (config.client.session_expiry, config.node.limits.replier_queue_max) = (Some(EXPIRY / 2), 1);
+    });
+    let mut s = cluster.registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    (1..=3).for_each(|id| s.set_service_delay(id, EXPIRY * 2));
+    s.run_for(EXPIRY * 3);
+    assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
+}
+
 /// Two clients with open sessions of 200 ms, behind a gateway with one credit.
 fn behind_a_gateway() -> Scenario<Registers> {
     let cluster = Scenario::cluster(3).clients(2).with(|config| {
