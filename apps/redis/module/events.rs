@@ -12,8 +12,8 @@ use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
 use crate::{clock, random, write};
 
-/// One of so many batches has a digest.
-const SAMPLED: usize = 16;
+/// A batch whose seed lacks these bits has a digest.
+const SAMPLE_MASK: u64 = 15;
 /// Maximum number of elements in a sampled value, which bounds the cost of its digest.
 const SAMPLE_LEN_MAX: i64 = 256;
 
@@ -37,6 +37,7 @@ static MATCHES: LazyLock<Option<Matches>> = LazyLock::new(|| unsafe { api::symbo
 
 thread_local! {
     static IS_WRITING: Cell<bool> = const { Cell::new(false) };
+    static IS_SAMPLED: Cell<bool> = const { Cell::new(false) };
     static HAS_SCRIPT_WRITTEN: Cell<bool> = const { Cell::new(false) };
     /// Bytes of the messages in this batch.
     static PUBLISHED: Cell<usize> = const { Cell::new(0) };
@@ -60,7 +61,8 @@ pub(crate) fn is_writing() -> bool {
     IS_WRITING.get()
 }
 
-pub(crate) fn enter(is_writing: bool) {
+pub(crate) fn enter(is_writing: bool, seed: u64) {
+    IS_SAMPLED.set(seed & SAMPLE_MASK == 0);
     IS_WRITING.set(is_writing);
     HAS_SCRIPT_WRITTEN.set(false);
     PUBLISHED.set(0);
@@ -77,7 +79,7 @@ pub(crate) fn note_write() {
 pub(crate) fn leave(context: Context) -> Vec<u8> {
     let mut events = EVENTS.take();
     // Lua code can keep state outside of the log, so its writes are the likeliest to differ.
-    if (HAS_SCRIPT_WRITTEN.get() || random::below(SAMPLED) == 0)
+    if (HAS_SCRIPT_WRITTEN.get() || IS_SAMPLED.get())
         && let Some(digest) = sample(context, &events)
     {
         // Other versions of the server may execute a command differently.
@@ -86,6 +88,8 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     if HAS_SCRIPT_WRITTEN.get() {
         Event::ScriptWrote.emit(&mut events);
     }
+    // Blind writes come between batches, and the service knows their events.
+    IS_WRITING.set(false);
     context.select(0);
     events
 }
@@ -112,10 +116,13 @@ fn record(event: Event<'_>) {
 }
 
 extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
+    clock::refund_reading();
+    if !is_writing() {
+        return 0;
+    }
     // SAFETY: the server passes a C string and a string, which live until this function returns.
     let (name, key) = unsafe { (CStr::from_ptr(name).to_bytes(), api::string(key)) };
-    clock::refund_reading();
-    if is_writing() && key != SCRATCH {
+    if key != SCRATCH {
         if class != NEW {
             record(Event::Changed { db: context.db(), key });
         }

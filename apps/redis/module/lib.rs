@@ -10,6 +10,7 @@
 //! | `hc.listeners TOPIC NAME COUNT` | sets the number of subscribers |
 //! | `hc.expired KEY` | publishes the notification that a key has expired |
 //! | `hc.refuse` | returns the error for a write whose reply is too long |
+//! | `hc.deny` | returns the error for a command that scripts must not call |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
 //! The time travels in the stream of commands. So it never changes during a command, and entries with
@@ -48,6 +49,7 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.save", c"deny-script"),
         // These precede a command that the module executes. The server checks scripts by their flags.
         (c"hc.read", c"readonly"),
+        (c"hc.deny", c"readonly"),
         (c"hc.write", c"write"),
         (c"hc.publish", c"may-replicate"),
     ];
@@ -67,7 +69,14 @@ extern "C" fn on_filter(filter: Filter) {
     if spec.is_none_or(|spec| spec.kind == Kind::Container) && api::is_in_script() {
         return filter.prepend("hc.read");
     }
+    // Inside the command, the step of the clock would make it appear in `SLOWLOG`.
+    if spec.is_none() && filter.argument(0) == Some(b"hc.enter") {
+        filter.argument(1).and_then(parse).into_iter().for_each(clock::set);
+    }
     let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
+    if clock::may_be_in_script() && is_denied_to_scripts(spec, filter) && api::is_in_script() {
+        return filter.prepend("hc.deny");
+    }
     if !spec.kind.is_read() && clock::may_be_in_script() {
         events::note_write();
     }
@@ -85,6 +94,19 @@ extern "C" fn on_filter(filter: Filter) {
     });
 }
 
+/// Whether a script must not call the command, also after `DEBUG SET-DISABLE-DENY-SCRIPTS`.
+fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
+    match (spec.name, spec.kind) {
+        // The module itself kills a script, which is still running then.
+        ("select" | "wait" | "script|kill" | "function|kill", _) => false,
+        ("debug|protocol", _) => filter.argument(2).is_some_and(|name| table::is_keyword(name, "push")),
+        (_, Kind::Script | Kind::Subscription | Kind::Setting | Kind::Connection) => true,
+        (name, _) => {
+            ["config|", "debug|", "eval", "fcall", "function|", "script|"].iter().any(|it| name.starts_with(it))
+        }
+    }
+}
+
 extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_int) -> c_int {
     // SAFETY: the server passes so many strings, which live until this function returns.
     let arguments = unsafe { api::strings(arguments, count) };
@@ -96,15 +118,16 @@ extern "C" fn on_command(context: Context, arguments: *const Handle, count: c_in
 
 fn execute(context: Context, arguments: &[&[u8]]) -> Option<Value> {
     match *arguments {
-        [b"hc.enter", micros, seed, writes] => {
-            clock::set(parse(micros)?);
-            random::seed(parse(seed)?);
-            events::enter(writes == b"1");
+        [b"hc.enter", _, seed, writes] => {
+            let seed = parse(seed)?;
+            random::seed(seed);
+            events::enter(writes == b"1", seed);
         }
         [b"hc.leave"] => return Some(Value::String(events::leave(context))),
         [b"hc.listeners", &[topic], name, count] => events::set_listeners(topic, name, parse(count)?),
         [b"hc.expired", key] => events::notify_expired(context, key),
         [b"hc.refuse"] => return Some(Value::error(write::TOO_LONG)),
+        [b"hc.deny", ..] => return Some(Value::error("ERR This Redis command is not allowed from script")),
         [b"hc.save", directory] => {
             let saved = process::save(context, str::from_utf8(directory).ok()?);
             return Some(saved.map_or_else(|error| Value::error(&format!("ERR {error}")), |()| Value::Null));

@@ -27,6 +27,10 @@ pub fn configure(config: &mut ClusterConfig) {
     if limits.reply_max <= default.reply_max {
         limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);
     }
+    // A round trip to the server outlasts a spin, and a spinning follower wakes up for every request.
+    if config.spin_us == ClusterConfig::SPIN_US_DEFAULT {
+        config.spin_us = 0;
+    }
     // A command can take seconds, and heartbeats must not wait for it.
     if config.threads == Threads::Auto {
         config.threads = Threads::Two;

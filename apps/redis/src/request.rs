@@ -8,9 +8,10 @@
 //! socket buffer of a busy receiver may never arrive. So long writes travel in pieces, and long output
 //! in messages.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::resp::{Blob, Command};
+use crate::resp::{Blob, Command, Pipeline};
 use crate::table::Kind;
 
 /// Maximum length of a request or a reply in bytes.
@@ -28,8 +29,10 @@ pub(crate) const BURST_MAX: usize = 512 << 10;
 pub(crate) const PIECE: u8 = 2;
 /// Bytes in each piece. The last one is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
+/// First byte of an encoded [`Job::Commands`].
+const COMMANDS: u8 = 0;
 
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Serialize, Debug)]
 pub(crate) struct Request {
     /// The first byte of the encoding, so that nodes classify a request without decoding it.
     pub(crate) is_write: bool,
@@ -45,7 +48,7 @@ pub(crate) struct Piece {
 }
 
 /// The waiting commands of one connection.
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Serialize, Debug)]
 pub(crate) struct Part {
     pub(crate) connection: u64,
     pub(crate) mode: Mode,
@@ -78,7 +81,7 @@ pub(crate) enum Route {
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Job {
     /// Commands in order. One that [comes alone](comes_alone) has a part of its own.
-    Commands(Vec<Command>),
+    Commands(Pipeline),
     Transaction(Vec<Command>, Vec<Watched>),
     /// `WATCH` with these keys.
     Watch(Vec<Blob>),
@@ -112,9 +115,22 @@ impl Part {
 }
 
 impl Job {
+    /// Decodes the job at the start of `rest`. Serde would copy each command out of the `request`.
+    fn take(rest: &mut &[u8], request: &Bytes) -> Option<Self> {
+        let Some(commands) = rest.strip_prefix(&[COMMANDS]) else { return take(rest) };
+        *rest = commands;
+        let count: usize = take(rest)?;
+        let mut next = || Command::parse(request.slice_ref(take(rest)?));
+        Some(Self::Commands(match count {
+            1 => Pipeline::One(next()?),
+            _ => Pipeline::Many((0..count).map(|_| next()).collect::<Option<_>>()?),
+        }))
+    }
+
     pub(crate) fn commands(&self) -> &[Command] {
         match self {
-            Self::Commands(commands) | Self::Transaction(commands, _) => commands,
+            Self::Commands(commands) => commands,
+            Self::Transaction(commands, _) => commands,
             _ => &[],
         }
     }
@@ -153,10 +169,21 @@ impl Job {
 
 impl Request {
     /// Decodes and checks a request, which any client of the cluster may have written.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
-        let request: Self = hovercraft_core::service::decode(bytes).ok()?;
-        let is_valid =
-            |part: &Part| part.mode.db < DATABASES && part.job.is_valid() && part.writes() == request.is_write;
-        (request.parts.len() <= PARTS_MAX && request.parts.iter().all(is_valid)).then_some(request)
+    pub(crate) fn parse(bytes: &Bytes) -> Option<Self> {
+        let rest = &mut &bytes[..];
+        let (is_write, count) = take::<(bool, usize)>(rest).filter(|(_, count)| *count <= PARTS_MAX)?;
+        let mut parts = Vec::with_capacity(count);
+        for _ in 0..count {
+            let (connection, mode) = take(rest)?;
+            parts.push(Part { connection, mode, job: Job::take(rest, bytes)?, output_len: 0 });
+        }
+        let is_valid = |part: &Part| part.mode.db < DATABASES && part.job.is_valid() && part.writes() == is_write;
+        (rest.is_empty() && parts.iter().all(is_valid)).then_some(Self { is_write, parts })
     }
+}
+
+fn take<'a, T: Deserialize<'a>>(rest: &mut &'a [u8]) -> Option<T> {
+    let value;
+    (value, *rest) = postcard::take_from_bytes(rest).ok()?;
+    Some(value)
 }

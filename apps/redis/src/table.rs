@@ -119,7 +119,7 @@ const ROWS: &[(Kind, &str)] = &[
          time:1 ttl:2 type:2 xinfo|consumers:4 xinfo|groups:3 xinfo|stream:-3 xlen:2 xpending:-3 xrange:-4
          xrevrange:-4 zcard:2 zcount:4 zdiff:-3 zinter:-3 zintercard:-3 zlexcount:4 zmscore:-3 zrange:-4
          zrangebylex:-4 zrangebyscore:-4 zrank:-3 zrevrange:-4 zrevrangebylex:-4 zrevrangebyscore:-4 zrevrank:-3
-         zscore:3 zunion:-3 debug|protocol:3",
+         zscore:3 zunion:-3 debug|protocol:3 debug|sleep:3",
     ),
     (
         Kind::Unordered,
@@ -159,7 +159,10 @@ const ROWS: &[(Kind, &str)] = &[
         "blmove:6 blmpop:-5 blpop:-3 brpop:-3 brpoplpush:4 bzmpop:-5 bzpopmax:-3 bzpopmin:-3 xread:-4 xreadgroup:-7",
     ),
     (Kind::Subscription, "psubscribe:-2 punsubscribe ssubscribe:-2 subscribe:-2 sunsubscribe unsubscribe"),
-    (Kind::Setting, "config|set:-4 debug|quicklist-packed-threshold:3 debug|set-active-expire:3"),
+    (
+        Kind::Setting,
+        "config|set:-4 debug|quicklist-packed-threshold:3 debug|set-active-expire:3 debug|set-disable-deny-scripts:3",
+    ),
     (
         Kind::Connection,
         "acl|whoami:2 auth:-2 client|getname:2 client|id:2 client|info:2 client|kill:-3 client|list:-2

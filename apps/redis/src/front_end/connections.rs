@@ -22,6 +22,10 @@ impl Connections {
         self.0.insert(connection.id, Some(connection));
     }
 
+    pub(super) fn get_mut(&mut self, id: u64) -> Option<&mut Connection> {
+        self.0.get_mut(&id)?.as_deref_mut()
+    }
+
     pub(super) fn take(&mut self, id: u64) -> Option<Box<Connection>> {
         self.0.get_mut(&id)?.take()
     }

@@ -3,8 +3,8 @@
 use super::FrontEnd;
 use super::connection::{Connection, Input, OUTPUT_MAX, Phase, Replying, Transaction};
 use crate::request::{Job, Part, Route, comes_alone};
-use crate::resp::{Command, write};
-use crate::table::Kind;
+use crate::resp::{Command, Pipeline, write};
+use crate::table::{Kind, is_keyword};
 
 /// The next step for the first command of a connection.
 pub(super) enum Step {
@@ -63,7 +63,11 @@ impl FrontEnd {
             "ping" if connection.only_listens() => Ok(Step::Reply(write::array(&[b"pong", command.argument(1)]))),
             // A client that polls for `BUSY` must not wait behind the script.
             "ping" if command.len() == 1 && self.scripts.may_become_busy() => Ok(Step::Reply(b"+PONG\r\n".into())),
-            "config|set" => self.scripts.configure(command),
+            // The client would wait for ever, with a stale cache.
+            "subscribe" if command.has(1, "__redis__:invalidate") => {
+                Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
+            }
+            "config|set" => self.configure(command),
             _ if command.kind == Kind::Connection => self.execute(connection, command),
             _ => Ok(Step::Send(Job::Commands(self.gather(connection, command)))),
         };
@@ -82,6 +86,24 @@ impl FrontEnd {
             Ok(Step::Reply(reply)) => connection.answer(1, &reply),
             Ok(Step::Nothing) => {}
             Err(error) => connection.answer(1, &write::error(error)),
+        }
+    }
+
+    /// Answers a `CONFIG SET` that concerns no server, and passes any other on.
+    fn configure(&mut self, command: &Command) -> Handled {
+        let sets = |name| command.len() == 4 && is_keyword(command.argument(2), name);
+        if sets("busy-reply-threshold") || sets("lua-time-limit") {
+            self.scripts.set_threshold(command.argument(3))
+        } else if sets("appendonly") && command.has(3, "yes") {
+            // `OK` would promise a file. An error would end a whole run of Redis's tests, even with `--durable`.
+            Ok(Step::Reply(b"+IGNORED the nodes store the data; see `durability`\r\n".into()))
+        } else if self.options.memory_max.is_some()
+            && command.has(2, "maxmemory-policy")
+            && !command.has(3, "noeviction")
+        {
+            Err("ERR 'config|set' is not supported for 'maxmemory-policy': the memory limit never evicts".into())
+        } else {
+            Ok(Step::Send(Job::Commands(Pipeline::One(command.clone()))))
         }
     }
 
@@ -111,11 +133,15 @@ impl FrontEnd {
     }
 
     /// Returns the waiting commands that can share a part with the first.
-    fn gather(&self, connection: &Connection, first: &Command) -> Vec<Command> {
+    fn gather(&self, connection: &Connection, first: &Command) -> Pipeline {
         let is_alone =
             |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.name == "info";
-        if is_alone(first) || connection.replying == Replying::SkipOne || connection.mode.route != Route::Undecided {
-            return vec![first.clone()];
+        if connection.queue.len() == 1
+            || is_alone(first)
+            || connection.replying == Replying::SkipOne
+            || connection.mode.route != Route::Undecided
+        {
+            return Pipeline::One(first.clone());
         }
         let (mut commands, mut len, mut writes, mut needs_read) = (Vec::new(), 0, false, false);
         for input in connection.queue.iter().take(connection.window) {
@@ -130,7 +156,7 @@ impl FrontEnd {
             }
             commands.push(command.clone());
         }
-        commands
+        Pipeline::Many(commands)
     }
 }
 

@@ -19,8 +19,8 @@ use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(20);
-/// Time after which a request without an answer has an unknown outcome.
-const GIVE_UP: Duration = Duration::from_secs(60);
+/// Time after which a request without an answer has an unknown outcome. A server may be silent for so long.
+const GIVE_UP: Duration = Duration::from_secs(300);
 /// Limits on the commands and bytes in flight. The last part may exceed them.
 const COMMANDS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 1 << 20;
@@ -126,7 +126,7 @@ impl Link {
     /// Sends the waiting parts that the cluster can answer in time, the oldest first.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
-        if self.hold.is_some() || self.waiting.is_empty() {
+        if self.hold.is_some() || self.waiting.is_empty() || self.is_session_in_doubt() {
             return self.client.flush();
         }
         // Every node gets an equal share of the reads.
@@ -150,6 +150,11 @@ impl Link {
             {
                 self.submit(std::mem::take(parts), std::mem::take(sent))?;
             }
+            if parts.is_empty() {
+                let count = PARTS_MAX.min(1 + self.waiting.len());
+                parts.reserve_exact(count);
+                sent.parts.reserve_exact(count);
+            }
             sent.is_write = is_write;
             sent.load += load;
             sent.output_len += part.output_len;
@@ -162,11 +167,20 @@ impl Link {
         self.client.flush()
     }
 
+    /// Whether a keep-alive has yet to show that the session has outlived a pause. For a request the client
+    /// would open another one, which ends all waits and subscriptions.
+    fn is_session_in_doubt(&self) -> bool {
+        let soon = self.client.now() + SESSION_EXPIRY / 4;
+        self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))
+    }
+
     fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
         if parts.is_empty() {
             return Ok(());
         }
-        self.transmit(encode(&Request { is_write: sent.is_write, parts }), 0, sent)
+        let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
+        let request = postcard::to_extend(&Request { is_write: sent.is_write, parts }, buffer);
+        self.transmit(request.map_err(io::Error::other)?.into(), 0, sent)
     }
 
     /// Sends a request, or its piece at `offset`.

@@ -16,6 +16,7 @@ mod scripts;
 mod session;
 mod stream;
 mod transaction;
+mod transfers;
 
 use std::collections::VecDeque;
 use std::io::{self, Write as _};
@@ -34,12 +35,13 @@ use r2p2_udp::Clock;
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::request::{Job, Mode, OVERHEAD_MAX, Part};
-use crate::resp::{Command, write};
+use crate::resp::{Command, Pipeline, write};
 use connection::{Connection, Phase};
 use connections::Connections;
 use link::Link;
 pub use link::password;
 use scripts::Scripts;
+use transfers::{SOCKETS_MAX, Transfers};
 
 /// Maximum number of connections, as in Redis.
 const CONNECTIONS_MAX: usize = 10_000;
@@ -50,9 +52,6 @@ const MEMORY_MAX: usize = 256 << 20;
 const PROBE_EVERY: Duration = Duration::from_millis(50);
 /// The number that such a question has in place of a connection.
 const PROBE: u64 = 0;
-/// While a group of commands arrives, clients wake the front end only at this interval. As with the
-/// interrupts of a network card, a wake-up for each would cost more than the command.
-const MODERATION: Duration = Duration::from_micros(50);
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
@@ -100,6 +99,7 @@ pub struct FrontEnd {
     /// Sum of the memory of all connections in bytes.
     memory: usize,
     scratch: Vec<u8>,
+    transfers: Option<Transfers>,
     links: Vec<Link>,
     scripts: Scripts,
     /// Version of the servers. Connections are accepted once it is known.
@@ -148,6 +148,7 @@ impl FrontEnd {
             ready: VecDeque::new(),
             memory: 0,
             scratch: vec![0; 64 << 10],
+            transfers: Transfers::new(),
             links,
             scripts: Scripts::default(),
             version: None,
@@ -176,6 +177,9 @@ impl FrontEnd {
     /// # Errors
     /// A socket to the cluster has failed.
     pub fn run(mut self) -> io::Result<()> {
+        // By default, Linux prolongs each pause by 50 µs.
+        // SAFETY: the call accesses no memory.
+        unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1000 as libc::c_ulong) };
         let mut events = Events::with_capacity(1024);
         loop {
             let links_due = self.links.iter().map(|link| link.client.poll_after()).min().unwrap_or_default();
@@ -205,9 +209,9 @@ impl FrontEnd {
 
     fn wait(&mut self, events: &mut Events, mut patience: Duration) -> io::Result<()> {
         if !patience.is_zero()
-            && let Some(link) = self.links.iter().find(|link| link.hold.is_some_and(|hold| hold.is_for_clients))
+            && let Some((link, pause)) = self.links.iter().find_map(|link| Some((link, link.hold?.pause?)))
         {
-            let pause = std::mem::take(&mut patience).min(MODERATION);
+            let pause = std::mem::take(&mut patience).min(pause);
             let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.subsec_nanos() as _ };
             let mut cluster = libc::pollfd { fd: link.client.socket().as_raw_fd(), events: libc::POLLIN, revents: 0 };
             // SAFETY: the call accesses only these two structures.
@@ -222,13 +226,16 @@ impl FrontEnd {
         }
         if self.now >= self.next_probe {
             self.next_probe = Instant::FAR_FUTURE;
-            let job = Job::Commands(vec![Command::of(&[b"info", b"server", b"memory"])]);
+            let job = Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory"])));
             self.links[0].queue(Part { connection: PROBE, mode: Mode::default(), job, output_len: 0 });
         }
         while self.may_accept && self.version.is_some() {
             self.accept();
         }
-        for _ in 0..self.ready.len() {
+        for at in 0..self.ready.len() {
+            if let Some(transfers) = self.transfers.as_mut().filter(|_| at % SOCKETS_MAX == 0) {
+                transfers.run(self.ready.iter().copied(), &mut self.connections);
+            }
             let Some(id) = self.ready.pop_front() else { break };
             let Some(mut connection) = self.connections.take(id) else { continue };
             connection.is_ready = self.serve(&mut connection);

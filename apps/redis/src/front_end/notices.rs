@@ -8,6 +8,7 @@ use hovercraft_runtime::client::{Event, Outcome};
 use super::connection::{Connection, Input, OUTPUT_MAX, Phase};
 use super::link::Sent;
 use super::session::database;
+use super::stream::KEPT_MAX;
 use super::{FrontEnd, PROBE, PROBE_EVERY};
 use crate::notice::{MAGIC, Notice};
 use crate::request::{BURST_MAX, Route, Watched};
@@ -43,7 +44,7 @@ impl FrontEnd {
             },
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
-            // A long pause of the service ends the session. The next one repeats these reads.
+            // A long partition ends the session. The next one repeats these reads.
             Outcome::Expired if !sent.is_write => return sent.parts.iter().for_each(|(id, _)| self.done(*id, 0, b"")),
             outcome if !sent.is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
                 "not executed: the cluster does not answer; check `hovercraft status`".into()
@@ -117,7 +118,9 @@ impl FrontEnd {
         self.with(id, |front_end, connection| {
             front_end.complete(connection, answered, output);
             // The next connection then gets the same memory, which is still in the cache.
-            connection.stream.flush();
+            if output.len() > KEPT_MAX {
+                connection.stream.flush();
+            }
         });
     }
 

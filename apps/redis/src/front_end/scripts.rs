@@ -12,7 +12,7 @@ use super::FrontEnd;
 use super::dispatch::{Handled, NOT_AN_INTEGER, Step};
 use crate::request::Job;
 use crate::resp::{Command, read, write};
-use crate::table::{Kind, is_keyword};
+use crate::table::Kind;
 
 const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
 const KILLED: &[u8] = b"Script killed by user";
@@ -34,13 +34,8 @@ struct Script {
 }
 
 impl Scripts {
-    /// Executes a `CONFIG SET` of the threshold, and passes any other on.
-    pub(super) fn configure(&mut self, command: &Command) -> Handled {
-        let names = ["busy-reply-threshold", "lua-time-limit"];
-        if command.len() != 4 || !names.iter().any(|name| is_keyword(command.argument(2), name)) {
-            return Ok(Step::Send(Job::Commands(vec![command.clone()])));
-        }
-        let millis = read::number(command.argument(3)).ok_or(NOT_AN_INTEGER)?;
+    pub(super) fn set_threshold(&mut self, millis: &[u8]) -> Handled {
+        let millis = read::number(millis).ok_or(NOT_AN_INTEGER)?;
         self.threshold = (millis > 0).then(|| Duration::from_millis(millis as u64));
         Ok(Step::ok())
     }

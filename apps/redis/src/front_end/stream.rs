@@ -7,7 +7,7 @@ use mio::event::Event;
 use mio::net::TcpStream;
 
 /// A buffer that has never held more bytes than this is used again. Larger ones are freed when they are empty.
-const KEPT_MAX: usize = 2048;
+pub(super) const KEPT_MAX: usize = 2048;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -43,17 +43,20 @@ impl Stream {
     /// Reads once. Returns false at the end of the input.
     pub(super) fn fill(&mut self, scratch: &mut [u8]) -> bool {
         match self.socket.read(scratch) {
-            Ok(len @ 1..) => {
-                self.input.extend_from_slice(&scratch[..len]);
-                self.is_input_large |= self.input.len() > KEPT_MAX;
-                // After a short read the socket is empty, and new input causes a new event.
-                self.is_readable = len == scratch.len() || self.has_hung_up;
-            }
+            Ok(len @ 1..) => self.receive(scratch, len),
             Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             _ => return false,
         }
         true
+    }
+
+    /// Takes the `len` bytes that a read has put into `buffer`.
+    pub(super) fn receive(&mut self, buffer: &[u8], len: usize) {
+        self.input.extend_from_slice(&buffer[..len]);
+        self.is_input_large |= self.input.len() > KEPT_MAX;
+        // After a short read the socket is empty, and new input causes a new event.
+        self.is_readable = len == buffer.len() || self.has_hung_up;
     }
 
     /// Frees the memory of long commands that have left the input.

@@ -1,7 +1,5 @@
 //! `MULTI` and `WATCH`. The front end collects a transaction, and `EXEC` sends it as one part.
 
-use bytes::Bytes;
-
 use super::FrontEnd;
 use super::connection::{Connection, Transaction};
 use super::dispatch::{Handled, Step};
@@ -42,9 +40,7 @@ impl FrontEnd {
             Err(format!("ERR '{}' is not allowed inside a transaction: it concerns {subject}", command.name))
         };
         reserved.inspect_err(|_| transaction.has_failed = true)?;
-        // A copy, so that the command does not keep a whole input buffer.
-        let command = Command { bytes: Bytes::copy_from_slice(&command.bytes), ..*command };
-        transaction.commands.get_or_insert_default().push(command);
+        transaction.commands.get_or_insert_default().push(command.detached());
         Ok(Step::Reply(b"+QUEUED\r\n".into()))
     }
 

@@ -44,10 +44,24 @@ impl Command {
             (_, "xread") if !command.has(1, "block") => Kind::Read,
             (_, "xreadgroup") if !command.has(1, "block") => Kind::Write,
             (_, "debug|protocol") if command.has(2, "push") => Kind::Refused("it has two replies"),
+            (_, "debug|sleep") if !is_fraction(command.argument(2)) => {
+                Kind::Refused("a second or more would stop a replica")
+            }
             _ => kind,
         };
         (command.name, command.kind) = (name, kind);
         Ok(command)
+    }
+
+    /// Checks bytes that no [`Parser`] has seen.
+    pub(crate) fn parse(bytes: Bytes) -> Option<Self> {
+        let is_whole = Parser::default().array(&bytes, usize::MAX) == Ok(Some(bytes.len()));
+        is_whole.then(|| Self::new(bytes).ok()).flatten()
+    }
+
+    /// Returns a copy that does not keep the buffer in which the command has arrived.
+    pub(crate) fn detached(&self) -> Self {
+        Self { bytes: Bytes::copy_from_slice(&self.bytes), ..*self }
     }
 
     /// Creates a command of this program.
@@ -70,6 +84,20 @@ impl Command {
         })
     }
 
+    /// The encoded arguments behind the name.
+    pub(crate) fn behind_name(&self) -> &[u8] {
+        read::header(&self.bytes).and_then(|(_, rest)| read::string(rest)).unwrap_or_default().1
+    }
+
+    /// Whether the command only has keys and their new values. It returns `OK`, whatever the data and the time.
+    pub(crate) fn is_blind(&self) -> bool {
+        match self.name {
+            "set" => self.len() == 3,
+            "mset" => self.len() % 2 == 1,
+            _ => false,
+        }
+    }
+
     /// The argument at this position; empty if there is none.
     pub(crate) fn argument(&self, at: usize) -> &[u8] {
         self.arguments().nth(at).unwrap_or_default()
@@ -89,6 +117,10 @@ impl Command {
     pub(crate) fn writes(&self) -> bool {
         !self.kind.is_read() && !matches!(self.name, "select" | "unwatch")
     }
+}
+
+fn is_fraction(number: &[u8]) -> bool {
+    str::from_utf8(number).is_ok_and(|number| number.parse().is_ok_and(|number: f64| (0.0..1.0).contains(&number)))
 }
 
 /// Bytes that serde copies in one piece.
@@ -136,9 +168,6 @@ impl Serialize for Command {
 impl<'de> Deserialize<'de> for Command {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let Blob(bytes) = Blob::deserialize(from)?;
-        if Parser::default().array(&bytes, usize::MAX) != Ok(Some(bytes.len())) {
-            return Err(D::Error::custom("malformed command"));
-        }
-        Self::new(bytes.into()).map_err(D::Error::custom)
+        Self::parse(bytes.into()).ok_or_else(|| D::Error::custom("malformed command"))
     }
 }

@@ -3,8 +3,10 @@
 mod command;
 mod inline;
 mod parser;
+mod pipeline;
 pub(crate) mod read;
 pub(crate) mod write;
 
 pub(crate) use command::{Blob, Command};
 pub(crate) use parser::Parser;
+pub(crate) use pipeline::Pipeline;

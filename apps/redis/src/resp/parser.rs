@@ -59,7 +59,13 @@ impl Parser {
 }
 
 /// Returns the length of the first line, once it is complete.
+#[inline]
 fn line(input: &[u8], name: &str) -> Result<Option<usize>, String> {
+    match input {
+        [b'$' | b'*', b'0'..=b'9', b'\r', _, ..] => return Ok(Some(4)),
+        [b'$' | b'*', b'0'..=b'9', b'0'..=b'9', b'\r', _, ..] => return Ok(Some(5)),
+        _ => {}
+    }
     Ok(find(input, b'\r', name, LINE_MAX)?.map(|end| end + 2).filter(|len| *len <= input.len()))
 }
 

@@ -28,6 +28,7 @@ fn any_header(value: &[u8]) -> Option<(i64, &[u8])> {
 }
 
 /// Splits off a string. Returns its contents, and the bytes behind it.
+#[inline]
 pub(crate) fn string(value: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = header(value)?;
     let (string, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;

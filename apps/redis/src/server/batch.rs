@@ -33,7 +33,11 @@ impl Batch {
     /// Creates a batch for a time in microseconds since 1970.
     pub(crate) fn new(micros: u64, seed: u64, is_write: bool) -> Self {
         let mut bytes = Vec::with_capacity(4096);
-        _ = write!(bytes, "hc.enter {micros} {seed} {}\r\n", u8::from(is_write));
+        _ = write!(
+            bytes,
+            "*4\r\n$8\r\nhc.enter\r\n$20\r\n{micros:020}\r\n$20\r\n{seed:020}\r\n$1\r\n{}\r\n",
+            u8::from(is_write)
+        );
         Self { bytes, is_write, micros, len: 1, cut: usize::MAX, db: Some(0), resp3: false }
     }
 

@@ -8,6 +8,7 @@
 //! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are equal on
 //! all replicas, so they all undo it.
 
+mod assignments;
 mod batch;
 mod dump;
 mod process;
@@ -16,12 +17,17 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use assignments::Assignments;
 pub(crate) use batch::{Batch, Replies};
 pub(crate) use dump::Dump;
 use process::{Installation, Process};
 
+use crate::resp::Command;
+
 /// Bytes of writes after which the next checkpoint is due, unless the last one is larger.
 const JOURNAL_LEN: u64 = 64 << 20;
+
+const ENDED: &str = "the Redis server has ended; starting a new one from the checkpoint";
 
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -31,7 +37,9 @@ pub(crate) struct Server {
     checkpoint: Option<Checkpoint>,
     /// The checkpoint that is being written, and the number of journal entries that it contains.
     next: Option<(Checkpoint, usize)>,
-    journal: Vec<Batch>,
+    journal: Vec<Vec<u8>>,
+    /// Writes behind the journal. There are none while a batch is in flight.
+    assignments: Assignments,
     /// Bytes of writes since the last attempt at a checkpoint.
     written: u64,
     in_flight: VecDeque<Batch>,
@@ -52,13 +60,52 @@ impl Server {
     pub(crate) fn start(seed: u128) -> io::Result<Self> {
         let installation = Installation::new(seed)?;
         let process = Some(Process::start(&installation, None)?);
-        let (journal, in_flight) = Default::default();
-        Ok(Self { process, checkpoint: None, next: None, journal, written: 0, in_flight, sent: 0, installation })
+        let (journal, assignments, in_flight) = Default::default();
+        Ok(Self {
+            process,
+            checkpoint: None,
+            next: None,
+            journal,
+            assignments,
+            written: 0,
+            in_flight,
+            sent: 0,
+            installation,
+        })
     }
 
     /// Queues a batch. The next [`receive`](Self::receive) sends all queued ones together.
     pub(crate) fn send(&mut self, batch: Batch) {
+        self.flush_assignments();
         self.in_flight.push_back(batch.finish());
+    }
+
+    /// Whether no batch is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
+    /// Queues a [blind write](Command::is_blind) for an idle server, which executes it before the next batch.
+    pub(crate) fn assign(&mut self, db: u8, command: &Command) {
+        if !self.assignments.has_room(db) {
+            self.flush_assignments();
+        }
+        self.assignments.push(db, command.len() - 1, command.behind_name());
+    }
+
+    fn flush_assignments(&mut self) {
+        let Some(commands) = self.assignments.take() else { return };
+        if let Some(Err(error)) = self.process.as_mut().map(|process| process.send([&commands])) {
+            tracing::warn!(%error, "{ENDED}");
+            self.process = None;
+        }
+        self.record(commands);
+    }
+
+    fn record(&mut self, mut commands: Vec<u8>) {
+        self.written += commands.len() as u64;
+        commands.shrink_to_fit();
+        self.journal.push(commands);
     }
 
     /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A write
@@ -69,7 +116,7 @@ impl Server {
     pub(crate) fn receive(&mut self, room: usize) -> io::Result<Replies> {
         let replies = loop {
             let replies = self.exchange(self.in_flight.len(), room).or_else(|error| {
-                tracing::warn!(%error, "the Redis server has ended; starting a new one from the checkpoint");
+                tracing::warn!(%error, "{ENDED}");
                 // A later batch may have been the cause, so this one runs alone.
                 self.exchange(1, room)
             });
@@ -80,10 +127,8 @@ impl Server {
             (self.process, self.sent) = (None, 0);
         };
         self.sent = self.sent.saturating_sub(1);
-        if let Some(mut batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
-            self.written += batch.bytes.len() as u64;
-            batch.bytes.shrink_to_fit();
-            self.journal.push(batch);
+        if let Some(batch) = self.in_flight.pop_front().filter(|batch| batch.is_write && replies.is_ok()) {
+            self.record(batch.bytes);
         }
         replies
     }
@@ -92,7 +137,7 @@ impl Server {
     fn exchange(&mut self, count: usize, room: usize) -> io::Result<Replies> {
         let sent = std::mem::take(&mut self.sent);
         let mut process = self.process.take().map_or_else(|| self.recover(), Ok)?;
-        process.send(self.in_flight.range(sent..count))?;
+        process.send(self.in_flight.range(sent..count).map(|batch| &batch.bytes))?;
         let replies = process.receive(&self.in_flight[0], room)?;
         (self.process, self.sent) = (Some(process), count);
         Ok(replies)
@@ -100,7 +145,7 @@ impl Server {
 
     fn recover(&self) -> io::Result<Process> {
         let mut process = Process::start(&self.installation, self.checkpoint.as_ref().map(|it| &*it.dump))?;
-        process.replay(self.checkpoint.iter().map(|checkpoint| &checkpoint.setup).chain(&self.journal))?;
+        process.replay(self.checkpoint.iter().map(|checkpoint| &checkpoint.setup.bytes).chain(&self.journal))?;
         Ok(process)
     }
 
@@ -131,7 +176,7 @@ impl Server {
             }
         }
         let last_len = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.dump.len().ok());
-        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN) && self.next.is_none() && self.in_flight.is_empty() {
+        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN) && self.next.is_none() && self.is_idle() {
             self.written = 0;
             let setup = setup().finish();
             let dump = self.save(Batch::new(setup.micros, 0, false)).map_err(warn);
@@ -142,6 +187,7 @@ impl Server {
     /// Replaces the process by one with the data of an RDB file, and drops all batches in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
         (self.process, self.next, self.journal, self.written, self.in_flight, self.sent) = Default::default();
+        self.assignments = Assignments::default();
         let dump = Dump::new(self.installation.new_directory()?);
         dump.fill(rdb)?;
         self.checkpoint = Some(Checkpoint { dump: Arc::new(dump), setup: setup.finish() });

@@ -3,7 +3,7 @@
 use std::env;
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::net::UnixStream;
@@ -168,7 +168,7 @@ impl Process {
         let mut check = Batch::new(1_000_007, 0, false);
         let (time, info) = (check.push(&[b"time"]), check.push(&[b"info", b"server"]));
         let check = check.finish();
-        process.send([&check])?;
+        process.send([&check.bytes])?;
         let replies = process.receive(&check, usize::MAX)?;
         if replies.get(time) != write::array(&[b"1", b"7"]) {
             return Err(unfit("ignores the agreed time"));
@@ -181,24 +181,41 @@ impl Process {
     }
 
     /// Sends batches. The server reads on while its replies wait, so this cannot deadlock.
-    pub(super) fn send<'a>(&mut self, batches: impl IntoIterator<Item = &'a Batch>) -> io::Result<()> {
-        batches.into_iter().try_for_each(|batch| self.writer.write_all(&batch.bytes))?;
+    pub(super) fn send<'a>(&mut self, batches: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<()> {
+        batches.into_iter().try_for_each(|batch| self.writer.write_all(batch))?;
         self.writer.flush()
     }
 
     /// Executes batches without their replies.
-    pub(super) fn replay<'a>(&mut self, batches: impl IntoIterator<Item = &'a Batch>) -> io::Result<()> {
+    pub(super) fn replay<'a>(&mut self, batches: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<()> {
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
         self.send(batches)?;
         self.writer.get_mut().write_all(b"CLIENT REPLY ON\r\n")?;
         read::reply(&mut self.reader, &mut Vec::new(), SHORT).map(drop)
     }
 
+    /// Waits for input. A thread that waits in `read` would also be woken when the server takes the commands.
+    fn await_replies(&self) -> io::Result<()> {
+        let mut socket = libc::pollfd { fd: self.reader.get_ref().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        let millis = SILENCE_MAX.as_millis() as libc::c_int;
+        // SAFETY: the call accesses only this structure.
+        if self.reader.buffer().is_empty() && unsafe { libc::poll(&raw mut socket, 1, millis) } == 0 {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(())
+    }
+
     pub(super) fn receive(&mut self, batch: &Batch, mut room: usize) -> io::Result<Replies> {
         let mut bytes = Vec::with_capacity((self.last_len + self.last_len / 2).min(1 << 20));
         let (mut starts, mut dropped) = (Vec::with_capacity(batch.len), Vec::new());
+        self.await_replies()?;
         for at in 0..batch.len - 1 {
             starts.push(bytes.len());
+            if self.reader.buffer().starts_with(write::OK) {
+                self.reader.consume(write::OK.len());
+                bytes.extend_from_slice(write::OK);
+                continue;
+            }
             if !read::reply(&mut self.reader, &mut bytes, room.max(SHORT))? {
                 bytes.extend(write::error(write::TOO_LONG));
                 dropped.push(at);

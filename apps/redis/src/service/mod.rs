@@ -4,6 +4,9 @@
 //! requests are one batch each, and many are in flight. Other requests take several round trips: they
 //! block, wake a client, check watched keys or change settings. Only those change the state that
 //! decides whether a request is plain. So all replicas decide alike, however far they look ahead.
+//!
+//! A plain request is *blind* if it only has `SET` without options and `MSET`. Its replies are known, so
+//! the service answers at once. The server gets the values later, but before any other command.
 
 mod changes;
 mod expiries;
@@ -36,6 +39,10 @@ use turn::Turn;
 /// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
 const FORMAT: [u8; 8] = *b"redis/1\n";
 
+/// A blind request whose seed lacks these bits waits for the server all the same, and gets a digest. That
+/// finds a server that has ended or differs.
+const BLIND_SAMPLE_MASK: u64 = 255;
+
 const MALFORMED: &str = "not executed: this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
@@ -43,8 +50,15 @@ const STARTED: &str = "`Redis::start` comes before any other call";
 #[derive(Debug, Default)]
 pub struct Redis {
     server: Option<RefCell<Server>>,
-    in_flight: RefCell<VecDeque<Plan>>,
+    in_flight: RefCell<VecDeque<Begun>>,
     state: State,
+}
+
+/// A plain request whose commands the server has got.
+#[derive(Debug)]
+enum Begun {
+    Batch(Plan),
+    Blind(Request),
 }
 
 impl Redis {
@@ -88,8 +102,19 @@ impl StateMachine for Redis {
         let Some(request) = Request::parse(request).filter(|request| self.state.is_plain(request)) else {
             return false;
         };
-        let plan = self.send(context, &request);
-        self.in_flight.get_mut().push_back(plan);
+        let begun = if context.seed() & BLIND_SAMPLE_MASK != 0 && self.state.is_blind(&request) {
+            let mut server = self.server().borrow_mut();
+            if !server.is_idle() {
+                return false;
+            }
+            for part in &request.parts {
+                part.job.commands().iter().for_each(|command| server.assign(part.mode.db, command));
+            }
+            Begun::Blind(request)
+        } else {
+            Begun::Batch(self.send(context, &request))
+        };
+        self.in_flight.get_mut().push_back(begun);
         true
     }
 
@@ -105,22 +130,25 @@ impl StateMachine for Redis {
         if self.in_flight.get_mut().is_empty() {
             self.begin(context, Class::Write, request);
         }
-        let plan = self.in_flight.get_mut().pop_front();
+        let begun = self.in_flight.get_mut().pop_front();
         let mut turn = self.turn(context);
         turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
-        if let Some(plan) = plan {
-            turn.complete(&plan);
-        } else if let Some(request) = Request::parse(request) {
-            turn.execute(&request.parts);
-        } else {
-            return reply.fail(MALFORMED);
+        match begun {
+            Some(Begun::Batch(plan)) => turn.complete(&plan),
+            Some(Begun::Blind(request)) => turn.acknowledge(&request.parts),
+            None => match Request::parse(request) {
+                Some(request) => turn.execute(&request.parts),
+                None => return reply.fail(MALFORMED),
+            },
         }
         reply.write(&turn.finish());
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let begun = self.in_flight.borrow_mut().pop_front();
-        let Some(plan) = begun.or_else(|| Some(self.send(context, &Request::parse(request)?))) else {
+        let Some(Begun::Batch(plan)) =
+            begun.or_else(|| Some(Begun::Batch(self.send(context, &Request::parse(request)?))))
+        else {
             return reply.fail(MALFORMED);
         };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);

@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// Parameters that only choose encodings, notifications or diagnostics. All others could make a
-/// replica evict keys, write files or open connections.
+/// Parameters that only choose encodings, notifications or diagnostics, or that tune a feature which is off.
+/// Others could make a replica evict keys, write files or open connections.
 const CHANGEABLE: &str = "
-    hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes latency-monitor-threshold
-    list-compress-depth list-max-listpack-size notify-keyspace-events set-max-intset-entries
-    set-max-listpack-entries set-max-listpack-value slowlog-log-slower-than slowlog-max-len stream-node-max-bytes
-    stream-node-max-entries zset-max-listpack-entries zset-max-listpack-value";
+    aof-use-rdb-preamble appendfsync hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes
+    latency-monitor-threshold list-compress-depth list-max-listpack-size maxmemory-policy notify-keyspace-events
+    set-max-intset-entries set-max-listpack-entries set-max-listpack-value slowlog-log-slower-than slowlog-max-len
+    stream-node-max-bytes stream-node-max-entries zset-max-listpack-entries zset-max-listpack-value";
 
 /// Values that parameters have anyway. Programs set them to be sure.
 const FIXED: [(&str, &str); 5] = [
     ("appendonly", "no"),
     ("maxmemory", "0"),
-    ("maxmemory-policy", "noeviction"),
     ("min-replicas-to-write", "0"),
+    ("sanitize-dump-payload", "yes"),
     ("save", ""),
 ];
 
@@ -59,6 +59,10 @@ impl Settings {
                 None => batch.push(&[b"config", b"set", name.as_bytes(), value]),
             };
         }
+    }
+
+    pub(super) fn notifies(&self) -> bool {
+        self.0.get("notify-keyspace-events").is_some_and(|classes| !classes.is_empty())
     }
 
     pub(super) fn notifies_expiry(&self) -> bool {

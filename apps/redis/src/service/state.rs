@@ -16,6 +16,9 @@ use crate::resp::{Blob, Command};
 use crate::server::Batch;
 use crate::table::Kind;
 
+/// Minimum number of commands in a blind request. Fewer keep their names in the statistics of the server.
+const BLIND_MIN: usize = 4;
+
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct State {
     /// Time of the last write in microseconds since 1970.
@@ -47,6 +50,16 @@ impl State {
             |parts: &[Part]| !self.may_overflow(parts) && parts.iter().all(|part| self.is_plain_job(&part.job));
         // With notifications, a write may set the timer for the next expiry.
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
+    }
+
+    /// Whether the replies and events of a plain request are known without the server.
+    pub(super) fn is_blind(&self, Request { parts, .. }: &Request) -> bool {
+        let is_blind = |part: &Part| {
+            part.mode.db == parts[0].mode.db
+                && matches!(&part.job, Job::Commands(commands) if commands.iter().all(Command::is_blind))
+        };
+        let count = || parts.iter().map(|part| part.job.commands().len()).sum::<usize>();
+        parts.iter().all(is_blind) && count() >= BLIND_MIN && !self.settings.notifies()
     }
 
     /// Whether the replies may be too long for one entry, even if each has only one value.

@@ -179,6 +179,9 @@ impl Default for ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// Default of [`spin_us`](Self::spin_us).
+    pub const SPIN_US_DEFAULT: u64 = 20;
+
     /// Returns a configuration of `nodes` nodes on this machine. It works with either [`FanOut`].
     ///
     /// # Panics
@@ -199,7 +202,7 @@ impl ClusterConfig {
             data_dir: None,
             threads: Threads::default(),
             workers: None,
-            spin_us: 20,
+            spin_us: Self::SPIN_US_DEFAULT,
             realtime: false,
             replier_choice: ReplierChoice::default(),
             early_commit: true,

@@ -86,6 +86,54 @@ fn operate(client: &mut Client, key: String, rng: &mut SmallRng) -> (Op, Ret) {
     (Op::incr(key, 1), Ret::Number(sum.parse().expect(&sum)))
 }
 
+#[test]
+fn blind_writes_take_effect_like_any_others() {
+    let scratch = Scratch::new();
+    let options = ["--data", &scratch.path("data"), "--durability", "os"];
+    let Some(mut cluster) = Cluster::start(&options) else { return };
+    let [mut client, mut other] = [(); 2].map(|()| cluster.connect());
+    let assign = |value: usize| format!("SET a old\nMSET b 1 c {value}\nSET b {value}\nSET a {value}");
+    other.expect("SELECT 3", "OK");
+    for round in 0..8 {
+        client.expect("DEL a\nRPUSH a 1\nEXPIRE a 9000\nWATCH c", "OK");
+        if round == 3 {
+            cluster.up.ids().into_iter().for_each(|id| kill_server(cluster.up.pid(id)));
+        }
+        other.expect(&assign(round + 10), "OK");
+        client.expect(&assign(round), "OK");
+        client.expect("MULTI\nDEL a\nEXEC", "nil");
+        client.expect("MULTI\nMGET a b c\nTTL a\nEXEC", &format!("[[{round} {round} {round}] -1]"));
+        other.expect("GET a", &(round + 10).to_string());
+    }
+    assert!(client.call("INFO commandstats").contains("cmdstat_client|reply"), "some writes were blind");
+    client.expect(&(assign(1) + "\nMSET a 1 b"), "ERR wrong number");
+    client.expect(&(assign(1) + "\nSET a 2 NX"), "nil");
+
+    // The front end finds all these commands at once, so they share system calls and an entry.
+    let mut crowd: Vec<_> = (0..70).map(|_| cluster.connect()).collect();
+    let front_end = cluster.up.ready["front_end"]["pid"].as_u64().unwrap() as u32;
+    let mut call_all = |command: fn(usize) -> String| {
+        signal(front_end, libc::SIGSTOP);
+        crowd.iter_mut().enumerate().for_each(|(at, client)| client.send(&command(at)));
+        signal(front_end, libc::SIGCONT);
+        crowd.iter_mut().map(Client::read).collect::<Vec<_>>()
+    };
+    client.expect(&format!("SET long {}", "x".repeat(20_000)), "OK");
+    assert_eq!(call_all(|at| format!("SET k{at} v{}", "x".repeat(4 * at * at))), ["OK"; 70]);
+    client.expect(&assign(99), "OK");
+    cluster.up.cluster(&["snapshot"]).good();
+    cluster.up.kill(1);
+    let restarted = cluster.restart(1);
+    client.expect("INCR round", "1");
+    until("the node has caught up", || ask_server(restarted, "GET round") == "1");
+    assert_eq!(ask_server(restarted, "GET a"), "99");
+    assert!(call_all(|at| format!("GET k{at}")).iter().map(String::len).eq((0..70).map(|at| 1 + 4 * at * at)));
+
+    other.expect("CONFIG SET notify-keyspace-events K$\nSUBSCRIBE __keyspace@0__:c", "[subscribe");
+    client.expect(&assign(1), "OK");
+    assert_eq!(other.read(), "[message __keyspace@0__:c set]");
+}
+
 /// Leaves tables that are too large, so that they get another layout when they are loaded.
 const FILL: &str = "for n = 1, 3000 do \
     redis.call('sadd', 'big', 'm' .. n) redis.call('sadd', 'set', n) \

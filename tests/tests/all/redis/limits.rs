@@ -22,6 +22,15 @@ fn bad_input_gets_the_answers_of_redis() {
     let mut client = cluster.connect();
     client.expect("REPLICAOF a 1", "ERR 'replicaof' is not supported: ");
     client.expect("CONFIG SET maxmemory 1", "ERR 'config|set' is not supported for 'maxmemory'");
+    client.expect("CONFIG SET appendonly yes", "IGNORED");
+    client.expect("CONFIG GET appendonly", "[appendonly no]");
+    client.expect("DEBUG SET-DISABLE-DENY-SCRIPTS 1", "OK");
+    for denied in ["CONFIG SET maxmemory 1", "SHUTDOWN", "SUBSCRIBE a", "SCRIPT FLUSH", "DEBUG RELOAD", "MULTI"] {
+        let reply = client.call(&format!(r#"EVAL "return redis.call(unpack(ARGV))" 0 {denied}"#));
+        assert!(reply.contains("not allowed from script"), "{denied}: {reply}");
+    }
+    client.expect("DEBUG SLEEP 0", "OK");
+    client.expect("DEBUG SLEEP 1", "ERR 'debug|sleep' is not supported");
     client.expect("hc.enter 1 1 1", "ERR unknown command");
     client.expect(r#"EVAL "return redis.call('info')" 0"#, "ERR 'info' command is not allowed");
     client.expect("MULTI\nSET a 1\nINFO\nEXEC", "[OK ERR 'info' command is not allowed");
@@ -42,6 +51,7 @@ fn limits_refuse_a_write_before_it_is_executed() {
 
     let mut limited = connect(&cluster.front_end(&["--max-memory", "15000000"]));
     limited.expect("SET a 1", "OOM");
+    limited.expect("CONFIG SET maxmemory-policy allkeys-lru", "ERR 'config|set' is not supported");
     limited.expect("DEL long a", "1");
     until("there is room again", || limited.call("SET a 1") == "OK");
 

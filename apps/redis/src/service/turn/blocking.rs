@@ -18,7 +18,7 @@ impl Turn<'_> {
     /// Executes a blocking command. Returns its reply, unless it waits.
     pub(super) fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
         let reply = self.attempt(mode, command);
-        let waiter = read::is_null(&reply).then(|| Waiter::new(owner, mode, command.clone())).flatten();
+        let waiter = read::is_null(&reply).then(|| Waiter::new(owner, mode, command.detached())).flatten();
         let Some((mut waiter, timeout)) = waiter else { return Some(reply) };
         if command.name == "xread" {
             waiter.command = self.with_last_ids(&waiter);

@@ -21,6 +21,8 @@ use crate::telemetry::Recorder;
 
 /// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
 const FLUSH_AFTER: Duration = Duration::from_micros(50);
+/// The same for the applied index alone, if the service has a pipeline. Each flush wakes the network thread.
+const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
@@ -174,6 +176,11 @@ impl<S: StateMachine> ApplyThread<S> {
                         while self.advance_workers()? {}
                         continue;
                     }
+                    // The channel would spin and yield first, on a core that the service's own process needs.
+                    if S::IN_FLIGHT_MAX > 0 {
+                        std::thread::park();
+                        continue;
+                    }
                     match items.recv() {
                         Ok(item) => item,
                         Err(_) => return Ok(()),
@@ -274,7 +281,8 @@ impl<S: StateMachine> ApplyThread<S> {
         }
         let now = self.clock.now();
         self.recorder.executed(now, timeline);
-        if now >= self.last_flush + FLUSH_AFTER {
+        let is_lazy = S::IN_FLIGHT_MAX > 0 && self.batch.is_empty();
+        if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { FLUSH_AFTER } {
             self.flush()?;
         }
         Ok(true)

@@ -12,10 +12,10 @@ use hovercraft_core::id::NodeId;
 use r2p2::Instant;
 
 /// Time after a handover at which the next one is due.
-const INTERVAL: Duration = Duration::from_millis(10);
+const INTERVAL: Duration = Duration::from_millis(25);
 /// Number of entries, and bytes of writes, that end the wait.
-const ENTRIES_MAX: usize = 16;
-const BYTES_MAX: usize = 16 << 10;
+const ENTRIES_MAX: usize = 32;
+const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Deferral {

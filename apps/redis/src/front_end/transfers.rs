@@ -1,0 +1,124 @@
+//! Reads and writes many sockets with one system call. Entering the kernel costs a third of a short read.
+//!
+//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, containers permit it. This is
+//! only a shortcut: a connection that is served later repeats whatever has failed or was left out.
+
+use std::io::{Error, ErrorKind};
+use std::os::fd::AsRawFd as _;
+
+use bytes::Buf as _;
+
+use super::connections::Connections;
+use super::stream::KEPT_MAX;
+
+/// Bounds on the number of sockets in one call. Fewer are not worth the second call for the results.
+const SOCKETS_MIN: usize = 6;
+pub(super) const SOCKETS_MAX: usize = 64;
+/// Bytes of one read. With a power of two, all would compete for the same cache lines.
+const SLOT_LEN: usize = (16 << 10) + 64;
+
+const READ: u16 = 0;
+const WRITE: u16 = 1;
+
+/// The kernel's `iocb`.
+#[repr(C)]
+#[derive(Debug, Default)]
+struct Operation {
+    slot: u64,
+    key_and_flags: u64,
+    code: u16,
+    priority: i16,
+    socket: i32,
+    buffer: u64,
+    len: u64,
+    unused: [u64; 3],
+}
+
+/// The kernel's `io_event`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+struct Completion {
+    slot: u64,
+    operation: u64,
+    result: i64,
+    unused: i64,
+}
+
+#[derive(Debug)]
+pub(super) struct Transfers {
+    context: libc::c_ulong,
+    slots: Vec<u8>,
+    /// The connection and the operation for each slot in use.
+    operations: Vec<(u64, Operation)>,
+}
+
+impl Transfers {
+    /// Returns `None` if the system does not offer the calls.
+    pub(super) fn new() -> Option<Self> {
+        let mut context: libc::c_ulong = 0;
+        // SAFETY: the call writes only this number.
+        let is_offered = unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
+        is_offered.then(|| Self { context, slots: vec![0; SOCKETS_MAX * SLOT_LEN], operations: Vec::new() })
+    }
+
+    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct connections, or reads their next commands.
+    pub(super) fn run(&mut self, ids: impl Iterator<Item = u64>, connections: &mut Connections) {
+        self.operations.clear();
+        for id in ids.take(SOCKETS_MAX) {
+            let Some(connection) = connections.get_mut(id) else { continue };
+            let (stream, slot) = (&connection.stream, self.operations.len());
+            let (code, len) = match stream.output.len() {
+                0 if stream.is_readable && connection.queue.is_empty() && stream.input.is_empty() => (READ, SLOT_LEN),
+                len @ 1..=KEPT_MAX => (WRITE, len),
+                _ => continue,
+            };
+            let buffer = match code {
+                READ => self.slots.as_mut_ptr().wrapping_add(slot * SLOT_LEN) as u64,
+                _ => stream.output.as_ptr() as u64,
+            };
+            let (slot, socket, len) = (slot as u64, stream.socket.as_raw_fd(), len as u64);
+            self.operations.push((id, Operation { slot, code, socket, buffer, len, ..Operation::default() }));
+        }
+        if self.operations.len() < SOCKETS_MIN {
+            return;
+        }
+        // SAFETY: each buffer is a slot of its own, or output that has not changed since.
+        for Completion { slot, result, .. } in unsafe { self.submit() } {
+            let (id, operation) = &self.operations[slot as usize];
+            let (Ok(len @ 1..), Some(connection)) = (usize::try_from(result), connections.get_mut(*id)) else {
+                continue;
+            };
+            match operation.code {
+                READ => connection.stream.receive(&self.slots[slot as usize * SLOT_LEN..][..SLOT_LEN], len),
+                _ => connection.stream.output.advance(len),
+            }
+        }
+    }
+
+    /// Executes the operations, as far as the kernel accepts them.
+    ///
+    /// # Safety
+    /// Their buffers are valid during this call.
+    unsafe fn submit(&mut self) -> Vec<Completion> {
+        let pointers: Vec<_> = self.operations.iter_mut().map(|(_, operation)| &raw mut *operation).collect();
+        // SAFETY: the loop below waits until the kernel has finished with the operations.
+        let accepted = unsafe { libc::syscall(libc::SYS_io_submit, self.context, pointers.len(), pointers.as_ptr()) };
+        let (mut completions, mut done) = (vec![Completion::default(); accepted.max(0) as usize], 0);
+        while let rest @ [_, ..] = &mut completions[done..] {
+            let (len, no_timeout) = (rest.len(), std::ptr::null::<libc::timespec>());
+            // SAFETY: the call writes at most `len` completions.
+            let count =
+                unsafe { libc::syscall(libc::SYS_io_getevents, self.context, len, len, rest.as_mut_ptr(), no_timeout) };
+            assert!(count >= 0 || Error::last_os_error().kind() == ErrorKind::Interrupted, "the context is valid");
+            done += count.max(0) as usize;
+        }
+        completions
+    }
+}
+
+impl Drop for Transfers {
+    fn drop(&mut self) {
+        // SAFETY: the context has no operations, and is not used again.
+        unsafe { libc::syscall(libc::SYS_io_destroy, self.context) };
+    }
+}

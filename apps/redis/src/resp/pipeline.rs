@@ -1,0 +1,37 @@
+//! [`Pipeline`]: successive commands of a connection.
+
+use std::ops::Deref;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::command::Command;
+
+/// Commands in order. Most clients send one at a time, which needs no allocation.
+#[derive(Debug)]
+pub(crate) enum Pipeline {
+    One(Command),
+    Many(Vec<Command>),
+}
+
+impl Deref for Pipeline {
+    type Target = [Command];
+
+    fn deref(&self) -> &[Command] {
+        match self {
+            Self::One(command) => std::slice::from_ref(command),
+            Self::Many(commands) => commands,
+        }
+    }
+}
+
+impl Serialize for Pipeline {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self[..].serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Pipeline {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Vec::deserialize(from).map(Self::Many)
+    }
+}
