@@ -130,6 +130,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
         Some(26) => "locate",
         Some(27) => "located",
         Some(30 | 31) => "probe",
+        Some(32) => "fast_append",
         _ => "fragment",
     }
 }

@@ -10,6 +10,7 @@
 
 mod append;
 mod bodies;
+mod kind;
 mod located;
 mod reader;
 mod snapshot;
@@ -20,7 +21,6 @@ use r2p2::Instant;
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Body, Fetch, FetchItem, Hint, ITEMS_MAX};
 pub use located::Located;
-use network_roles::message::kind;
 pub use network_roles::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
@@ -36,6 +36,8 @@ use crate::membership::Membership;
 pub enum Message {
     /// Entries for the log.
     Append(Append),
+    /// An early copy of an entry for its replier, which needs no acknowledgement.
+    FastAppend(Append),
     /// Answer to an Append or a Heartbeat.
     AppendAck(AppendAck),
     /// Sign of life from the leader.
@@ -223,6 +225,7 @@ impl Message {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Append(_) => "append",
+            Self::FastAppend(_) => "fast_append",
             Self::AppendAck(_) => "append_ack",
             Self::Heartbeat(_) => "heartbeat",
             Self::CommitNotice(_) => "commit_notice",
@@ -259,7 +262,7 @@ impl Message {
     pub fn emit(&self, envelope: &Envelope) -> Vec<u8> {
         let mut to = envelope.emit(self.kind());
         match self {
-            Self::Append(append) => append.emit(&mut to),
+            Self::Append(append) | Self::FastAppend(append) => append.emit(&mut to),
             Self::AppendAck(ack) => ack.emit(&mut to),
             Self::Heartbeat(heartbeat) => {
                 to.u8(heartbeat.is_copy.into());
@@ -344,31 +347,32 @@ impl Message {
         if envelope.term == 0
             && !matches!(
                 kind,
-                KIND_FETCH
-                    | KIND_BODIES
-                    | KIND_HINT
-                    | KIND_REFUSED
-                    | KIND_MEMBERS_QUERY
-                    | KIND_MEMBERS
-                    | KIND_LOCATE
-                    | KIND_LOCATED
-                    | KIND_PROBE
-                    | KIND_PROBED
+                kind::FETCH
+                    | kind::BODIES
+                    | kind::HINT
+                    | kind::REFUSED
+                    | kind::MEMBERS_QUERY
+                    | kind::MEMBERS
+                    | kind::LOCATE
+                    | kind::LOCATED
+                    | kind::PROBE
+                    | kind::PROBED
             )
         {
             return Err(MessageError::BadValue("term"));
         }
         let message = match kind {
             kind::APPEND => Self::Append(Append::parse(&mut from)?),
+            kind::FAST_APPEND => Self::FastAppend(Append::parse(&mut from)?),
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
-            KIND_HEARTBEAT => Self::Heartbeat(Heartbeat {
+            kind::HEARTBEAT => Self::Heartbeat(Heartbeat {
                 is_copy: from.bool()?,
                 last: from.number()?,
                 commit: from.number()?,
                 time: Instant::from_nanos(from.number()?),
             }),
-            KIND_COMMIT_NOTICE => Self::CommitNotice(CommitNotice { commit: from.number()? }),
-            KIND_VOTE => Self::Vote(Vote {
+            kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice { commit: from.number()? }),
+            kind::VOTE => Self::Vote(Vote {
                 pre: from.bool()?,
                 transfer: from.bool()?,
                 last: from.number()?,
@@ -376,17 +380,17 @@ impl Message {
                 commit: from.number()?,
                 commit_term: from.number()?,
             }),
-            KIND_VOTE_REPLY => Self::VoteReply(VoteReply {
+            kind::VOTE_REPLY => Self::VoteReply(VoteReply {
                 pre: from.bool()?,
                 reject: from.bool()?,
                 commit: from.number()?,
                 commit_term: from.number()?,
             }),
-            KIND_TIMEOUT_NOW => Self::TimeoutNow,
-            KIND_FETCH => Self::Fetch(Fetch::parse(&mut from)?),
-            KIND_BODIES => Self::Bodies(Bodies::parse(&mut from)?),
-            KIND_HINT => Self::Hint(Hint::parse(&mut from)?),
-            KIND_REFUSED => {
+            kind::TIMEOUT_NOW => Self::TimeoutNow,
+            kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),
+            kind::BODIES => Self::Bodies(Bodies::parse(&mut from)?),
+            kind::HINT => Self::Hint(Hint::parse(&mut from)?),
+            kind::REFUSED => {
                 let reason = match from.u8()? {
                     1 => Refusal::OtherProcess,
                     2 => Refusal::OtherIncarnation,
@@ -396,32 +400,32 @@ impl Message {
                 };
                 Self::Refused(Refused { reason, boot_id: from.u64()?, process: from.u32()?, stored: from.u64()? })
             }
-            KIND_MEMBERS_QUERY => Self::MembersQuery(MembersQuery { loaded: from.u64()? }),
-            KIND_MEMBERS => {
+            kind::MEMBERS_QUERY => Self::MembersQuery(MembersQuery { loaded: from.u64()? }),
+            kind::MEMBERS => {
                 let len = from.u32()? as usize;
                 let bytes = from.bytes(len)?;
                 Self::Members(Membership::parse(&bytes).ok_or(MessageError::BadValue("membership"))?)
             }
-            KIND_LOCATE => Self::Locate(from.u64()?),
-            KIND_LOCATED => Self::Located(Located::parse(&mut from)?),
-            KIND_PROBE => Self::Probe(from.padding()?),
-            KIND_PROBED => Self::Probed(from.u16()?),
-            KIND_READ_INDEX => Self::ReadIndex(ReadIndex { process: from.u64()?, number: from.number()? }),
-            KIND_READ_PLACE => Self::ReadPlace(ReadPlace {
+            kind::LOCATE => Self::Locate(from.u64()?),
+            kind::LOCATED => Self::Located(Located::parse(&mut from)?),
+            kind::PROBE => Self::Probe(from.padding()?),
+            kind::PROBED => Self::Probed(from.u16()?),
+            kind::READ_INDEX => Self::ReadIndex(ReadIndex { process: from.u64()?, number: from.number()? }),
+            kind::READ_PLACE => Self::ReadPlace(ReadPlace {
                 process: from.u64()?,
                 number: from.number()?,
                 index: from.number()?,
                 term: from.number()?,
             }),
-            KIND_BEHIND => Self::Behind(Behind { min: from.number()? }),
-            KIND_STATE_HASH => {
+            kind::BEHIND => Self::Behind(Behind { min: from.number()? }),
+            kind::STATE_HASH => {
                 Self::StateHash(StateHash { index: from.number()?, hash: from.u64()?, program: from.u32()? })
             }
-            KIND_SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
-            KIND_SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(&mut from)?),
-            KIND_SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
-            KIND_RECEIVING => Self::Receiving(Receiving { index: from.number()? }),
-            KIND_INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
+            kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
+            kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(&mut from)?),
+            kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
+            kind::RECEIVING => Self::Receiving(Receiving { index: from.number()? }),
+            kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),
             kind::ARM => Self::Arm(Arm::parse(&mut from)?),
             kind::ARMED => Self::Armed(Armed::parse(&mut from)?),
             kind::AGG_COMMIT => Self::AggCommit(AggCommit::parse(&mut from)?),
@@ -434,62 +438,38 @@ impl Message {
     fn kind(&self) -> u8 {
         match self {
             Self::Append(_) => kind::APPEND,
+            Self::FastAppend(_) => kind::FAST_APPEND,
             Self::AppendAck(_) => kind::APPEND_ACK,
-            Self::Heartbeat(_) => KIND_HEARTBEAT,
-            Self::CommitNotice(_) => KIND_COMMIT_NOTICE,
-            Self::Vote(_) => KIND_VOTE,
-            Self::VoteReply(_) => KIND_VOTE_REPLY,
-            Self::TimeoutNow => KIND_TIMEOUT_NOW,
-            Self::Fetch(_) => KIND_FETCH,
-            Self::Bodies(_) => KIND_BODIES,
-            Self::Hint(_) => KIND_HINT,
-            Self::Refused(_) => KIND_REFUSED,
-            Self::MembersQuery(_) => KIND_MEMBERS_QUERY,
-            Self::Members(_) => KIND_MEMBERS,
-            Self::Locate(_) => KIND_LOCATE,
-            Self::Located(_) => KIND_LOCATED,
-            Self::Probe(_) => KIND_PROBE,
-            Self::Probed(_) => KIND_PROBED,
-            Self::ReadIndex(_) => KIND_READ_INDEX,
-            Self::ReadPlace(_) => KIND_READ_PLACE,
-            Self::Behind(_) => KIND_BEHIND,
-            Self::StateHash(_) => KIND_STATE_HASH,
-            Self::SnapshotFetch(_) => KIND_SNAPSHOT_FETCH,
-            Self::SnapshotChunk(_) => KIND_SNAPSHOT_CHUNK,
-            Self::SnapshotMissing(_) => KIND_SNAPSHOT_MISSING,
-            Self::Receiving(_) => KIND_RECEIVING,
-            Self::Installed(_) => KIND_INSTALLED,
+            Self::Heartbeat(_) => kind::HEARTBEAT,
+            Self::CommitNotice(_) => kind::COMMIT_NOTICE,
+            Self::Vote(_) => kind::VOTE,
+            Self::VoteReply(_) => kind::VOTE_REPLY,
+            Self::TimeoutNow => kind::TIMEOUT_NOW,
+            Self::Fetch(_) => kind::FETCH,
+            Self::Bodies(_) => kind::BODIES,
+            Self::Hint(_) => kind::HINT,
+            Self::Refused(_) => kind::REFUSED,
+            Self::MembersQuery(_) => kind::MEMBERS_QUERY,
+            Self::Members(_) => kind::MEMBERS,
+            Self::Locate(_) => kind::LOCATE,
+            Self::Located(_) => kind::LOCATED,
+            Self::Probe(_) => kind::PROBE,
+            Self::Probed(_) => kind::PROBED,
+            Self::ReadIndex(_) => kind::READ_INDEX,
+            Self::ReadPlace(_) => kind::READ_PLACE,
+            Self::Behind(_) => kind::BEHIND,
+            Self::StateHash(_) => kind::STATE_HASH,
+            Self::SnapshotFetch(_) => kind::SNAPSHOT_FETCH,
+            Self::SnapshotChunk(_) => kind::SNAPSHOT_CHUNK,
+            Self::SnapshotMissing(_) => kind::SNAPSHOT_MISSING,
+            Self::Receiving(_) => kind::RECEIVING,
+            Self::Installed(_) => kind::INSTALLED,
             Self::Arm(_) => kind::ARM,
             Self::Armed(_) => kind::ARMED,
             Self::AggCommit(_) => kind::AGG_COMMIT,
         }
     }
 }
-
-const KIND_HEARTBEAT: u8 = 3;
-const KIND_COMMIT_NOTICE: u8 = 4;
-const KIND_VOTE: u8 = 5;
-const KIND_VOTE_REPLY: u8 = 6;
-const KIND_TIMEOUT_NOW: u8 = 7;
-const KIND_FETCH: u8 = 8;
-const KIND_BODIES: u8 = 9;
-const KIND_HINT: u8 = 10;
-const KIND_REFUSED: u8 = 11;
-const KIND_MEMBERS_QUERY: u8 = 12;
-const KIND_MEMBERS: u8 = 13;
-const KIND_BEHIND: u8 = 14;
-const KIND_SNAPSHOT_FETCH: u8 = 15;
-const KIND_SNAPSHOT_CHUNK: u8 = 16;
-const KIND_SNAPSHOT_MISSING: u8 = 17;
-const KIND_RECEIVING: u8 = 18;
-const KIND_INSTALLED: u8 = 19;
-const KIND_READ_INDEX: u8 = 23;
-const KIND_READ_PLACE: u8 = 24;
-const KIND_STATE_HASH: u8 = 25;
-const KIND_LOCATE: u8 = 26;
-const KIND_LOCATED: u8 = 27;
-const KIND_PROBE: u8 = 30;
-const KIND_PROBED: u8 = 31;
 
 #[cfg(test)]
 mod tests;

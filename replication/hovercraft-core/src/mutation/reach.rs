@@ -67,6 +67,11 @@ impl Mutation {
                 | Self::CopyIgnored
                 | Self::ReplaysAnswered
                 | Self::NoticesOmitted
+                | Self::FastAppendAcknowledged
+                | Self::FastPathToAnyFollower
+                | Self::FastPathNeverEnds
+                | Self::FastPathDelaysOthers
+                | Self::FastPathNeverPaused
                 | Self::DeadLeaderBelieved
                 | Self::LeaderRemovesItself
                 | Self::SilenceTolerated

@@ -141,7 +141,7 @@ impl Following {
         *self = Self { owed, behind: self.behind, ..Self::new(self.report_after) };
     }
 
-    /// Forgets all reports that are due, because a leader does not report to itself.
+    /// Forgets all reports that are due.
     pub(super) fn forget_reports(&mut self) {
         self.ack_due = false;
         (self.heartbeat_ack_due, self.heard_group) = (false, false);

@@ -56,6 +56,14 @@ impl Node {
         }
     }
 
+    /// Sends an entry to its replier, ahead of the shared Append (§5.13).
+    pub(super) fn send_fast_append(&mut self, replier: NodeId, index: LogIndex) {
+        for append in self.appends(index, index, 1, None) {
+            self.counters.appends_fast += 1;
+            self.send(replier, self.consensus.term(), &Message::FastAppend(append));
+        }
+    }
+
     /// Sends an Append without entries, which tells a follower that its log matches up to
     /// `matched`.
     pub(super) fn send_empty_append(&mut self, node: NodeId, matched: LogIndex) {

@@ -7,6 +7,7 @@
 
 mod acknowledgements;
 mod appends;
+mod fast_path;
 mod follower;
 mod ordering;
 mod reach;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
+use self::fast_path::FastPath;
 use self::follower::Follower;
 use self::ordering::ByteWindow;
 use self::transfer::Health;
@@ -47,6 +49,7 @@ pub(super) struct Leading {
     followers: Vec<Follower>,
     /// First index that has not been sent to the followers in step.
     next: LogIndex,
+    fast_path: FastPath,
     /// Highest commit index that the followers in step were told.
     commit_told: LogIndex,
     /// Highest persisted index of this node that the followers in step were told.
@@ -141,6 +144,11 @@ impl Leading {
     /// When to call [`Node::repeat_unacknowledged`].
     pub(super) fn next_repeat(&self) -> Option<Instant> {
         self.followers.iter().filter_map(|follower| follower.repeat_at).min()
+    }
+
+    /// When to send the shared Append that the fast path has delayed.
+    pub(super) fn next_shared_append(&self) -> Option<Instant> {
+        self.fast_path.due().filter(|_| !mutated!(FastPathNeverEnds))
     }
 
     /// Log time now. It never follows the wall clock and never goes back (§3.3).
@@ -282,6 +290,7 @@ impl Node {
             by_hint: BTreeSet::new(),
             followers: self.roster.peers().iter().map(probed).collect(),
             next: last + 1,
+            fast_path: FastPath::default(),
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,

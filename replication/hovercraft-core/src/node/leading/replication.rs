@@ -16,16 +16,20 @@ impl Node {
         let fresh = self.config.timing.fresh;
         let in_step_max = self.config.limits.in_step_entries_max;
         self.send_probes();
+        let is_delayed = self.advance_fast_path(now);
         let Some(leading) = &mut self.leading else { return };
         for follower in &mut leading.followers {
             if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
                 follower.fall_out_of_step();
             }
         }
-        let from = std::mem::replace(&mut leading.next, last + 1);
+        let from = leading.next;
+        if !is_delayed {
+            leading.next = last + 1;
+        }
         let in_step: Vec<NodeId> = leading.in_step().collect();
         let mut told = false;
-        if from <= last && !in_step.is_empty() {
+        if from < leading.next && !in_step.is_empty() {
             for follower in leading.followers.iter_mut().filter(|follower| follower.in_step) {
                 follower.was_sent(now, last);
             }
@@ -53,11 +57,8 @@ impl Node {
         if commit <= leading.commit_told || !has_followers_in_step {
             return;
         }
-        // With three voters, a follower that has the entries which the leader has persisted needs
-        // no notice (§5.6).
-        let membership = self.consensus.membership();
-        let all_commit_early = membership.has_three_voters() && membership.members.len() == 3;
-        let is_known = told || self.config.early_commit && all_commit_early && commit <= leading.persisted_told;
+        let is_known = told || commit <= leading.persisted_told && self.all_commit_early();
+        let Some(leading) = &mut self.leading else { return };
         let is_awaited = !is_known
             && (!leading.pending.is_empty()
                 || leading.repliers.others_owe(self.config.me.node(), leading.commit_told, commit)
@@ -69,6 +70,13 @@ impl Node {
             self.counters.commit_notices_sent += 1;
             self.send_to_group(&Message::CommitNotice(CommitNotice { commit }));
         }
+    }
+
+    /// Whether each follower commits the entries that it and the leader have persisted, without a notice
+    /// (§5.6).
+    pub(super) fn all_commit_early(&self) -> bool {
+        let membership = self.consensus.membership();
+        self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()
     }
 
     fn send_heartbeat(&mut self, now: Instant, last: LogIndex, commit: LogIndex) {

@@ -1,0 +1,29 @@
+//! The byte of the envelope that names the kind of a message (protocol.md §4).
+
+pub(super) use network_roles::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
+
+pub(super) const HEARTBEAT: u8 = 3;
+pub(super) const COMMIT_NOTICE: u8 = 4;
+pub(super) const VOTE: u8 = 5;
+pub(super) const VOTE_REPLY: u8 = 6;
+pub(super) const TIMEOUT_NOW: u8 = 7;
+pub(super) const FETCH: u8 = 8;
+pub(super) const BODIES: u8 = 9;
+pub(super) const HINT: u8 = 10;
+pub(super) const REFUSED: u8 = 11;
+pub(super) const MEMBERS_QUERY: u8 = 12;
+pub(super) const MEMBERS: u8 = 13;
+pub(super) const BEHIND: u8 = 14;
+pub(super) const SNAPSHOT_FETCH: u8 = 15;
+pub(super) const SNAPSHOT_CHUNK: u8 = 16;
+pub(super) const SNAPSHOT_MISSING: u8 = 17;
+pub(super) const RECEIVING: u8 = 18;
+pub(super) const INSTALLED: u8 = 19;
+pub(super) const READ_INDEX: u8 = 23;
+pub(super) const READ_PLACE: u8 = 24;
+pub(super) const STATE_HASH: u8 = 25;
+pub(super) const LOCATE: u8 = 26;
+pub(super) const LOCATED: u8 = 27;
+pub(super) const PROBE: u8 = 30;
+pub(super) const PROBED: u8 = 31;
+pub(super) const FAST_APPEND: u8 = 32;
