@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::client::Kind;
+use hovercraft_http::Codec;
 use hovercraft_runtime::cluster::ClusterConfig;
 use hovercraft_runtime::node::{RunningNode, StartError};
 use rand::SeedableRng;
@@ -55,13 +55,7 @@ pub(crate) struct AnyApp {
     pub(crate) start: Start,
     /// Starts a node that records all writes, if `demo` needs such nodes.
     pub(crate) start_recording: Option<Start>,
-    pub(crate) kind: fn(&Bytes) -> Kind,
-    pub(crate) parse: fn(&[u8]) -> Result<Bytes, String>,
-    pub(crate) show_reply: fn(&Bytes) -> Result<Bytes, String>,
-    pub(crate) show_event: fn(&Bytes) -> Result<Bytes, String>,
-    pub(crate) with_key: fn(&[u8], &str) -> Option<Bytes>,
-    pub(crate) schemas: fn() -> [serde_json::Value; 3],
-    pub(crate) media_type: &'static str,
+    pub(crate) codec: Codec,
 }
 
 impl AnyApp {

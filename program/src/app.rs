@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::{Class, StateMachine};
+use hovercraft_http::Codec;
 use hovercraft_runtime::client::Kind;
 use hovercraft_runtime::cluster::ClusterConfig;
 use hovercraft_runtime::node::{self, StartError};
@@ -231,13 +232,15 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             front_end,
             start: Box::new(start),
             start_recording,
-            kind: kind::<K, S>,
-            parse: S::parse,
-            show_reply: S::show_reply,
-            show_event: S::show_event,
-            with_key: S::with_key,
-            schemas: S::schemas,
-            media_type: S::MEDIA_TYPE,
+            codec: Codec {
+                kind: kind::<K, S>,
+                parse: S::parse,
+                show_reply: S::show_reply,
+                show_event: S::show_event,
+                with_key: S::with_key,
+                schemas: S::schemas,
+                media_type: S::MEDIA_TYPE,
+            },
         }
     }
 }

@@ -39,11 +39,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
             .read_to_end(&mut request)
             .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))?;
     }
-    let request = (app.parse)(&request).map_err(|why| {
+    let request = (app.codec.parse)(&request).map_err(|why| {
         Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
     })?;
-    let reply = args.client.connect()?.send((app.kind)(&request), request)?;
-    let reply = (app.show_reply)(&reply).map_err(|why| {
+    let reply = args.client.connect()?.send((app.codec.kind)(&request), request)?;
+    let reply = (app.codec.show_reply)(&reply).map_err(|why| {
         Failure::new(format!("the reply is not one of {}: {why}", app.name))
             .means("The request was executed. The cluster runs another service, or another version of this program.")
             .todo("Compare the column `service` of `hovercraft status`.")

@@ -108,9 +108,11 @@ impl<S: StateMachine> Execution for Inline<S> {
         if self.is_waiting {
             return Ok(());
         }
-        let start = self.clock.now();
-        let end = start + self.paused_at.take().map_or(TURN_MIN, |at| start.since(at).clamp(TURN_MIN, TURN_MAX));
-        while let Slot::Ready(applier) = &mut self.applier {
+        let mut now = self.clock.now();
+        let end = now + self.paused_at.map_or(TURN_MIN, |at| now.since(at).clamp(TURN_MIN, TURN_MAX));
+        while now < end
+            && let Slot::Ready(applier) = &mut self.applier
+        {
             let route = applier.route(self.backlog.iter());
             if route == Route::Wait {
                 self.is_waiting = applier.is_idle() || !self.workers.advance(applier, answers, &mut self.recorder)?;
@@ -118,11 +120,7 @@ impl<S: StateMachine> Execution for Inline<S> {
                 if self.is_waiting {
                     break;
                 }
-                let now = self.clock.now();
-                if now >= end {
-                    self.paused_at = (!self.backlog.is_empty()).then_some(now);
-                    break;
-                }
+                now = self.clock.now();
                 continue;
             }
             let job = self.backlog.pop().expect("only work has another route");
@@ -145,13 +143,10 @@ impl<S: StateMachine> Execution for Inline<S> {
                     self.applied = applier.applied();
                 }
             }
-            let now = self.clock.now();
+            now = self.clock.now();
             self.recorder.executed(now, timeline);
-            if now >= end {
-                self.paused_at = (!self.backlog.is_empty()).then_some(now);
-                break;
-            }
         }
+        self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush_feedback(&mut |to, packet| answers.push(REQUESTS, to, packet));
             self.agenda = applier.agenda();

@@ -45,6 +45,7 @@
 //! continues from there. If that data is an old copy, the node marks it, joins as its next incarnation
 //! and keeps the copy aside.
 
+mod any_service;
 mod archive;
 mod arrivals;
 mod boot_marker;
@@ -72,11 +73,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
-use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::Node;
-use hovercraft_core::service::{IntoStateMachine, StateMachine};
+use hovercraft_core::service::IntoStateMachine;
 use hovercraft_core::snapshot::{Archive, MemoryArchive};
 use hovercraft_core::storage::{Storage, Stored};
 use r2p2_udp::Clock;
@@ -91,17 +92,16 @@ pub use running::{Pulse, RunningNode, Stopper};
 pub use standing::RoleChanges;
 pub use vitals::disk_space;
 
+use any_service::{AnyService, ExecutionParts};
 use archive::ArchiveThread;
 use disk::Disk;
 use driver::{Driver, Helpers, Settings};
-use execution::{Execution, OnPanic};
+use execution::OnPanic;
 use identity::Startup;
-use inline::Inline;
 use membership_record::MembershipRecord;
 use old_copy::Mark;
 use restore::SNAPSHOTS;
 use surroundings::Surroundings;
-use threaded::Threaded;
 use vitals::Vitals;
 use watch::Watch;
 
@@ -115,8 +115,8 @@ use crate::telemetry::Recorder;
 /// Starts node `node` of the group that `config` describes, on threads of this process.
 ///
 /// `service` is the node's copy of the replicated service. It implements
-/// [`Service`](hovercraft_core::Service) or [`StateMachine`]. `name` is the service's name in
-/// status reports ([`crate::client::status`]).
+/// [`Service`](hovercraft_core::Service) or [`StateMachine`](hovercraft_core::StateMachine).
+/// `name` is the service's name in status reports ([`crate::client::status`]).
 ///
 /// The node's sockets are open when this function returns, so it receives everything that is sent
 /// to it from then on.
@@ -129,14 +129,14 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
     name: &str,
     service: S,
 ) -> Result<RunningNode, StartError> {
-    start_machine(config, node, name, service.into_state_machine())
+    start_machine(config, node, name, Box::new(service.into_state_machine()))
 }
 
-fn start_machine<S: StateMachine>(
+fn start_machine(
     config: &ClusterConfig,
     node: NodeId,
     name: &str,
-    mut service: S,
+    mut service: Box<dyn AnyService>,
 ) -> Result<RunningNode, StartError> {
     config.validate()?;
     config.check_own_name(node)?;
@@ -191,8 +191,8 @@ fn start_machine<S: StateMachine>(
     let mut node_config = NodeConfig {
         archive: true,
         old_copy,
-        service_version: S::VERSION,
-        has_partitions: service.partitions().is_some(),
+        service_version: service.version(),
+        has_partitions: service.has_partitions(),
         cluster_seed,
         feedback_epoch,
         digest_key: keys.as_ref().map(Keys::digest_key).unwrap_or_default(),
@@ -202,8 +202,7 @@ fn start_machine<S: StateMachine>(
     let workers = config.workers.unwrap_or(workers::default_count(cores));
     let mut applier_config = ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(node) };
     (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
-    let applier = Applier::new(service, applier_config);
-    let mut core = Node::restart(clock.now(), node_config, S::classify, stored)?;
+    let mut core = Node::restart(clock.now(), node_config, service.classifier(), stored)?;
     for entry in &config.nodes {
         core.handle_address(entry.node(), &[entry.addresses()]);
     }
@@ -245,15 +244,9 @@ fn start_machine<S: StateMachine>(
     // Without a group, nobody can decide to skip an entry.
     let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
     let recorder = Recorder::new(node, clock, config.telemetry.slow_operation_ms);
-    let execution: Box<dyn Execution> = if has_apply_thread {
-        let answers = sockets.answers(config, &entry, answers_guard);
-        let execution =
-            Threaded::spawn(applier, archive_handle, answers, clock, sockets.waker(), (node, on_panic), recorder)
-                .map_err(StartError::Thread)?;
-        Box::new(execution)
-    } else {
-        Box::new(Inline::new(applier, archive_handle, clock, sockets.waker(), (node, on_panic), recorder))
-    };
+    let answers = has_apply_thread.then(|| sockets.answers(config, &entry, answers_guard));
+    let parts = ExecutionParts { archive: archive_handle, answers, clock, waker: sockets.waker(), on_panic, recorder };
+    let execution = service.execute(applier_config, parts).map_err(StartError::Thread)?;
     let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
     let thread = network.spawn(move || driver.run()).map_err(StartError::Thread)?;
     let mut running = RunningNode { node, stopper, standing, thread: Some(thread), metrics: None };

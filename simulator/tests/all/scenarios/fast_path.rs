@@ -38,7 +38,7 @@ fn answered_writes_survive_the_crash_of_any_node() {
     for (victim, count) in (1..=3).flat_map(|victim| (0..18).map(move |count| (victim, count))) {
         let mut s = on_the_fast_path();
         series(&mut s, count);
-        s.crash(victim);
+        s.kill(victim);
         s.run_for(Duration::from_secs(1));
         assert_eq!(s.client(1).value(Get(1)), 10 + count, "n{victim} has crashed");
         assert_eq!(series(&mut s, 20), 30 + count);

@@ -15,9 +15,9 @@ use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
 use tokio::sync::watch;
 
-use super::answer::{Body, Problem, send};
-use super::server::Server;
-use crate::any_app::AnyApp;
+use crate::answer::{Body, Problem, send};
+use crate::api::Api;
+use crate::state::State;
 
 /// Time without a sign of life after which the group ends the session of a stream.
 const SESSION_EXPIRY: Duration = Duration::from_secs(10);
@@ -25,17 +25,17 @@ const SESSION_EXPIRY: Duration = Duration::from_secs(10);
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
 
 /// Answers `GET /events` with this query.
-pub(super) async fn stream(server: &Server, query: &str) -> Result<Response<Body>, Problem> {
+pub(crate) async fn stream(state: &State, query: &str) -> Result<Response<Body>, Problem> {
     let text = query_parameter(query, "request")
         .ok_or_else(|| Problem::invalid("name the request that begins the stream: /events?request=…"))?;
-    let options = ClientOptions { session_expiry: Some(SESSION_EXPIRY), ..server.options.clone() };
+    let options = ClientOptions { session_expiry: Some(SESSION_EXPIRY), ..state.options.clone() };
     let client = AsyncClient::connect(&options).map_err(|error| {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no further stream is possible", error.to_string())
     })?;
     let messages = client.subscribe();
-    let reply = send(server.app, &client, &text, None).await?;
+    let reply = send(state.api, &client, &text, None).await?;
     let (to, body) = Channel::new(1);
-    let stream = Stream { app: server.app, client, messages, to, stopping: server.stopping.subscribe() };
+    let stream = Stream { api: state.api, client, messages, to, stopping: state.stopping.subscribe() };
     tokio::spawn(stream.run(reply));
     let mut response = Response::new(body.boxed_unsync());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
@@ -44,7 +44,7 @@ pub(super) async fn stream(server: &Server, query: &str) -> Result<Response<Body
 }
 
 struct Stream {
-    app: &'static AnyApp,
+    api: Api,
     client: AsyncClient<Bytes>,
     messages: Subscription<Bytes>,
     to: Sender<Bytes, Infallible>,
@@ -58,7 +58,7 @@ impl Stream {
         while self.to.send(Frame::data(next)).await.is_ok() {
             next = tokio::select! {
                 message = self.messages.next() => match message {
-                    Some(Event::Message { number, body }) => match (self.app.show_event)(&body) {
+                    Some(Event::Message { number, body }) => match (self.api.codec.show_event)(&body) {
                         Ok(shown) => event("message", Some(number), &shown),
                         Err(error) => {
                             tracing::warn!(number, error, "a message of the service cannot be shown");

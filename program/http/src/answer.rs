@@ -13,18 +13,18 @@ use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Request, Response, StatusCode};
 use serde_json::json;
 
-use super::server::Server;
-use crate::any_app::AnyApp;
+use crate::api::Api;
+use crate::state::State;
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes receive.
 const BODY_MAX: usize = 1 << 20;
 /// Time in which a client must send the body of a request.
 const BODY_PATIENCE: Duration = Duration::from_secs(10);
 
-pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
+pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// Answers `POST /call`.
-pub(super) async fn call(server: &Server, request: Request<Incoming>) -> Result<Response<Body>, Problem> {
+pub(crate) async fn call(state: &State, request: Request<Incoming>) -> Result<Response<Body>, Problem> {
     let key = idempotency_key(&request)?;
     let body = tokio::time::timeout(BODY_PATIENCE, Limited::new(request.into_body(), BODY_MAX).collect()).await;
     let body = match body {
@@ -35,23 +35,23 @@ pub(super) async fn call(server: &Server, request: Request<Incoming>) -> Result<
         Ok(Err(error)) => return Err(Problem::invalid(format!("the body cannot be read: {error}"))),
         Err(_) => return Err(Problem::invalid(format!("the body was not complete after {BODY_PATIENCE:?}"))),
     };
-    let reply = send(server.app, &server.client, &body, key.as_deref()).await?;
-    Ok(response(StatusCode::OK, server.app.media_type, reply))
+    let reply = send(state.api, &state.client, &body, key.as_deref()).await?;
+    Ok(response(StatusCode::OK, state.api.codec.media_type, reply))
 }
 
 /// Sends a request to the service, and returns the reply in the form for clients.
-pub(super) async fn send(
-    app: &AnyApp,
+pub(crate) async fn send(
+    api: Api,
     client: &AsyncClient<Bytes>,
     text: &[u8],
     key: Option<&str>,
 ) -> Result<Bytes, Problem> {
-    let mut request =
-        (app.parse)(text).map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", app.name)))?;
-    let kind = (app.kind)(&request);
+    let mut request = (api.codec.parse)(text)
+        .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", api.name)))?;
+    let kind = (api.codec.kind)(&request);
     if let Some(key) = key {
-        request = (app.with_key)(&request, key).ok_or_else(|| {
-            Problem::invalid(format!("{} exchanges bytes, and such a service has no idempotency keys", app.name))
+        request = (api.codec.with_key)(&request, key).ok_or_else(|| {
+            Problem::invalid(format!("{} exchanges bytes, and such a service has no idempotency keys", api.name))
         })?;
     }
     let outcome = match kind {
@@ -59,7 +59,7 @@ pub(super) async fn send(
         Kind::Write => client.write(&request).await,
     };
     let reply = Problem::of(outcome, kind)?;
-    (app.show_reply)(&reply)
+    (api.codec.show_reply)(&reply)
         .map_err(|why| Problem::new(StatusCode::BAD_GATEWAY, "the reply cannot be shown", why).executed(Executed::Yes))
 }
 
@@ -75,7 +75,7 @@ fn idempotency_key(request: &Request<Incoming>) -> Result<Option<String>, Proble
     }
 }
 
-pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -84,7 +84,7 @@ pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<B
 
 /// Whether the service has executed a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Executed {
+pub(crate) enum Executed {
     Yes,
     No,
     Perhaps,
@@ -92,7 +92,7 @@ pub(super) enum Executed {
 
 /// An answer that explains why there is no reply (RFC 9457).
 #[derive(Debug)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     status: StatusCode,
     title: &'static str,
     detail: String,
@@ -101,7 +101,7 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    pub(super) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
         Self { status, title, detail: detail.into(), executed: Executed::No, allow: None }
     }
 
@@ -109,7 +109,7 @@ impl Problem {
         Self { executed, ..self }
     }
 
-    pub(super) fn invalid(detail: impl Into<String>) -> Self {
+    pub(crate) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid request", detail)
     }
 
@@ -117,24 +117,24 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
-    pub(super) fn other_user() -> Self {
+    pub(crate) fn other_user() -> Self {
         let detail = "this server acts with the key of its user; to serve others too, start it with --any-user";
         Self::new(StatusCode::FORBIDDEN, "not the user of this server", detail)
     }
 
-    pub(super) fn no_such_path() -> Self {
+    pub(crate) fn no_such_path() -> Self {
         let detail = "the paths are POST /call, GET /events and GET /openapi.json, which describes them";
         Self::new(StatusCode::NOT_FOUND, "no such path", detail)
     }
 
-    pub(super) fn wrong_method(allowed: &'static str) -> Self {
+    pub(crate) fn wrong_method(allowed: &'static str) -> Self {
         let detail = format!("this path accepts only {allowed}");
         let problem = Self::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method", detail);
         Self { allow: Some(allowed), ..problem }
     }
 
     /// Returns the reply, or explains any other outcome.
-    pub(super) fn of(outcome: Outcome, kind: Kind) -> Result<Bytes, Self> {
+    pub(crate) fn of(outcome: Outcome, kind: Kind) -> Result<Bytes, Self> {
         const REPEAT: &str = "repeat the request with the same Idempotency-Key; without one, read the state first";
         Err(match outcome {
             Outcome::Ok(reply) => return Ok(reply),
@@ -163,7 +163,7 @@ impl Problem {
         })
     }
 
-    pub(super) fn response(self) -> Response<Body> {
+    pub(crate) fn response(self) -> Response<Body> {
         let Self { status, title, detail, executed, allow } = self;
         let executed = match executed {
             Executed::Yes => "yes",

@@ -3,20 +3,19 @@
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::answer::{Body, response};
-use crate::any_app::AnyApp;
+use crate::answer::{Body, response};
+use crate::api::Api;
 
 /// Answers `GET /openapi.json`.
-pub(super) fn answer(app: &AnyApp) -> Response<Body> {
-    let mut text = serde_json::to_string_pretty(&describe(app)).unwrap_or_default();
+pub(crate) fn answer(api: Api) -> Response<Body> {
+    let mut text = serde_json::to_string_pretty(&describe(api)).unwrap_or_default();
     text.push('\n');
     response(StatusCode::OK, "application/json", text)
 }
 
-fn describe(app: &AnyApp) -> Value {
-    let [request, reply, event] = (app.schemas)();
-    let content =
-        |schema: &str| json!({ app.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
+fn describe(api: Api) -> Value {
+    let [request, reply, event] = (api.codec.schemas)();
+    let content = |schema: &str| json!({ api.codec.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service has executed the request.",
         "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
@@ -24,8 +23,8 @@ fn describe(app: &AnyApp) -> Value {
     json!({
         "openapi": "3.1.0",
         "info": {
-            "title": app.name,
-            "description": app.about,
+            "title": api.name,
+            "description": api.about,
             "version": env!("CARGO_PKG_VERSION"),
         },
         "paths": {
