@@ -2,6 +2,7 @@
 //! sockets, and a fault injector for any implementation. This crate does not interpret the contents
 //! of datagrams.
 
+mod alarm;
 mod clock;
 pub mod datapath;
 pub mod fault;

@@ -5,8 +5,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use libc::epoll_event;
+use r2p2::Instant;
 
-use crate::sys;
+use crate::alarm::{Alarm, Limit};
+use crate::{Clock, sys};
+
+/// Number under which epoll reports the timer.
+const TIMER: u64 = u64::MAX;
 
 /// Tracks which of its file descriptors are readable.
 ///
@@ -19,6 +24,9 @@ pub(super) struct Poller {
     readable: Vec<bool>,
     /// Descriptors that are not watched at the moment, so their state is unknown.
     ignored: Vec<bool>,
+    alarm: Alarm,
+    /// The timer of the alarm, once it was needed.
+    timer: Option<OwnedFd>,
 }
 
 impl Poller {
@@ -33,9 +41,11 @@ impl Poller {
         }
         Ok(Self {
             epoll,
-            events: vec![epoll_event { events: 0, u64: 0 }; count],
+            events: vec![epoll_event { events: 0, u64: 0 }; count + 1],
             readable: vec![false; count],
             ignored: vec![false; count],
+            alarm: Alarm::default(),
+            timer: None,
         })
     }
 
@@ -54,14 +64,52 @@ impl Poller {
         }
     }
 
-    /// Waits until a descriptor is readable, for at most `timeout`. Returns whether one is.
-    pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<bool> {
+    /// Returns whether a descriptor is readable, without waiting.
+    pub(super) fn poll(&mut self) -> io::Result<bool> {
+        Ok(self.wait_once(Some(Duration::ZERO))?.unwrap_or(false))
+    }
+
+    /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether one is.
+    pub(super) fn wait(&mut self, clock: Clock, mut now: Instant, deadline: Option<Instant>) -> io::Result<bool> {
+        loop {
+            let deadline = deadline.filter(|deadline| *deadline <= now || !self.rings_in_time(now, *deadline));
+            if let Some(is_readable) = self.wait_once(deadline.map(|deadline| deadline.since(now)))? {
+                return Ok(is_readable);
+            }
+            now = clock.now();
+        }
+    }
+
+    /// Sets the alarm if that pays. Returns whether it rings by `deadline`.
+    fn rings_in_time(&mut self, now: Instant, deadline: Instant) -> bool {
+        match self.alarm.plan(now, deadline) {
+            Limit::Timeout => false,
+            Limit::OldAlarm => true,
+            // A sandbox may forbid timers, or the process may have no descriptor left.
+            Limit::NewAlarm => self.set_timer(deadline.since(now)).inspect_err(|_| self.alarm.clear()).is_ok(),
+        }
+    }
+
+    fn set_timer(&mut self, after: Duration) -> io::Result<()> {
+        let timer = match &self.timer {
+            Some(timer) => timer,
+            None => self.timer.insert(sys::timer(self.epoll.as_fd(), TIMER)?),
+        };
+        sys::set_timer(timer.as_fd(), after)
+    }
+
+    /// Returns whether a descriptor is readable, or `None` if only the alarm has ended the wait.
+    fn wait_once(&mut self, timeout: Option<Duration>) -> io::Result<Option<bool>> {
         let ready = sys::wait(self.epoll.as_fd(), &mut self.events, timeout)?;
         self.readable.copy_from_slice(&self.ignored);
+        let mut is_readable = false;
         for event in &self.events[..ready] {
-            self.readable[event.u64 as usize] = true;
+            match event.u64 {
+                TIMER => self.alarm.clear(),
+                index => (self.readable[index as usize], is_readable) = (true, true),
+            }
         }
-        Ok(ready > 0)
+        Ok((is_readable || ready == 0).then_some(is_readable))
     }
 
     /// Returns whether the descriptor may be readable. It is `false` only if the last wait found
@@ -73,5 +121,22 @@ impl Poller {
     /// Discards the result of the last wait, so that every descriptor counts as possibly readable.
     pub(super) fn forget(&mut self) {
         self.readable.fill(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_early_alarm_neither_ends_a_wait_nor_makes_it_endless() {
+        let (clock, mut poller) = (Clock::new(), Poller::new(std::iter::empty()).unwrap());
+        for deadline_ms in [2, 6] {
+            let now = clock.now();
+            assert!((0..20).any(|_| poller.rings_in_time(now, now + Duration::from_millis(2))));
+            let deadline = now + Duration::from_millis(deadline_ms);
+            assert!(!poller.wait(clock, now, Some(deadline)).unwrap());
+            assert!(clock.now() >= deadline);
+        }
     }
 }

@@ -7,4 +7,4 @@ mod waiting;
 
 pub(crate) use datagrams::{BUFFER_LEN, Head, RECEIVE_MAX, receive, send};
 pub(crate) use options::{can_cut_runs, force_buffer_size, kernel_drops, receive_runs};
-pub(crate) use waiting::{epoll, event_file, poll, unwatch, wait, watch};
+pub(crate) use waiting::{epoll, event_file, poll, set_timer, timer, unwatch, wait, watch};

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
 use libc::{c_int, c_void, epoll_event, pollfd};
@@ -37,7 +37,10 @@ pub(crate) fn epoll() -> io::Result<OwnedFd> {
 
 /// Makes `epoll` report `fd` under `number` whenever it is readable.
 pub(crate) fn watch(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>, number: u64) -> io::Result<()> {
-    let mut event = epoll_event { events: libc::EPOLLIN as u32, u64: number };
+    add(epoll, fd, epoll_event { events: libc::EPOLLIN as u32, u64: number })
+}
+
+fn add(epoll: BorrowedFd<'_>, fd: BorrowedFd<'_>, mut event: epoll_event) -> io::Result<()> {
     // SAFETY: the kernel reads the event and keeps no pointer to it.
     check(unsafe { libc::epoll_ctl(epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd.as_raw_fd(), &raw mut event) })?;
     Ok(())
@@ -84,6 +87,24 @@ pub(crate) fn wait(epoll: BorrowedFd<'_>, events: &mut [epoll_event], timeout: O
     }
     // SAFETY: `events` has at least `max` elements and is mutably borrowed.
     check(unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), max, 0) })
+}
+
+/// Creates a timer that `epoll` reports under `number`, once for each expiry.
+pub(crate) fn timer(epoll: BorrowedFd<'_>, number: u64) -> io::Result<OwnedFd> {
+    // SAFETY: the call takes only two integers.
+    let fd = check(unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_CLOEXEC) })?;
+    // SAFETY: the kernel has just created this descriptor, and it has no other owner.
+    let timer = unsafe { OwnedFd::from_raw_fd(fd as c_int) };
+    add(epoll, timer.as_fd(), epoll_event { events: (libc::EPOLLIN | libc::EPOLLET) as u32, u64: number })?;
+    Ok(timer)
+}
+
+/// Makes a timer expire once, `after` a time that is not zero. It replaces the previous setting.
+pub(crate) fn set_timer(timer: BorrowedFd<'_>, after: Duration) -> io::Result<()> {
+    let time = libc::itimerspec { it_interval: timespec(Duration::ZERO), it_value: timespec(after) };
+    // SAFETY: the kernel only reads `time`. With a null pointer it does not return the previous setting.
+    check(unsafe { libc::timerfd_settime(timer.as_raw_fd(), 0, &raw const time, std::ptr::null_mut()) })?;
+    Ok(())
 }
 
 /// Creates an eventfd as a file. Writing eight bytes adds to its counter, and reading eight bytes

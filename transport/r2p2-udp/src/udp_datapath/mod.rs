@@ -7,7 +7,6 @@ mod tests;
 
 use std::io;
 use std::os::fd::BorrowedFd;
-use std::time::Duration;
 
 use r2p2::{Address, Instant};
 
@@ -102,7 +101,7 @@ impl UdpDatapath {
                 self.poller.forget();
                 return Ok(Wake::Woken);
             }
-            match self.poller.wait(Some(Duration::ZERO)) {
+            match self.poller.poll() {
                 Ok(true) => return Ok(self.awake()),
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
                 Ok(false) | Err(_) => {}
@@ -115,7 +114,7 @@ impl UdpDatapath {
             self.poller.forget();
             return Ok(Wake::Woken);
         }
-        match self.poller.wait(deadline.map(|deadline| deadline.since(now))) {
+        match self.poller.wait(self.clock(), now, deadline) {
             Ok(true) => Ok(self.awake()),
             Ok(false) if self.sleeper.awake(false) => Ok(Wake::Woken),
             Ok(false) => Ok(Wake::Deadline),

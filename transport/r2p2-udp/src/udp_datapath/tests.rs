@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::mpsc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
