@@ -55,7 +55,8 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
 fn one_shared_append_serves_all_followers() {
     let mut packets = Vec::new();
     for nodes in [3, 5, 9] {
-        let mut world = cluster(nodes, |_| {});
+        // Without early commit there is no fast path, which needs fewer shared Appends.
+        let mut world = cluster(nodes, |config| config.node.early_commit = false);
         let leader = world.elect();
         call(&mut world, 0, Request::Add(1, 1));
         let before = counters(&world, leader);

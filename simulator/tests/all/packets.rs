@@ -81,8 +81,8 @@ fn write(world: &mut World<Registers>, count: u64) {
         assert!(world.run_until(Duration::from_secs(1), |world| world.has_completions()));
         let (_, completion) = world.completions(0).remove(0);
         assert!(matches!(completion.outcome, Outcome::Ok(_)));
-        // Leave time for the messages that follow the answer.
-        world.run_for(Duration::from_micros(300));
+        // Leave time for the messages that follow the answer. A shorter pause would begin the fast path.
+        world.run_for(Duration::from_millis(1));
     }
 }
 

@@ -139,7 +139,7 @@ impl Node {
 }
 
 /// Number of bytes of entries that fit one datagram between nodes.
-fn entries_budget(config: &NodeConfig) -> usize {
+pub(super) fn entries_budget(config: &NodeConfig) -> usize {
     let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
     let header_len = Extensions { digest, ..Extensions::default() }.header_len();
     config.limits.packet_max.saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)

@@ -10,40 +10,26 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use crate::entry::RequestHead;
+use super::appends::entries_budget;
+use super::series::{GAP_MAX, SeriesWatch};
+use crate::entry::{ENTRY_LEN, RequestHead};
 use crate::id::{LogIndex, NodeId};
 use crate::node::Node;
 use crate::repliers::ReplierChoice;
 
-/// Number of requests of a series that take the normal path.
-const SERIES_MIN: u64 = 8;
-/// Time without a request that ends a series, and the wait of the shared Append.
-const GAP_MAX: Duration = Duration::from_millis(1);
-/// Maximum number of entries for which the shared Append waits. So many fit one datagram.
-const DELAYED_MAX: usize = 16;
+/// Maximum wait of the shared Append. The other nodes then have at most so much work to catch up on.
+const DELAY_MAX: Duration = Duration::from_millis(3);
+/// Maximum number of entries for which it waits.
+const DELAYED_MAX: usize = 24;
 /// Maximum length of a request in bytes. Delayed bodies wait in the socket of the other follower.
 const BODY_MAX: u32 = 1024;
-/// Time without the fast path after it has failed.
-const PAUSE: Duration = Duration::from_secs(1);
 
 /// State of the fast path in a leader's term.
 #[derive(Debug, Default)]
 pub(super) struct FastPath {
-    series: Series,
+    watch: SeriesWatch,
     /// The newest entry on the fast path, until the shared Append is sent.
     newest: Option<FastEntry>,
-    paused_until: Instant,
-}
-
-/// Consecutive entries of one client, each of which was ordered soon after the answer to the one before.
-#[derive(Debug, Default)]
-struct Series {
-    client: u64,
-    /// Index of the last entry, and when it was ordered.
-    last: (LogIndex, Instant),
-    len: u64,
-    /// Number of entries that took the fast path.
-    fast: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,31 +37,15 @@ struct FastEntry {
     index: LogIndex,
     replier: NodeId,
     is_sent: bool,
+    ordered: Instant,
+    /// When the oldest entry was ordered for which the shared Append waits.
+    delayed_since: Instant,
 }
 
 impl FastPath {
     /// When the shared Append is due, if it waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.newest.map(|_| self.series.last.1 + GAP_MAX)
-    }
-
-    /// Notes the request of the entry `index`. Returns whether it may take the fast path.
-    fn admits(&mut self, now: Instant, request: &RequestHead, index: LogIndex) -> bool {
-        let Some(session) = request.session.filter(|session| session.first_unacked == session.seq) else {
-            return false;
-        };
-        let Series { client, last: (before, at), fast, .. } = self.series;
-        let is_late = now >= at + GAP_MAX;
-        // The only fast request was not answered in time. Its replier may not reach the client.
-        if is_late && fast == 1 && !mutated!(FastPathNeverPaused) {
-            self.paused_until = at + PAUSE;
-        }
-        if is_late || (client, before + 1) != (session.client, index) {
-            self.series = Series { client: session.client, ..Series::default() };
-        }
-        self.series.last = (index, now);
-        self.series.len += 1;
-        self.series.len > SERIES_MIN && request.body_len <= BODY_MAX && now >= self.paused_until
+        self.newest.map(|entry| (entry.ordered + GAP_MAX).min(entry.delayed_since + DELAY_MAX))
     }
 }
 
@@ -90,7 +60,8 @@ impl Node {
             && self.all_commit_early();
         let leading = self.leading.as_mut().filter(|_| is_possible)?;
         let folds_all = config.fold_single && leading.aggregation.arm().is_some();
-        if !leading.fast_path.admits(now, request, index) || folds_all {
+        let session = request.session.filter(|session| session.first_unacked == session.seq)?;
+        if !leading.fast_path.watch.admits(now, session.client, index) || request.body_len > BODY_MAX || folds_all {
             return None;
         }
         // The replier must have all earlier entries. A distant or slow follower has not acknowledged
@@ -104,28 +75,39 @@ impl Node {
         if leading.repliers.owed(replier) >= config.limits.replier_queue_max {
             return None;
         }
-        leading.fast_path.newest = Some(FastEntry { index, replier, is_sent: false });
-        leading.fast_path.series.fast += 1;
+        let delayed_since = newest.map_or(now, |newest| newest.delayed_since);
+        leading.fast_path.newest = Some(FastEntry { index, replier, is_sent: false, ordered: now, delayed_since });
         Some(replier)
+    }
+
+    /// Notes that a client has sent the request of an entry again. Its replier may not reach the client.
+    pub(in crate::node) fn note_retransmission(&mut self, now: Instant, index: LogIndex) {
+        if let Some(leading) = &mut self.leading {
+            leading.fast_path.watch.retransmitted(now, index);
+        }
     }
 
     /// Sends a new entry on the fast path. Returns whether the shared Append waits.
     pub(super) fn advance_fast_path(&mut self, now: Instant) -> bool {
         let Some(leading) = &mut self.leading else { return false };
         let (Some(due), Some(entry)) = (leading.fast_path.due(), leading.fast_path.newest.take()) else { return false };
-        // Delayed entries use at most half of each limit that counts unacknowledged entries.
+        // Delayed entries fit one datagram, and leave a quarter of each limit on entries free.
         let limits = &self.config.limits;
         let room = (limits.replier_queue_max.min(limits.window_entries_max))
             .min(limits.retention.entries_max.min(limits.in_step_entries_max as usize));
-        let is_full = entry.index + 1 >= leading.next + DELAYED_MAX.min(room / 2) as u64;
+        let count_max = DELAYED_MAX.min(room / 4 * 3).min(entries_budget(&self.config) / (ENTRY_LEN + 1));
+        let is_full = entry.index + 1 >= leading.next + count_max as u64;
         let is_awaited = entry.index != self.consensus.log().last()
             || !leading.pending.is_empty()
+            || !leading.in_step().any(|node| node == entry.replier)
+            || self.consensus.is_transferring()
             || self.reads.has_place_from(leading.next);
         if is_full || now >= due || leading.heartbeat_due || is_awaited && !mutated!(FastPathDelaysOthers) {
             return false;
         }
         leading.fast_path.newest = Some(FastEntry { is_sent: true, ..entry });
         if !entry.is_sent {
+            leading.fast_path.watch.sent_fast();
             self.send_fast_append(entry.replier, entry.index);
         }
         true

@@ -3,7 +3,7 @@
 //! A follower is *in step* while it has been sent every entry of the log. All followers in step
 //! receive new entries by one shared Append. Any other follower is brought into step by unicast:
 //! Raft first finds the last entry that both logs share, then bursts of entries follow its
-//! acknowledgements.
+//! acknowledgements. Only the fast path delays the shared Append.
 
 mod acknowledgements;
 mod appends;
@@ -12,6 +12,7 @@ mod follower;
 mod ordering;
 mod reach;
 mod replication;
+mod series;
 mod transfer;
 
 use std::collections::BTreeSet;

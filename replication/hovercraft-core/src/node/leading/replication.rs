@@ -16,25 +16,25 @@ impl Node {
         let fresh = self.config.timing.fresh;
         let in_step_max = self.config.limits.in_step_entries_max;
         self.send_probes();
-        let is_delayed = self.advance_fast_path(now);
+        let was_delayed = self.leading.as_ref().is_some_and(|leading| leading.fast_path.due().is_some());
+        if was_delayed && self.advance_fast_path(now) {
+            return self.catch_up(now);
+        }
         let Some(leading) = &mut self.leading else { return };
         for follower in &mut leading.followers {
             if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
                 follower.fall_out_of_step();
             }
         }
-        let from = leading.next;
-        if !is_delayed {
-            leading.next = last + 1;
-        }
+        let from = std::mem::replace(&mut leading.next, last + 1);
         let in_step: Vec<NodeId> = leading.in_step().collect();
         let mut told = false;
-        if from < leading.next && !in_step.is_empty() {
+        if from <= last && !in_step.is_empty() {
             for follower in leading.followers.iter_mut().filter(|follower| follower.in_step) {
                 follower.was_sent(now, last);
             }
             leading.persisted_told = persisted;
-            let is_single = from == last && commit + 1 == from && !leading.aggregation.awaits();
+            let is_single = (was_delayed || from == last && commit + 1 == from) && !leading.aggregation.awaits();
             let arm = leading.aggregation.arm().filter(|_| !is_single || self.config.fold_single);
             if arm.is_some() {
                 leading.aggregation.sent(now, last, persisted);

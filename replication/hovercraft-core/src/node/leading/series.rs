@@ -1,0 +1,137 @@
+//! Decides which requests take the fast path (protocol.md §5.13).
+//!
+//! The leader sees no answers, only the time until a client's next request. The first requests of a series
+//! take the normal path, and show how long that time is without the fast path.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::id::LogIndex;
+
+/// Number of requests of a series that take the normal path.
+const NORMAL: u32 = 8;
+/// Time without a request that ends a series.
+pub(super) const GAP_MAX: Duration = Duration::from_millis(1);
+/// The fast path has failed when it was slower so many times more often than it was faster.
+const SLOWER_MAX: u32 = 16;
+/// Number of fast requests in a series that prove the fast path.
+const PROVEN: u32 = 64;
+/// Time without the fast path after it has failed. It doubles with each further failure.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The present series, and the pause after a failure.
+#[derive(Debug, Default)]
+pub(super) struct SeriesWatch {
+    series: Series,
+    /// Index of the first fast entry of the latest series that has one.
+    first_fast: LogIndex,
+    pause: Duration,
+    paused_until: Instant,
+}
+
+/// Consecutive entries of one client, each of which was ordered soon after the answer to the one before.
+#[derive(Debug, Default)]
+struct Series {
+    client: u64,
+    /// Index of the last entry, and when it was ordered.
+    last: (LogIndex, Instant),
+    /// Number of measured gaps on the normal path, and their sum.
+    normal: (u32, Duration),
+    /// Number of entries that took the fast path.
+    fast: u32,
+    /// Rises with each gap that is longer than on the normal path, and falls with each other one.
+    slower: u32,
+}
+
+impl SeriesWatch {
+    /// Notes an entry whose client has all earlier answers. Returns whether it may take the fast path.
+    pub(super) fn admits(&mut self, now: Instant, client: u64, index: LogIndex) -> bool {
+        let series = &mut self.series;
+        let (before, at) = std::mem::replace(&mut series.last, (index, now));
+        let gap = now.since(at);
+        if series.normal.0 < NORMAL {
+            series.normal = (series.normal.0 + 1, series.normal.1 + gap);
+        } else if series.fast > 0 {
+            let is_slower = gap * NORMAL > series.normal.1;
+            series.slower = if is_slower { series.slower + 1 } else { series.slower.saturating_sub(1) };
+        }
+        let has_ended = gap >= GAP_MAX || (series.client, before + 1) != (client, index);
+        if series.slower >= SLOWER_MAX || series.fast == 1 && gap >= GAP_MAX {
+            self.fail(at);
+        }
+        if has_ended || now < self.paused_until {
+            self.series = Series { client, last: (index, now), ..Series::default() };
+        }
+        self.series.normal.0 == NORMAL
+    }
+
+    /// Notes that the last entry has taken the fast path.
+    pub(super) fn sent_fast(&mut self) {
+        self.series.fast = self.series.fast.saturating_add(1);
+        match self.series.fast {
+            1 => self.first_fast = self.series.last.0,
+            PROVEN => self.pause = Duration::ZERO,
+            _ => {}
+        }
+    }
+
+    /// Notes that a client has sent the request of an entry again.
+    pub(super) fn retransmitted(&mut self, now: Instant, index: LogIndex) {
+        if index == self.first_fast {
+            self.fail(now);
+        }
+    }
+
+    fn fail(&mut self, at: Instant) {
+        if at >= self.paused_until && !mutated!(FastPathNeverPaused) {
+            self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+            self.paused_until = at + self.pause;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns how many of 10 000 requests take the fast path, if one takes 100 µs on the normal path.
+    fn fast_requests(
+        fast_us: fn(LogIndex) -> u64,
+        mut after_fast: impl FnMut(&mut SeriesWatch, Instant, LogIndex),
+    ) -> u32 {
+        let (mut watch, mut now, mut count) = (SeriesWatch::default(), Instant::ZERO, 0);
+        for index in 1..=10_000 {
+            let is_fast = watch.admits(now, 7, index);
+            if is_fast {
+                count += 1;
+                watch.sent_fast();
+                after_fast(&mut watch, now, index);
+            }
+            now += Duration::from_micros(if is_fast { fast_us(index) } else { 100 });
+        }
+        count
+    }
+
+    #[test]
+    fn single_delays_do_not_pause_the_fast_path() {
+        assert_eq!(fast_requests(|index| if index % 5 == 0 { 900 } else { 70 }, |_, _, _| {}), 10_000 - NORMAL);
+    }
+
+    /// The attempts begin after 0, 0.1, 0.3 and 0.7 s.
+    #[test]
+    fn a_slower_fast_path_is_tried_less_and_less() {
+        assert_eq!(fast_requests(|_| 150, |_, _, _| {}), 4 * SLOWER_MAX);
+        assert_eq!(fast_requests(|_| 1000, |_, _, _| {}), 4);
+    }
+
+    #[test]
+    fn a_retransmission_pauses_the_fast_path_after_the_end_of_its_series() {
+        let interrupt = |watch: &mut SeriesWatch, now, index| {
+            watch.admits(now, 8, index + 1);
+            watch.retransmitted(now, index);
+        };
+        assert_eq!(fast_requests(|_| 70, interrupt), 4);
+    }
+}
