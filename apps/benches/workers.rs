@@ -19,6 +19,8 @@ use simulator::cores::{Costs, Load, Model, Operation};
 /// The network thread and the apply thread have the other two cores.
 const WORKERS: usize = 6;
 const OPERATIONS: usize = 20_000;
+/// Number of operations in one measurement of a cost.
+const SAMPLE: usize = 4000;
 const SHORT: Duration = Duration::from_micros(1);
 const LONG: Duration = Duration::from_millis(1);
 const LONG_SHARE: f64 = 0.01;
@@ -27,7 +29,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let costs = if std::env::args().any(|word| word == "recorded") { Costs::RECORDED } else { measure_costs() };
     println!("{costs:?}\n\n| writes | partitions | one thread, 1/s | 8 cores, 1/s | gain |");
     for (us, partitions) in [(1, 64), (10, 64), (100, 64), (10, 8), (10, 2), (10, 1), (100, 1), (1000, 1)] {
-        let [one, all] = [0, WORKERS].map(|workers| throughput(Model { workers, costs }, us, partitions));
+        let [one, all] = [0, WORKERS].map(|workers| throughput(Model { workers, costs }, us, partitions, OPERATIONS));
         println!("| {us} µs | {partitions} | {one:.0} | {all:.0} | {:.3} |", all / one);
     }
     let names = ["no long ones", "one thread", "M/G/1", "8 cores, reads", "8 cores, writes", "64 x M/G/1"];
@@ -55,10 +57,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-fn throughput(model: Model, us: u64, partitions: u8) -> f64 {
+fn throughput(model: Model, us: u64, partitions: u8, count: usize) -> f64 {
     let cost = Duration::from_micros(us);
     let draw = |rng: &mut SmallRng| Operation { class: Class::Write, partition: rng.random_range(0..partitions), cost };
-    model.run(1, Load::Saturated, OPERATIONS, &draw).rate
+    model.run(1, Load::Saturated, count, draw).rate
 }
 
 /// Median of five rounds, in µs.
@@ -68,7 +70,7 @@ fn short_p99(model: Model, rate: f64, class: Class, share: f64) -> f64 {
         partition: rng.random(),
         cost: if rng.random_bool(share) { LONG } else { SHORT },
     };
-    let round = |seed| model.run(seed, Load::Open(rate), OPERATIONS, &draw).p99(SHORT).unwrap_or_default();
+    let round = |seed| model.run(seed, Load::Open(rate), OPERATIONS, draw).p99(SHORT).unwrap_or_default();
     median(&[1, 2, 3, 4, 5].map(|seed| round(seed).as_secs_f64() * 1e6))
 }
 
@@ -93,7 +95,7 @@ fn wait_p99(rate: f64, costs: Costs) -> f64 {
 
 fn measure_costs() -> Costs {
     // These times include the model's own work, so they are upper bounds.
-    let per_write = |workers| least_time(|| _ = throughput(Model { workers, costs: Costs::RECORDED }, 10, 64));
+    let per_write = |workers| least_time(|| _ = throughput(Model { workers, costs: Costs::RECORDED }, 10, 64, SAMPLE));
     let (entry, scheduled) = (per_write(0), per_write(WORKERS));
     let (queue, clock) = (JobQueue::default(), Clock::new());
     std::thread::scope(|scope| {
@@ -116,7 +118,7 @@ fn measure_costs() -> Costs {
             delays.extend(finished.drain(..).map(|woken| woken.since(start).as_secs_f64()));
         }
         let busy = least_time(|| {
-            for _ in 0..OPERATIONS {
+            for _ in 0..SAMPLE {
                 queue.push(clock.now());
                 queue.collect(&mut finished);
             }
@@ -127,12 +129,13 @@ fn measure_costs() -> Costs {
     })
 }
 
-/// Processor time for each of [`OPERATIONS`], in the best of five runs.
+/// Processor time for each of [`SAMPLE`] operations, in the best of many runs. Neighbours of a virtual machine
+/// can double it for a second.
 fn least_time(mut run: impl FnMut()) -> Duration {
     let time = |_| {
         let before = own_thread_time();
         run();
-        (own_thread_time() - before) / OPERATIONS as u32
+        (own_thread_time() - before) / SAMPLE as u32
     };
-    (0..5).map(time).min().unwrap_or_default()
+    (0..500).map(time).min().unwrap_or_default()
 }

@@ -1,6 +1,6 @@
 //! The execution of one node in virtual time: [`Model`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -95,7 +95,7 @@ const IN_FLIGHT_MAX: u64 = 96;
 
 impl Model {
     /// Executes `count` operations.
-    pub fn run(self, seed: u64, load: Load, count: usize, draw: &dyn Fn(&mut SmallRng) -> Operation) -> Measured {
+    pub fn run(self, seed: u64, load: Load, count: usize, draw: impl Fn(&mut SmallRng) -> Operation) -> Measured {
         let (mut rng, mut at) = (stream(seed, "model", 0), Instant::ZERO);
         let arrive = |_| {
             if let Load::Open(rate) = load {
@@ -112,7 +112,7 @@ impl Model {
             backlog: VecDeque::from([entry(1, None)]),
             now: Instant::ZERO,
             free_at: vec![Instant::ZERO; self.workers],
-            running: BTreeMap::new(),
+            running: VecDeque::new(),
             answered: Vec::new(),
         };
         let mut latencies = Vec::with_capacity(count);
@@ -138,8 +138,8 @@ struct Run {
     now: Instant,
     /// When each worker ends its last job.
     free_at: Vec<Instant>,
-    /// The jobs by their end and their worker.
-    running: BTreeMap<(Instant, usize), Box<Job>>,
+    /// The jobs with their end and their worker, ordered by their end.
+    running: VecDeque<((Instant, usize), Box<Job>)>,
     /// Numbers of the operations that were answered in this turn.
     answered: Vec<usize>,
 }
@@ -190,12 +190,13 @@ impl Run {
         let awake = self.free_at.iter_mut().enumerate().filter(|(_, at)| !is_asleep(at));
         let (worker, free_at) = awake.min_by_key(|(_, at)| **at).expect("a worker is awake now");
         *free_at = now.max(*free_at) + self.costs.queue + job.cost();
-        self.running.insert((*free_at, worker), job);
+        let earlier = self.running.iter().rposition(|((end, _), _)| end <= free_at);
+        self.running.insert(earlier.map_or(0, |earlier| earlier + 1), ((*free_at, worker), job));
     }
 
     /// Waits until there is work.
     fn wait(&mut self) {
-        let (end, worker) = self.running.first_key_value().map_or((Instant::FAR_FUTURE, 0), |(key, _)| *key);
+        let (end, worker) = self.running.front().map_or((Instant::FAR_FUTURE, 0), |(key, _)| *key);
         if end > self.now {
             let next = self.next_arrival().map_or(end, |at| at.min(end));
             let sleeps = self.running.is_empty() || next > self.now + poll_time(self.free_at.len());
@@ -209,8 +210,9 @@ impl Run {
 
     /// Completes the jobs that have ended.
     fn collect(&mut self) {
-        while let Some(first) = self.running.first_entry().filter(|first| first.key().0 <= self.now) {
-            let mut job = first.remove();
+        while self.running.front().is_some_and(|((end, _), _)| *end <= self.now)
+            && let Some((_, mut job)) = self.running.pop_front()
+        {
             job.run();
             self.applier.complete(job, &mut |_, packet| self.answered.extend(number_in(&packet)));
         }
@@ -303,7 +305,7 @@ mod tests {
                     partition: rng.random(),
                     cost: us(if rng.random_bool(share) { 1000 } else { 1 }),
                 };
-                Model { workers, costs: Costs::RECORDED }.run(1, Load::Open(5000.0), 10_000, &draw).p99(us(1)).unwrap()
+                Model { workers, costs: Costs::RECORDED }.run(1, Load::Open(5000.0), 10_000, draw).p99(us(1)).unwrap()
             };
             let [alone, mixed, one_thread] = [p99(WORKERS, 0.0), p99(WORKERS, 0.01), p99(0, 0.01)];
             assert!(mixed <= 3 * alone && one_thread > 10 * alone, "{class:?}: {alone:?}, {mixed:?}, {one_thread:?}");
@@ -319,7 +321,7 @@ mod tests {
                 partition: rng.random_range(0..partitions),
                 cost: us(cost),
             };
-            let rate = |workers| Model { workers, costs: Costs::RECORDED }.run(1, Load::Saturated, 10_000, &draw).rate;
+            let rate = |workers| Model { workers, costs: Costs::RECORDED }.run(1, Load::Saturated, 10_000, draw).rate;
             let gain = rate(WORKERS) / rate(0);
             assert!(gain >= gain_min, "{cost} µs on {partitions} partitions: {gain}");
         }

@@ -60,6 +60,7 @@ impl<S: StateMachine> Applier<S> {
             answers = false;
             if let Some(State::Written(mut job)) = self.started.take() {
                 executed = job.retire(&mut self.effects, &mut self.reply);
+                self.scheduler.recycle(job);
             }
         } else if self.skip == index && !self.spares_request {
             tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");

@@ -53,6 +53,11 @@ impl Reply {
         self.limit = limit;
     }
 
+    /// Size of the buffer in bytes.
+    pub(crate) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
     /// Returns how many more bytes fit. A service whose reply can have any length, such as a scan,
     /// stops when nothing more fits.
     pub fn remaining(&self) -> usize {

@@ -12,7 +12,7 @@ use crate::applier::{Committed, Work};
 use crate::entry::EntryKind;
 use crate::id::LogIndex;
 use crate::service::{Class, ClientId, Partitions, SessionEnd};
-use crate::session::{SessionTable, excludes};
+use crate::session::SessionTable;
 use crate::upkeep::Upkeep;
 
 /// Number of upcoming pieces of work among which a request looks for another that can run beside it.
@@ -85,7 +85,7 @@ impl Scheduler {
         if let Work::Apply(Committed { index, entry, body, .. }) = &work {
             self.last = (*index, self.last.1.max(entry.time));
             match (entry.kind, entry.request.session) {
-                (EntryKind::Request, Some(session)) => self.fences.push_back((*index, session)),
+                (EntryKind::Request, Some(session)) => self.fences.push(*index, session),
                 (EntryKind::SessionOpen, nonce) => {
                     let own = nonce.map(|nonce| Duration::from_nanos(nonce.first_unacked)).filter(|own| !own.is_zero());
                     let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
@@ -94,8 +94,10 @@ impl Scheduler {
                 (EntryKind::Upkeep, _) => {
                     let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
                     // The end of a session excludes every seq.
-                    let end = |client| (*index, Session { client, seq: u64::MAX, first_unacked: u64::MAX });
-                    self.fences.extend(updates.filter(|update| update.closes).map(|update| end(update.client)));
+                    for update in updates.filter(|update| update.closes) {
+                        self.fences
+                            .push(*index, Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX });
+                    }
                 }
                 _ => {}
             }
@@ -107,7 +109,7 @@ impl Scheduler {
 
     /// Whether no entry in the window can make the session refuse this request.
     fn leaves_alone(&self, request: Session) -> bool {
-        !self.fences.iter().any(|(_, earlier)| excludes(earlier, &request)) || mutated!(CopiesOvertake)
+        !self.fences.exclude(request) || mutated!(CopiesOvertake)
     }
 
     fn outlives_view(&self, work: &Work) -> bool {

@@ -13,6 +13,7 @@
 //!
 //! The scheduler starts no thread and reads no clock. The window is empty while all requests are short.
 
+mod fences;
 mod intake;
 mod job;
 mod slot;
@@ -20,8 +21,8 @@ mod slot;
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::wire::Session;
 
 use super::failure::catch;
 use super::{ApplierCounters, Work};
@@ -29,6 +30,7 @@ use crate::entry::RequestHead;
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::service::{Access, Class, ClientId, Effects, Partitions, QueryContext, Reply};
 use crate::session::SessionTable;
+use fences::Fences;
 pub use intake::{Plan, Route};
 pub use job::{Job, Ticket};
 use slot::{Claim, Request};
@@ -42,6 +44,8 @@ pub const VIEWS_MAX: usize = 16;
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 /// Number of entries after which further ones wait for a read on a view.
 const VIEW_ENTRIES_MAX: u64 = 65_536;
+/// Maximum size in bytes of a buffer for replies that is kept for another job.
+const SPARE_REPLY_MAX: usize = 4096;
 
 /// Cost from which a request delays others by more than a hand-over delays the request.
 const LONG: Duration = Duration::from_micros(50);
@@ -73,8 +77,10 @@ pub(super) struct Scheduler {
     first: Ticket,
     /// Index and log time of the newest entry.
     last: (LogIndex, Instant),
-    /// The session fields of the entries in the window.
-    fences: VecDeque<(LogIndex, Session)>,
+    fences: Fences,
+    /// Retired jobs whose memory the next ones use; at most [`WINDOW_MAX`].
+    #[expect(clippy::vec_box, reason = "the boxes are the memory that is kept")]
+    spare: Vec<Box<Job>>,
     /// Lower bound on the expiry of the sessions that were opened through the window.
     expiry_of_new: Instant,
     /// Number of slots that cannot start now, and their claims. New work need not look at them again.
@@ -124,7 +130,8 @@ impl Scheduler {
             window: VecDeque::new(),
             first: 0,
             last: (0, Instant::ZERO),
-            fences: VecDeque::new(),
+            fences: Fences::new(),
+            spare: Vec::new(),
             expiry_of_new: Instant::FAR_FUTURE,
             searched: Default::default(),
             has_retired: false,
@@ -195,9 +202,7 @@ impl Scheduler {
     /// Removes the first slot.
     pub(super) fn pop(&mut self) -> (Ticket, Slot) {
         let slot = self.window.pop_front().expect("only a slot in the window retires");
-        while self.fences.front().is_some_and(|(index, _)| *index <= slot.at.0) {
-            self.fences.pop_front();
-        }
+        self.fences.retire(slot.at.0);
         (self.searched.0, self.has_retired) = (self.searched.0.saturating_sub(1), true);
         self.first += 1;
         (self.first - 1, slot)
@@ -227,6 +232,15 @@ impl Scheduler {
                 State::Written(job)
             }
         };
+    }
+
+    /// Keeps the memory of a write that has retired.
+    pub(super) fn recycle(&mut self, mut job: Box<Job>) {
+        if self.spare.len() < WINDOW_MAX && job.reply.capacity() <= SPARE_REPLY_MAX {
+            job.body = Bytes::new();
+            job.reply.clear();
+            self.spare.push(job);
+        }
     }
 
     /// A request of medium cost must not queue behind long ones.
@@ -287,7 +301,11 @@ impl Scheduler {
         } else if slot.answer_at.0 == index {
             head.client = slot.answer_at.1;
         }
-        let job = Box::new(Job {
+        let mut spare = self.spare.pop();
+        let mut reply =
+            spare.as_mut().map_or(Reply::new(0), |spare| std::mem::replace(&mut spare.reply, Reply::new(0)));
+        reply.set_limit(lender.reply_max);
+        let job = Job {
             ticket,
             cost: slot.cost,
             access,
@@ -297,10 +315,17 @@ impl Scheduler {
             context: QueryContext { client, ..QueryContext::at(index).with_time(time) },
             answer_to: request.is_answered.then_some(head),
             origin: lender.origin,
-            reply: Reply::new(lender.reply_max),
+            reply,
             effects: Effects::default(),
             panic: None,
-        });
+        };
+        let job = match spare {
+            Some(mut spare) => {
+                *spare = job;
+                spare
+            }
+            None => Box::new(job),
+        };
         slot.state = State::Running;
         if access == Access::View {
             (slot.state, slot.claim) = (State::Read, Claim::default());

@@ -1,0 +1,70 @@
+//! The session fields of the entries in the window, which may exclude later requests (protocol.md §3.3).
+
+use std::collections::VecDeque;
+
+use r2p2::wire::Session;
+
+use crate::id::LogIndex;
+use crate::session::excludes;
+
+const BUCKETS: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct Fences {
+    entries: VecDeque<(LogIndex, Session)>,
+    /// For the clients of each bucket: the index of their newest entry, and the highest seq that their
+    /// entries may exclude. A request with a higher seq needs no search.
+    buckets: Box<[(LogIndex, u64); BUCKETS]>,
+}
+
+impl Fences {
+    pub(super) fn new() -> Self {
+        Self { entries: VecDeque::new(), buckets: Box::new([(0, 0); BUCKETS]) }
+    }
+
+    /// Adds the fields of the newest entry.
+    pub(super) fn push(&mut self, index: LogIndex, session: Session) {
+        let highest = self.highest(session.client).unwrap_or(0).max(session.seq).max(session.first_unacked);
+        self.buckets[session.client as usize % BUCKETS] = (index, highest);
+        self.entries.push_back((index, session));
+    }
+
+    /// Removes the entries up to `index`.
+    pub(super) fn retire(&mut self, index: LogIndex) {
+        while self.entries.front().is_some_and(|(oldest, _)| *oldest <= index) {
+            self.entries.pop_front();
+        }
+    }
+
+    /// Whether an entry can make the session refuse this request.
+    pub(super) fn exclude(&self, request: Session) -> bool {
+        self.highest(request.client).is_some_and(|highest| request.seq <= highest)
+            && self.entries.iter().any(|(_, earlier)| excludes(earlier, &request))
+    }
+
+    fn highest(&self, client: u64) -> Option<u64> {
+        let (newest, highest) = self.buckets[client as usize % BUCKETS];
+        (self.entries.front()?.0 <= newest).then_some(highest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn buckets_never_hide_a_fence(steps in prop::collection::vec((0..4_u64, 0..9_u64, 0..9_u64, 0..8_u64), 0..60)) {
+            let mut fences = Fences::new();
+            for ((client, seq, first_unacked, kept), index) in steps.into_iter().zip(8..) {
+                let request = Session { client: client * BUCKETS as u64 / 2, seq, first_unacked };
+                let searched = fences.entries.iter().any(|(_, earlier)| excludes(earlier, &request));
+                prop_assert_eq!(fences.exclude(request), searched);
+                fences.push(index, request);
+                fences.retire(index - kept);
+            }
+        }
+    }
+}
