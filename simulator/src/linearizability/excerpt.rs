@@ -3,15 +3,13 @@
 use std::fmt::Write;
 
 use super::Model;
-use super::search::Stuck;
+use super::search::{STATES_MAX, Stuck};
 use crate::history::Operation;
 
 /// Maximum number of earlier operations shown.
 const BEFORE_MAX: usize = 6;
 /// Maximum number of concurrent operations shown, separately for answered and unanswered ones.
 const CONCURRENT_MAX: usize = 16;
-/// Maximum number of possible states shown.
-pub(super) const STATES_MAX: usize = 4;
 /// Maximum number of bytes shown of an input, an output or a state.
 const TEXT_MAX: usize = 160;
 

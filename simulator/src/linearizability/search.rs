@@ -35,10 +35,12 @@ use std::mem;
 use self::configuration::{Cursor, Freedom, Merit, Node};
 use super::Model;
 use super::bits::Bits;
-use super::excerpt::STATES_MAX;
 use super::timeline::{Event, Item, NONE, Timeline};
 use super::zones;
 use crate::history::Operation;
+
+/// Maximum number of possible states that [`Stuck`] lists.
+pub(super) const STATES_MAX: usize = 4;
 
 pub(super) struct Found<S> {
     pub(super) outcome: Outcome<S>,

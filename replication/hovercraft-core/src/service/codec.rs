@@ -6,7 +6,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Reply;
-use super::keys::KEY_LEN_MAX;
+
+/// Longest idempotency key in bytes.
+pub const KEY_LEN_MAX: usize = 255;
 
 /// A value that clients and services exchange. Every type with serde's `Serialize` and `Deserialize` is
 /// one.

@@ -14,9 +14,6 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::Reply;
 use super::codec::encode;
 
-/// Longest idempotency key in bytes.
-pub const KEY_LEN_MAX: usize = 255;
-
 /// Log time for which the group remembers a key.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -29,7 +26,7 @@ pub const KEY_BYTES_MAX: usize = 64 << 20;
 /// Error of the service if a key comes with another request than before.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request";
 
-/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request of a
+/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request of a
 /// [`Service`](super::Service).
 ///
 /// The result is the encoding of a pair: the request is followed by the key. A read ignores its key.
