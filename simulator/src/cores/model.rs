@@ -34,11 +34,11 @@ pub struct Costs {
 impl Costs {
     /// The costs in docs/performance.md, as `cargo bench -p hovercraft-apps --bench workers` has measured them.
     pub const RECORDED: Self = Self {
-        entry: Duration::from_nanos(520),
-        dispatch: Duration::from_nanos(1_031),
-        queue: Duration::from_nanos(92),
-        wake_call: Duration::from_nanos(8_341),
-        wake_delay: Duration::from_nanos(9_917),
+        entry: Duration::from_nanos(475),
+        dispatch: Duration::from_nanos(799),
+        queue: Duration::from_nanos(88),
+        wake_call: Duration::from_nanos(7_190),
+        wake_delay: Duration::from_nanos(10_782),
     };
 }
 
@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     fn independent_writes_scale_and_dependent_ones_lose_nothing() {
-        for (cost, partitions, gain_min) in [(100, 64, 5.0), (10, 64, 4.5), (10, 1, 1.0), (1000, 1, 0.99), (1, 64, 1.0)]
+        for (cost, partitions, gain_min) in [(100, 64, 5.0), (10, 64, 5.0), (10, 1, 1.0), (1000, 1, 0.99), (1, 64, 1.0)]
         {
             let draw = |rng: &mut SmallRng| Operation {
                 class: Class::Write,

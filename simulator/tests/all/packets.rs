@@ -36,6 +36,8 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     config.node.mode = mode;
     // Single entries go through the aggregator too, so that all group sizes are measured alike.
     config.node.fold_single = true;
+    // This turns the fast path off, which has tests of its own.
+    config.node.early_commit = false;
     config.aggregators = u16::from(mode == Mode::HovercraftPlusPlus);
     if mode == Mode::Raft {
         config.client.fan_out = Route::Sticky;
@@ -81,8 +83,8 @@ fn write(world: &mut World<Registers>, count: u64) {
         assert!(world.run_until(Duration::from_secs(1), |world| world.has_completions()));
         let (_, completion) = world.completions(0).remove(0);
         assert!(matches!(completion.outcome, Outcome::Ok(_)));
-        // Leave time for the messages that follow the answer. A shorter pause would begin the fast path.
-        world.run_for(Duration::from_millis(1));
+        // Leave time for the messages that follow the answer.
+        world.run_for(Duration::from_micros(300));
     }
 }
 

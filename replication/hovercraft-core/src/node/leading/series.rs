@@ -15,6 +15,8 @@ const NORMAL: u32 = 8;
 pub(super) const GAP_MAX: Duration = Duration::from_millis(1);
 /// The fast path has failed when it was slower so many times more often than it was faster.
 const SLOWER_MAX: u32 = 16;
+/// It has also failed if a series times out within so many fast requests. A heartbeat may save the first ones.
+const TRIAL: u32 = 4;
 /// Number of fast requests in a series that prove the fast path.
 const PROVEN: u32 = 64;
 /// Time without the fast path after it has failed. It doubles with each further failure.
@@ -58,7 +60,7 @@ impl SeriesWatch {
             series.slower = if is_slower { series.slower + 1 } else { series.slower.saturating_sub(1) };
         }
         let has_ended = gap >= GAP_MAX || (series.client, before + 1) != (client, index);
-        if series.slower >= SLOWER_MAX || series.fast == 1 && gap >= GAP_MAX {
+        if series.slower >= SLOWER_MAX || (1..=TRIAL).contains(&series.fast) && gap >= GAP_MAX {
             self.fail(at);
         }
         if has_ended || now < self.paused_until {
