@@ -73,10 +73,11 @@ extern "C" fn on_filter(filter: Filter) {
     if spec.is_none() && filter.argument(0) == Some(b"hc.enter") {
         filter.argument(1).and_then(parse).into_iter().for_each(clock::set);
     }
-    let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
-    if clock::may_be_in_script() && is_denied_to_scripts(spec, filter) && api::is_in_script() {
+    // The server may accept more arguments than the table, as in `DEBUG RELOAD NOSAVE`.
+    if clock::may_be_in_script() && spec.is_some_and(|spec| is_denied_to_scripts(spec, filter)) && api::is_in_script() {
         return filter.prepend("hc.deny");
     }
+    let Some(spec) = spec.filter(|spec| spec.accepts(filter.len())) else { return };
     if !spec.kind.is_read() && clock::may_be_in_script() {
         events::note_write();
     }
@@ -98,7 +99,7 @@ extern "C" fn on_filter(filter: Filter) {
 fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
     match (spec.name, spec.kind) {
         // The module itself kills a script, which is still running then.
-        ("select" | "wait" | "script|kill" | "function|kill", _) => false,
+        ("select" | "script|kill" | "function|kill", _) => false,
         ("debug|protocol", _) => filter.argument(2).is_some_and(|name| table::is_keyword(name, "push")),
         (_, Kind::Script | Kind::Subscription | Kind::Setting | Kind::Connection) => true,
         (name, _) => {

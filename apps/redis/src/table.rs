@@ -119,7 +119,7 @@ const ROWS: &[(Kind, &str)] = &[
          time:1 ttl:2 type:2 xinfo|consumers:4 xinfo|groups:3 xinfo|stream:-3 xlen:2 xpending:-3 xrange:-4
          xrevrange:-4 zcard:2 zcount:4 zdiff:-3 zinter:-3 zintercard:-3 zlexcount:4 zmscore:-3 zrange:-4
          zrangebylex:-4 zrangebyscore:-4 zrank:-3 zrevrange:-4 zrevrangebylex:-4 zrevrangebyscore:-4 zrevrank:-3
-         zscore:3 zunion:-3 debug|protocol:3 debug|sleep:3",
+         zscore:3 zunion:-3 debug|protocol:3",
     ),
     (
         Kind::Unordered,
@@ -131,7 +131,7 @@ const ROWS: &[(Kind, &str)] = &[
         "command config|get:-3 debug|digest debug|digest-value debug|htstats debug|htstats-key debug|object dump:2
          function|dump:2 function|list:-2 function|stats:2 info lastsave:1 latency:-2 lolwut memory:-2 module|list:2
          object:-2 pfselftest:1 role:1 slowlog:-2 acl|help:2 client|help:2 config|help:2 debug|help:2
-         function|help:2 module|help:2 pubsub|help:2 script|help:2 xgroup|help:2 xinfo|help:2",
+         function|help:2 module|help:2 pubsub|help:2 script|help:2 xgroup|help:2 xinfo|help:2 debug|sleep:3",
     ),
     (
         Kind::Write,

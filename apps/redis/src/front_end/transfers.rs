@@ -58,7 +58,13 @@ impl Transfers {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only this number.
         let is_offered = unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
-        is_offered.then(|| Self { context, slots: vec![0; SOCKETS_MAX * SLOT_LEN], operations: Vec::new() })
+        let transfers =
+            is_offered.then(|| Self { context, slots: vec![0; SOCKETS_MAX * SLOT_LEN], operations: Vec::new() });
+        // A sandbox may refuse this call alone.
+        // SAFETY: without room for completions, the call accesses no memory.
+        transfers.filter(
+            |_| unsafe { libc::syscall(libc::SYS_io_getevents, context, 0_usize, 0_usize, 0_usize, 0_usize) } == 0,
+        )
     }
 
     /// Sends the output of the first [`SOCKETS_MAX`] of these distinct connections, or reads their next commands.

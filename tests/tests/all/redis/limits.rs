@@ -25,11 +25,14 @@ fn bad_input_gets_the_answers_of_redis() {
     client.expect("CONFIG SET appendonly yes", "IGNORED");
     client.expect("CONFIG GET appendonly", "[appendonly no]");
     client.expect("DEBUG SET-DISABLE-DENY-SCRIPTS 1", "OK");
-    for denied in ["CONFIG SET maxmemory 1", "SHUTDOWN", "SUBSCRIBE a", "SCRIPT FLUSH", "DEBUG RELOAD", "MULTI"] {
+    for denied in
+        "CONFIG SET maxmemory 1, SHUTDOWN, SUBSCRIBE a, SCRIPT FLUSH, DEBUG RELOAD NOSAVE, WAIT 1 0".split(", ")
+    {
         let reply = client.call(&format!(r#"EVAL "return redis.call(unpack(ARGV))" 0 {denied}"#));
         assert!(reply.contains("not allowed from script"), "{denied}: {reply}");
     }
     client.expect("DEBUG SLEEP 0", "OK");
+    client.expect("MULTI\nSET a 1\nDEBUG SLEEP 0\nEXEC", "[OK ERR");
     client.expect("DEBUG SLEEP 1", "ERR 'debug|sleep' is not supported");
     client.expect("hc.enter 1 1 1", "ERR unknown command");
     client.expect(r#"EVAL "return redis.call('info')" 0"#, "ERR 'info' command is not allowed");
