@@ -12,6 +12,8 @@ use crate::{Clock, sys};
 
 /// Number under which epoll reports the timer.
 const TIMER: u64 = u64::MAX;
+/// Time by which the timer may be late. It is the kernel's default slack for timeouts.
+const LATENESS_MAX: Duration = Duration::from_micros(50);
 
 /// Tracks which of its file descriptors are readable.
 ///
@@ -72,7 +74,7 @@ impl Poller {
     /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether one is.
     pub(super) fn wait(&mut self, clock: Clock, mut now: Instant, deadline: Option<Instant>) -> io::Result<bool> {
         loop {
-            let deadline = deadline.filter(|deadline| *deadline <= now || !self.rings_in_time(now, *deadline));
+            let deadline = deadline.filter(|deadline| *deadline <= now || !self.rings_in_time(clock, now, *deadline));
             if let Some(is_readable) = self.wait_once(deadline.map(|deadline| deadline.since(now)))? {
                 return Ok(is_readable);
             }
@@ -81,12 +83,19 @@ impl Poller {
     }
 
     /// Sets the alarm if that pays. Returns whether it rings by `deadline`.
-    fn rings_in_time(&mut self, now: Instant, deadline: Instant) -> bool {
+    fn rings_in_time(&mut self, clock: Clock, now: Instant, deadline: Instant) -> bool {
         match self.alarm.plan(now, deadline) {
             Limit::Timeout => false,
             Limit::OldAlarm => true,
-            // A sandbox may forbid timers, or the process may have no descriptor left.
-            Limit::NewAlarm => self.set_timer(deadline.since(now)).inspect_err(|_| self.alarm.clear()).is_ok(),
+            Limit::NewAlarm => {
+                // A sandbox may forbid timers, or the process may have no descriptor left.
+                let is_set = self.set_timer(deadline.since(now)).is_ok();
+                // If the thread was interrupted, the timer is late. Further waits must not rely on it.
+                if !is_set || clock.now().since(now) > LATENESS_MAX {
+                    self.alarm.clear();
+                }
+                is_set
+            }
         }
     }
 
@@ -133,7 +142,7 @@ mod tests {
         let (clock, mut poller) = (Clock::new(), Poller::new(std::iter::empty()).unwrap());
         for deadline_ms in [2, 6] {
             let now = clock.now();
-            assert!((0..20).any(|_| poller.rings_in_time(now, now + Duration::from_millis(2))));
+            assert!((0..20).any(|_| poller.rings_in_time(clock, now, now + Duration::from_millis(2))));
             let deadline = now + Duration::from_millis(deadline_ms);
             assert!(!poller.wait(clock, now, Some(deadline)).unwrap());
             assert!(clock.now() >= deadline);

@@ -17,7 +17,7 @@ pub(super) const GAP_MAX: Duration = Duration::from_millis(1);
 const SLOWER_MAX: u32 = 16;
 /// It has also failed if a series times out within so many fast requests. A heartbeat may save the first ones.
 const TRIAL: u32 = 4;
-/// Number of fast requests in a series that prove the fast path.
+/// Number of fast requests without a failure after which pauses are short again.
 const PROVEN: u32 = 64;
 /// Time without the fast path after it has failed. It doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -27,8 +27,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct SeriesWatch {
     series: Series,
-    /// Index of the first fast entry of the latest series that has one.
-    first_fast: LogIndex,
+    /// The first fast entry of the latest series that has one, and when it was ordered.
+    first_fast: (LogIndex, Instant),
+    /// Number of fast requests since the last failure.
+    fast: u32,
+    /// Rises with each gap that is longer than on the normal path, and falls with each other one.
+    slower: u32,
     pause: Duration,
     paused_until: Instant,
 }
@@ -43,8 +47,6 @@ struct Series {
     normal: (u32, Duration),
     /// Number of entries that took the fast path.
     fast: u32,
-    /// Rises with each gap that is longer than on the normal path, and falls with each other one.
-    slower: u32,
 }
 
 impl SeriesWatch {
@@ -53,14 +55,14 @@ impl SeriesWatch {
         let series = &mut self.series;
         let (before, at) = std::mem::replace(&mut series.last, (index, now));
         let gap = now.since(at);
+        let has_ended = gap >= GAP_MAX || (series.client, before + 1) != (client, index);
         if series.normal.0 < NORMAL {
             series.normal = (series.normal.0 + 1, series.normal.1 + gap);
-        } else if series.fast > 0 {
+        } else if series.fast > 0 && !has_ended {
             let is_slower = gap * NORMAL > series.normal.1;
-            series.slower = if is_slower { series.slower + 1 } else { series.slower.saturating_sub(1) };
+            self.slower = if is_slower { self.slower + 1 } else { self.slower.saturating_sub(1) };
         }
-        let has_ended = gap >= GAP_MAX || (series.client, before + 1) != (client, index);
-        if series.slower >= SLOWER_MAX || (1..=TRIAL).contains(&series.fast) && gap >= GAP_MAX {
+        if self.slower >= SLOWER_MAX || (1..=TRIAL).contains(&series.fast) && gap >= GAP_MAX {
             self.fail(at);
         }
         if has_ended || now < self.paused_until {
@@ -72,24 +74,24 @@ impl SeriesWatch {
     /// Notes that the last entry has taken the fast path.
     pub(super) fn sent_fast(&mut self) {
         self.series.fast = self.series.fast.saturating_add(1);
-        match self.series.fast {
-            1 => self.first_fast = self.series.last.0,
-            PROVEN => self.pause = Duration::ZERO,
-            _ => {}
+        self.fast = self.fast.saturating_add(1);
+        if self.series.fast == 1 {
+            self.first_fast = self.series.last;
         }
     }
 
     /// Notes that a client has sent the request of an entry again.
     pub(super) fn retransmitted(&mut self, now: Instant, index: LogIndex) {
-        if index == self.first_fast {
+        // An earlier copy is a duplicate, and no sign of a timeout.
+        if index == self.first_fast.0 && now >= self.first_fast.1 + GAP_MAX {
             self.fail(now);
         }
     }
 
     fn fail(&mut self, at: Instant) {
         if at >= self.paused_until && !mutated!(FastPathNeverPaused) {
-            self.pause = (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-            self.paused_until = at + self.pause;
+            self.pause = if self.fast >= PROVEN { PAUSE_MIN } else { (self.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX) };
+            (self.paused_until, self.fast, self.slower) = (at + self.pause, 0, 0);
         }
     }
 }
@@ -117,7 +119,8 @@ mod tests {
     }
 
     #[test]
-    fn single_delays_do_not_pause_the_fast_path() {
+    fn single_delays_and_duplicates_do_not_pause_the_fast_path() {
+        assert_eq!(fast_requests(|_| 70, SeriesWatch::retransmitted), 10_000 - NORMAL);
         assert_eq!(fast_requests(|index| if index % 5 == 0 { 900 } else { 70 }, |_, _, _| {}), 10_000 - NORMAL);
     }
 
@@ -130,9 +133,9 @@ mod tests {
 
     #[test]
     fn a_retransmission_pauses_the_fast_path_after_the_end_of_its_series() {
-        let interrupt = |watch: &mut SeriesWatch, now, index| {
+        let interrupt = |watch: &mut SeriesWatch, now: Instant, index| {
             watch.admits(now, 8, index + 1);
-            watch.retransmitted(now, index);
+            watch.retransmitted(now + GAP_MAX, index);
         };
         assert_eq!(fast_requests(|_| 70, interrupt), 4);
     }
