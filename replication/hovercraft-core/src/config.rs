@@ -157,7 +157,7 @@ pub struct Timing {
     /// A leader that misses the clients' multicast hands over leadership.
     pub deaf_window: Duration,
     /// Time after which a leader hands over leadership if it has committed entries to execute,
-    /// executes none, and another node makes progress.
+    /// executes none, and another node makes progress. The same holds if its disk is late for so long.
     pub stuck_after: Duration,
     /// Maximum age of a request that the leader still orders. It is smaller than the age limit of
     /// the unordered set by more than two retransmission timeouts of a client. Otherwise followers

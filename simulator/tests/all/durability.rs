@@ -255,6 +255,22 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     );
 }
 
+/// §7.7: the group would execute one window for each sync of its leader. If all disks are slow, no
+/// other node would do better.
+#[test]
+pub(crate) fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
+    let slow = DiskConfig { latency: Duration::from_millis(200), jitter: Duration::ZERO };
+    for is_alone in [true, false] {
+        let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);
+        let leader = world.elect();
+        (1..=3).filter(|id| *id == leader || !is_alone).for_each(|id| world.set_disk(id, slow));
+        for n in 1..=10 {
+            assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
+        }
+        assert_eq!(world.leader() != Some(leader), is_alone);
+    }
+}
+
 /// §6.11: a follower whose disk hangs keeps its log in memory within the limits, even while the
 /// rest of the group continues.
 #[test]

@@ -77,7 +77,8 @@ impl Mutation {
                 | Self::SilenceTolerated
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
-                | Self::VerifiedOutlivesTerm
+                | Self::SlowLeaderStays
+                | Self::DeafLeaderKeepsPorts
                 | Self::ChangeWithoutQuorum
                 | Self::LogTimeStops
                 | Self::UpdatesNotPassed

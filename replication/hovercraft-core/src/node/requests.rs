@@ -86,7 +86,7 @@ impl Node {
         let IncomingRequest { from, via, message } = request;
         if !self.config.forwarders.is_empty()
             && !message.extensions.key.is_some_and(|key| self.is_revoked(key.number))
-            && let Some(redirect) = self.return_paths.sight(from, &message.extensions)
+            && let Some(redirect) = self.return_paths.sight(now, from, &message.extensions)
             && !mutated!(AnswerAtLoggedAddress)
         {
             self.outbox.redirect(redirect, self.execution.applied);
@@ -244,6 +244,9 @@ impl Node {
     /// the unordered set is full. The number of bodies asked for is limited anyway.
     pub(super) fn take_fetched(&mut self, now: Instant, head: RequestHead, body: Bytes) {
         if self.has_body(&head.identity) {
+            if self.leading.is_some() {
+                self.take_request(now, head, body);
+            }
             return;
         }
         if self.leading.is_none() {

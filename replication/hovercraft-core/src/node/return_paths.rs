@@ -8,9 +8,10 @@
 //! and the node compares the sources of the two.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use r2p2::wire::Extensions;
-use r2p2::{Address, Digest};
+use r2p2::{Address, Digest, Instant};
 
 use crate::entry::RequestHead;
 use crate::id::LogIndex;
@@ -39,13 +40,18 @@ pub(super) struct ReturnPaths {
     openings: VecDeque<RequestHead>,
     /// By a hash of the operation. Empty without a gateway.
     sightings: Vec<Option<Sighting>>,
+    /// Time of the last request from a gateway.
+    forwarded_at: Option<Instant>,
 }
 
 impl ReturnPaths {
     /// Notes any request to a node that has a gateway. Returns the port of its client, if it shows that.
-    pub(super) fn sight(&mut self, from: Address, extensions: &Extensions) -> Option<Redirect> {
+    pub(super) fn sight(&mut self, now: Instant, from: Address, extensions: &Extensions) -> Option<Redirect> {
         let key = extensions.key.map_or(0, |key| key.number);
         let is_direct = extensions.forwarded.is_none();
+        if !is_direct {
+            self.forwarded_at = Some(now);
+        }
         let pair = extensions.session.filter(|_| extensions.admin == is_direct).and_then(|session| {
             let new = Sighting { operation: (key, session.client, session.seq), from, is_probe: is_direct };
             self.sightings.resize(SIGHTINGS as usize, None);
@@ -58,6 +64,13 @@ impl ReturnPaths {
         // An address from which this node hears the client needs no redirect.
         let (named, heard) = pair.or(is_direct.then_some((from, from)))?;
         Some(Redirect { key, named, port: heard.port() })
+    }
+
+    /// Returns the end of any redirect for a request that a follower has passed on, if no gateway was heard
+    /// for `silence`. This node would not notice that the redirect has become wrong.
+    pub(super) fn doubt(&self, now: Instant, silence: Duration, head: &RequestHead) -> Option<Redirect> {
+        let is_deaf = now.since(self.forwarded_at?) >= silence && !mutated!(DeafLeaderKeepsPorts);
+        is_deaf.then_some(Redirect { key: head.key, named: head.client, port: head.client.port() })
     }
 
     /// Notes a request for a session. Its identity covers the port, so it may differ from the leader's.

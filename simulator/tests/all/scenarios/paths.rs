@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use network_roles::gateway::GatewayConfig;
+use r2p2::client::{Kind, Outcome};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Nat;
 use simulator::{Party, Scenario};
@@ -83,4 +84,36 @@ pub(crate) fn datagrams_shrink_and_grow_with_the_path() {
         assert_eq!(s.commit(follower), s.commit(leader));
         assert_eq!(s.node(leader).expect("it runs").status(s.now()).packet_max, expected);
     }
+}
+
+/// §7.16 [a client has its earlier port again, and no answer of a deaf leader arrives]
+#[test]
+pub(crate) fn a_deaf_leader_forgets_the_port_of_a_client() {
+    let mut s = Scenario::cluster(3)
+        .with(|config| (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default())))
+        .registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(500));
+    // The gateway names the first port for this operation, and its probe comes from the second one.
+    s.client(0).begin(Add(1, 1));
+    s.set_nat(0, Some(Nat::Cone));
+    assert_eq!(s.client(0).values(1), [2]);
+    s.run_for(Duration::from_millis(600));
+    s.lose("request").to(leader);
+    s.lose("response").which(move |flight| flight.from != Party::Node(leader));
+    s.set_nat(0, None);
+    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+}
+
+/// §5.2: followers have refused the copy for the group before they receive one of their own.
+#[test]
+fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.request_max = 3_000).registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").to(leader);
+    s.submit(0, Kind::Write, vec![0; 3_001]);
+    s.run_for(Duration::from_millis(500));
+    assert_eq!(s.completions(0).pop().map(|(_, done)| done.outcome), Some(Outcome::TooLarge { limit: 3_000 }));
 }

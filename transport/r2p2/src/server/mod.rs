@@ -335,7 +335,14 @@ impl Server {
             Ok(Progress::Started | Progress::Copy | Progress::Partial) => {}
             Err(reject) => {
                 self.reject(reject);
-                if let Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } = reject {
+                // Only the receiver of such a copy may be able to answer, whichever copy it has refused first.
+                let asks_again = via == Via::Unicast && header.first && header.extensions.session.is_some();
+                let limit = match reject {
+                    Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => Some(limit),
+                    Reject::RestOfTooLong if asks_again => Some(self.reassembler.limits().message_max),
+                    _ => None,
+                };
+                if let Some(limit) = limit {
                     self.counters.requests_refused_too_long += 1;
                     if self.too_long.len() < TOO_LONG_MAX {
                         let Header { kind, policy, rid, extensions, .. } = *header;

@@ -2,11 +2,9 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use r2p2::{Digest, Instant};
 
 use crate::config::Mode;
-use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::message::{AppendEntry, Hint};
 use crate::node::Node;
@@ -180,9 +178,7 @@ impl Node {
         self.counters.hints_received += 1;
         let may_lead = self.consensus.membership().may_lead(from);
         for identity in &hint.identities {
-            if let Some((head, body)) = self.forgotten(now, identity).or_else(|| self.unanswered(now, from, identity)) {
-                self.take_request(now, head, body);
-            } else if !self.has_body(identity) {
+            if self.wants_hinted(now, from, identity) {
                 self.note_missing_body(now, *identity, 0, Some(from));
                 if let Some(leading) = self.leading.as_mut().filter(|_| may_lead) {
                     leading.health.hinted_by(from);
@@ -192,28 +188,26 @@ impl Node {
         self.fetch_missing_bodies(now);
     }
 
-    /// Returns a request whose entry is in this log, but has left the log of the follower `by`. Its client
-    /// still retransmits it, and this node may be deaf to clients.
-    fn unanswered(&self, now: Instant, by: MemberId, identity: &Digest) -> Option<(RequestHead, Bytes)> {
-        let log = self.consensus.log();
-        let index = log.find(identity)?;
-        let (record, follower) = (log.get(index)?, self.leading.as_ref()?.follower(by)?);
-        // A Hint about a younger entry may have crossed its Append.
-        let is_past = follower.applied >= index && now.since(record.at) >= self.config.timing.order_age_max;
-        let head = record.entry.request;
-        (is_past && head.session.is_some() && !mutated!(DeafLeaderAnswersAlone)).then(|| (head, record.body.clone()))
-    }
-
-    /// Returns a sessionless request from the log that no node remembers any more. The same bytes are a
-    /// new request then, also if only a follower has received them.
-    fn forgotten(&mut self, now: Instant, identity: &Digest) -> Option<(RequestHead, Bytes)> {
-        if self.unordered.contains(identity) || mutated!(PlainHintIgnored) {
-            return None;
+    /// Whether to fetch a request at which the follower `by` has hinted. The copy in this log is no
+    /// substitute, because its client may have moved since.
+    fn wants_hinted(&mut self, now: Instant, by: MemberId, identity: &Digest) -> bool {
+        if self.unordered.contains(identity) {
+            return false;
         }
         let log = self.consensus.log();
-        let record = log.get(log.find(identity)?)?;
-        let (head, body) = (record.entry.request, record.body.clone());
-        (head.session.is_none() && !self.sessionless.knows(now, head.client, identity)).then_some((head, body))
+        let Some((index, record)) = log.find(identity).and_then(|index| Some((index, log.get(index)?))) else {
+            return true;
+        };
+        if record.entry.request.session.is_none() {
+            // When no node remembers a sessionless request any more, the same bytes are a new one.
+            return !self.sessionless.knows(now, record.entry.request.client, identity) && !mutated!(PlainHintIgnored);
+        }
+        // The entry has left the follower's log, and its client still retransmits. A Hint about a younger
+        // entry may have crossed its Append.
+        let follower = self.leading.as_ref().and_then(|leading| leading.follower(by));
+        follower.is_some_and(|follower| follower.applied >= index)
+            && now.since(record.at) >= self.config.timing.order_age_max
+            && !mutated!(DeafLeaderAnswersAlone)
     }
 }
 

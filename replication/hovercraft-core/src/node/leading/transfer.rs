@@ -26,6 +26,12 @@ pub(super) struct Health {
     hinter: Option<MemberId>,
     /// The applied index, and since when committed entries have waited behind it.
     executed: Option<(LogIndex, Instant)>,
+    /// An entry that is committed and not persisted here, and since when.
+    unpersisted: Option<(LogIndex, Instant)>,
+    /// Sum of the last such waits, as long as each was long.
+    lagged: Duration,
+    /// The commit index at the last tick, if it was persisted here.
+    in_time: Option<LogIndex>,
 }
 
 /// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
@@ -76,6 +82,22 @@ impl Health {
         self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
+    /// Returns for how long the disk has been slower than a quorum of followers, by at least `long` at
+    /// each measurement. The next leader cannot find the same, so leadership does not go round.
+    fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
+        if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
+            let waited = now.since(since);
+            self.lagged = if waited >= long { self.lagged + waited } else { Duration::ZERO };
+        }
+        if commit > persisted {
+            self.unpersisted.get_or_insert((commit, now));
+        } else if self.in_time.is_some_and(|before| before < commit) {
+            self.lagged = Duration::ZERO;
+        }
+        self.in_time = (commit <= persisted).then_some(commit);
+        self.lagged
+    }
+
     /// Whether committed entries have waited here for `patience` while none was executed.
     fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, patience: Duration) -> bool {
         match self.executed {
@@ -109,14 +131,16 @@ impl Node {
 
     /// Hands leadership to a follower that has executed more, if the disk or the service of this
     /// leader hangs. Otherwise the whole group would stop: the heartbeats of this leader go on
-    /// while its window fills.
+    /// while its window fills. A disk that hangs briefly at each sync limits the group in the same way.
     pub(in crate::node) fn watch_for_standstill(&mut self, now: Instant) {
         let (applied, commit) = (self.execution.applied, self.consensus.commit());
         let (patience, fresh) = (self.config.timing.stuck_after, self.config.timing.fresh);
         let membership = self.consensus.membership();
         let may_lead = |id| membership.may_lead(id);
         let Some(leading) = &mut self.leading else { return };
-        if !leading.health.is_stuck(now, applied, commit, patience) || mutated!(StuckLeaderStays) {
+        let lag = leading.health.lag(now, self.consensus.persisted(), commit, self.config.timing.election_min());
+        let is_slow = lag >= patience && !self.consensus.is_transferring() && !mutated!(SlowLeaderStays);
+        if !leading.health.is_stuck(now, applied, commit, patience) && !is_slow || mutated!(StuckLeaderStays) {
             return;
         }
         let Some((to, _)) = leading.most_applied(now, fresh, may_lead).filter(|(_, theirs)| *theirs > applied) else {
@@ -129,6 +153,7 @@ impl Node {
             commit,
             "the disk or the service of this leader hangs; transferring leadership"
         );
+        leading.health.lagged = Duration::ZERO;
         self.counters.leadership_transferred_hang += 1;
         self.start_transfer(now, to);
     }
@@ -200,6 +225,16 @@ mod tests {
             assert_eq!(health.deaf(at(100), window, false).is_some(), is_deaf, "{own} {by_hint}");
             assert_eq!(health.deaf(at(200), window, false), None, "each window counts anew");
         }
+    }
+
+    #[test]
+    fn only_long_waits_in_a_row_make_a_disk_slow() {
+        let mut health = Health::default();
+        let mut lag = |now, persisted, commit| health.lag(at(now), persisted, commit, Duration::from_millis(100));
+        let long = [lag(0, 1, 2), lag(100, 2, 2), lag(400, 2, 2), lag(500, 2, 3), lag(700, 3, 4)];
+        assert_eq!(long.map(|lag| lag.as_millis()), [0, 100, 100, 100, 300]);
+        assert!(lag(799, 4, 5).is_zero(), "a short wait");
+        assert!(!lag(900, 5, 5).is_zero() && lag(905, 6, 6).is_zero(), "no wait at all");
     }
 
     #[test]
