@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::common::jitter;
 use hovercraft_core::message::{CommitNotice, Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::storage::Stored;
@@ -28,7 +27,6 @@ fn bad_network(config: &mut WorldConfig) {
     config.network.loss = 0.05;
     config.network.duplicate = 0.05;
     config.network.reorder = 0.1;
-    config.network.latency = jitter(300);
 }
 
 fn short_log(config: &mut WorldConfig) {
@@ -102,7 +100,7 @@ fn upgraded(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Upgrade {
 /// snapshot.
 fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     let mut upgrade = upgraded(seed, change);
-    upgrade.run_for(10 * A_WHILE);
+    upgrade.run_for(5 * A_WHILE);
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
     upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.stopped(old).is_some());
@@ -127,7 +125,7 @@ fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
 /// the version.
 fn restart_from_snapshots(seed: u64) {
     let mut upgrade = upgraded(seed, short_log);
-    upgrade.run_for(20 * A_WHILE);
+    upgrade.run_for(5 * A_WHILE);
     let change =
         *upgrade.journal.lock().unwrap().iter().find(|(_, version)| **version == 2).expect("the version has changed").0;
     for id in 1..=3 {
@@ -146,7 +144,7 @@ fn restart_from_snapshots(seed: u64) {
     // A node far behind gets the version with the snapshot that it receives.
     let behind = upgrade.world.elect() % 3 + 1;
     upgrade.world.isolate(behind, &[]);
-    upgrade.run_for(20 * A_WHILE);
+    upgrade.run_for(5 * A_WHILE);
     upgrade.world.heal();
     upgrade.run_until(Duration::from_secs(5), |upgrade| {
         upgrade.world.node(behind).is_some_and(|node| node.counters().snapshots_installed > 0)

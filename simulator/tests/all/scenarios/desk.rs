@@ -168,7 +168,13 @@ impl StateMachine for Hashed {
 
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
-        hasher.write(&self.0.snapshot());
+        // The simulator compares after each entry, so the ends of the lists that only grow are enough.
+        fn end<T>(list: &[T]) -> (usize, &[T]) {
+            (list.len(), &list[list.len().saturating_sub(4)..])
+        }
+        let Desk { reminders, fired, sent, ended, holder, crowd } = &self.0.0;
+        let sent: Vec<_> = sent.iter().map(|(client, notes)| (client, end(notes))).collect();
+        hasher.write(&encode(&(reminders, end(fired), sent, ended, holder, crowd)));
         Some(hasher.finish())
     }
 

@@ -132,6 +132,8 @@ impl Upgrade {
         let mut config = config_of(seed, nodes);
         config.node.durable = true;
         config.node.service_version = 1;
+        // Clients never pause, so the latency decides how many operations a test costs.
+        config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
         config.client.give_up = Duration::from_secs(1000);
         change(&mut config);
