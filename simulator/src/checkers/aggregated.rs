@@ -5,6 +5,7 @@
 //! - For the leader, it reports at most what the leader says that it has persisted.
 //! - It announces only what a majority of the voters holds, and no index before the first of the
 //!   term.
+//! - No arm id names two armings, even of different processes.
 //!
 //! A leader does not arm the aggregator for a joint membership, or for one that may still be
 //! replaced.
@@ -18,7 +19,8 @@ use bytes::Bytes;
 use hovercraft_core::message::{Arm, Message};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
-use super::{Result, Violation, bound};
+use super::recent::Recent;
+use super::{HISTORY_MAX, Result, Violation, bound};
 use crate::flight::message;
 
 /// Messages that aggregators have received.
@@ -30,6 +32,8 @@ pub struct Aggregated {
     armed: BTreeMap<(u16, u64), (Term, Arm)>,
     /// Highest index that each member has acknowledged, by aggregator, arm id and member.
     said: BTreeMap<(u16, u64, MemberId), LogIndex>,
+    /// Term and request number for which any process has given out each arm id.
+    given: Recent<u64, (Term, u64), HISTORY_MAX>,
 }
 
 impl Aggregated {
@@ -79,6 +83,10 @@ impl Aggregated {
         let Some((envelope, message)) = message(packet) else { return Ok(()) };
         match message {
             Message::Armed(armed) => {
+                let arming = (envelope.term, armed.request);
+                if armed.arm != 0 && *self.given.get_or_insert_with(armed.arm, || arming) != arming {
+                    return Err(Violation::ArmIdReused { number, arm: armed.arm });
+                }
                 let mut of_term = self
                     .asked
                     .iter()

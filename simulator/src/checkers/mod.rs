@@ -24,6 +24,7 @@
 //! | 5 | a replier has at most B pending entries | [`replier_queue`] |
 //! | 5 | at most P entries are announced and not applied | [`window`] |
 //! | 6 | a follower commits the same entry as all other nodes | [`verified`] |
+//! | 6 | a notice commits at most verified(T) | [`notices`] |
 //! | 7 | the aggregator reports only what it received under its arm id | [`aggregated`] |
 //! | 8 | every operation takes effect at most once | [`at_most_once`] |
 //! | 8 | an operation that its client has abandoned takes no effect | [`fence`] |
@@ -74,6 +75,7 @@ pub mod log_matching;
 pub mod log_time;
 pub mod matched;
 pub mod memory;
+pub mod notices;
 pub mod one_leader;
 pub mod persisted;
 pub mod plain_once;

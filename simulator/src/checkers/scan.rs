@@ -2,7 +2,7 @@
 
 use hovercraft_core::consensus::Role;
 use hovercraft_core::entry::EntryKind;
-use hovercraft_core::{LogIndex, Mode, Node, Term};
+use hovercraft_core::{LogIndex, MemberId, Mode, Node, Term};
 
 use super::{Checkers, Result, Violation, bodies, changes, from, memory, possible, read_only, window};
 
@@ -20,6 +20,19 @@ pub(super) struct Seen {
     committed: LogIndex,
     /// Commit index at the last check, with the term of its entry.
     commit: (LogIndex, Option<Term>),
+    /// The state at the last check. Most steps do not change it.
+    summary: Option<Summary>,
+}
+
+/// Everything on which [`Checkers::acted`] depends: the role, the vote, and terms and indices.
+type Summary = (Role, Option<MemberId>, [u64; 8]);
+
+fn summary(node: &Node) -> Summary {
+    let (consensus, log) = (node.consensus(), node.consensus().log());
+    let (term, commit, persisted) = (consensus.term(), consensus.commit(), consensus.persisted());
+    let (last, last_term) = (log.last(), log.term_at(log.last()).unwrap_or(0));
+    let numbers = [term, commit, persisted, node.applied(), log.first(), last, last_term, log.membership_since()];
+    (consensus.role(), consensus.hard_state().vote, numbers)
 }
 
 impl Checkers {
@@ -30,6 +43,10 @@ impl Checkers {
         }
         let (me, consensus) = (node.me(), node.consensus());
         let id = me.node();
+        let summary = summary(node);
+        if self.seen.entry(id).or_default().summary.replace(summary) == Some(summary) {
+            return Ok(());
+        }
         let leads = consensus.role() == Role::Leader;
         self.votes.enters_term(me, consensus.term())?;
         if leads {

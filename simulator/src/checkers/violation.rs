@@ -395,6 +395,15 @@ pub enum Violation {
          entry {after} was executed before the client sent the read"
     )]
     ReadTooEarly { node: NodeId, commit: LogIndex, after: LogIndex },
+    /// See [`super::notices`].
+    #[error(
+        "a notice commits only verified entries (protocol.md §6.6): {node} relies on entry {index}, but has \
+         verified only {verified} entries in term {term}"
+    )]
+    BeyondVerified { node: NodeId, term: Term, index: LogIndex, verified: LogIndex },
+    /// See [`super::aggregated`].
+    #[error("an arm id names one arming (protocol.md §8): aggregator {number} gives out {arm:x} again")]
+    ArmIdReused { number: u16, arm: u64 },
     /// A node has the entry in its log that removes it from the group.
     #[error("a node does not take the entry that removes it (protocol.md §7.6): {node} has it at index {index}")]
     OwnRemovalStored { node: NodeId, index: LogIndex },

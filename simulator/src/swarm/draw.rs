@@ -21,7 +21,10 @@ impl Options {
     /// Draws the options of a seed.
     pub fn draw(seed: u64) -> Self {
         let draw = Draw(seed);
+        let is_routed = draw.chance("routed", 0.05);
         let mode = match *draw.pick("mode", &MODES) {
+            // A run with a router costs little, and no other run tests that code.
+            _ if is_routed => Mode::Unreplicated,
             // The aggregator has its own stream, so adding this mode changed no other draw.
             Mode::Hovercraft if draw.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,
             mode => mode,
@@ -56,7 +59,7 @@ impl Options {
                 credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
                 delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
             }),
-            router_draw: draw.chance("router", 0.6).then(|| RouterDraw {
+            router_draw: (is_routed || draw.chance("router", 0.6)).then(|| RouterDraw {
                 choice: *draw.pick("router choice", &CHOICES),
                 bound: draw.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
@@ -171,6 +174,13 @@ impl Options {
             options.fault_every /= 3;
             options.operations /= 3;
             options.retained_entries_max /= if short_log { 3 } else { 1 };
+        }
+        if is_routed {
+            options.kills = (nodes - 1) / 2;
+        }
+        // Gateways and routers must keep the packets of a request together.
+        if options.has_frontend() && draw.chance("large at the front", 0.5) {
+            options.large = 0.3;
         }
         options.set_mode(mode);
         options

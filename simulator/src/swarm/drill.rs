@@ -4,6 +4,7 @@
 //! Clients hide many mistakes, because they send their requests again. So the network loses all
 //! retransmissions now: each operation must be answered because of its first copy. Then the leader
 //! dies in the middle of some operations, and the others must finish them too (protocol.md §7.3).
+//! Only after one of the [`setbacks`] may an operation need retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,9 +53,7 @@ pub(super) fn run<M: StateMachine>(
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
-    let mut drill = Drill { options, workload, is_healthy: affected.is_empty() };
-
-    drill.all(world)
+    Drill { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
 }
 
 /// Lets each client write once, with retransmissions. An idle client does not notice that nodes have moved,
@@ -67,10 +66,17 @@ pub(super) fn meet_again<M: StateMachine>(
     if !options.moves && !options.nats {
         return Ok(());
     }
-    let mut drill = Drill { options, workload, is_healthy: false };
+    let mut drill = Drill { options, workload, is_healthy: false, losing: None };
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = drill.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
+        if is_sent && options.nats && options.gateway.is_some() {
+            // Only after a timeout does a client show its new port to all nodes (protocol.md §7.16).
+            let rule = world.lose_when(move |flight| flight.to == Party::Client(client));
+            let before = world.client(client).counters().timeouts;
+            world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
+            world.remove_rule(rule);
+        }
         if is_sent && drill.outcome(world, client, FOUND_WITHIN).is_none() {
             return Err(format!("client {client} gets no answer after addresses have changed"));
         }
@@ -84,6 +90,8 @@ struct Drill<'a, M> {
     workload: &'a mut Workload<M>,
     /// Whether no fault is left.
     is_healthy: bool,
+    /// The rule that loses retransmissions, and the [`setbacks`] when it began.
+    losing: Option<(u64, Vec<u64>)>,
 }
 
 type Result = std::result::Result<(), String>;
@@ -104,7 +112,7 @@ impl<M: StateMachine> Drill<'_, M> {
             world.run_for(REST);
         }
         let before = elections(world);
-        let rule = lose_retransmissions(world);
+        self.lose_copies(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
         for client in first..world.clients().count() {
@@ -133,9 +141,21 @@ impl<M: StateMachine> Drill<'_, M> {
             return Err(format!("without any fault, n{} does not catch up", lagging(world).unwrap_or_default()));
         }
         if self.can_lose_leader(world) {
-            self.lose_leader(world, rule)?;
+            self.lose_leader(world)?;
         }
         Ok(())
+    }
+
+    /// Loses retransmissions from now on.
+    fn lose_copies(&mut self, world: &mut World<Observed<M>>) {
+        self.pass_copies(world);
+        self.losing = Some((lose_retransmissions(world), setbacks(world)));
+    }
+
+    fn pass_copies(&mut self, world: &mut World<Observed<M>>) {
+        if let Some((rule, _)) = self.losing.take() {
+            world.remove_rule(rule);
+        }
     }
 
     /// Checks the time of day that a write sees.
@@ -185,6 +205,12 @@ impl<M: StateMachine> Drill<'_, M> {
     /// Waits for the outcome of a client's operation.
     fn outcome(&mut self, world: &mut World<Observed<M>>, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.has_completions_of(client));
+        let is_set_back =
+            |(_, before): &(u64, Vec<u64>)| setbacks(world).iter().zip(before).any(|(now, was)| now > was);
+        if !world.has_completions_of(client) && self.losing.as_ref().is_some_and(is_set_back) {
+            self.pass_copies(world);
+            world.run_until(FOUND_WITHIN, |world| world.has_completions_of(client));
+        }
         let (at, completion) = world.completions(client).pop()?;
         let outcome = completion.outcome.clone();
         self.workload.ended(self.options, client, at, completion);
@@ -202,13 +228,15 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Kills the leader in the middle of some operations.
-    fn lose_leader(&mut self, world: &mut World<Observed<M>>, rule: u64) -> Result {
+    fn lose_leader(&mut self, world: &mut World<Observed<M>>) -> Result {
         let Some(leader) = world.leader() else { return Err("there is no leader any more".to_owned()) };
         // The request of a client in mode `raft` dies with its leader. A request that may only wait
         // for a short time does not always survive an election.
         let survive = self.options.mode.is_spread() && self.options.order_age_max >= Duration::from_secs(1);
-        if !survive {
-            world.remove_rule(rule);
+        if survive {
+            self.lose_copies(world);
+        } else {
+            self.pass_copies(world);
         }
         world.set_exit_detection(ExitDetectionConfig::default());
         let clients = self.options.without_sessions()..world.clients().count();
@@ -233,9 +261,7 @@ impl<M: StateMachine> Drill<'_, M> {
                 }
             }
         }
-        if !survive {
-            lose_retransmissions(world);
-        }
+        self.lose_copies(world);
         world.run_for(REST);
         let last = world.clients().count() - 1;
         self.call(world, last, Kind::Read)?;
@@ -272,6 +298,13 @@ fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
         let copy = (flight.to, is_direct, header.first, header.order);
         !header.extensions.admin && !is_update && !seen.entry((flight.from, header.rid)).or_default().insert(copy)
     })
+}
+
+/// Number of each host's events after which the protocol relies on retransmissions. A replier that needs a
+/// snapshot never executes its entries. A leader that hands over may drop the requests that it has.
+fn setbacks<S: StateMachine>(world: &World<S>) -> Vec<u64> {
+    let count = |node: &Node| node.counters().snapshots_received + node.counters().leader_suspected_transfer;
+    (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
 }
 
 /// Returns a node that has unordered requests.

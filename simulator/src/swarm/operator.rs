@@ -158,7 +158,11 @@ impl Operator {
                 if over { self.admits(world, id, true) } else { Some(task) }
             }
             Task::Admits { id, promote } => match world.admit(id, promote) {
-                Ok(Some(_)) => None,
+                Ok(Some(_)) => {
+                    // A fault may have killed the previous process on this host during the task.
+                    self.dead.remove(&id);
+                    None
+                }
                 Ok(None) | Err(_) => Some(task),
             },
             Task::Removes { id, kills } => self.remove(world, id, kills).then_some(task),

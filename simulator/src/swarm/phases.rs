@@ -98,7 +98,7 @@ fn run_phases<M: StateMachine>(
     while goes_on(world, workload) {
         injector.act(options, world);
         workload.act(options, world);
-        if let Some(what) = steady.overdue_request(world) {
+        if let Some(what) = steady.overdue_request(world, options.tick) {
             return Some(what);
         }
         waits_for = unfinished(options, world, workload, &injector);

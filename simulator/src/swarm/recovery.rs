@@ -23,6 +23,10 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
 
+/// The same in ticks, if that is longer. A leader that has lost its quorum orders nothing and sends no
+/// heartbeats. It resigns after at most 120 ticks (protocol.md §7.7).
+const WAIT_TICKS_MAX: u32 = 125;
+
 /// The current leader, and the time since which it has been stable and has executed its whole log.
 #[derive(Debug, Default)]
 pub(super) struct StableLeader {
@@ -36,7 +40,7 @@ impl StableLeader {
     /// A leader must order all waiting requests, including those from before its election
     /// (protocol.md §7.3), unless it waits for a majority or a replier. The clients'
     /// retransmissions would hide a failure to do so.
-    pub(super) fn overdue_request<S: StateMachine>(&mut self, world: &World<S>) -> Option<String> {
+    pub(super) fn overdue_request<S: StateMachine>(&mut self, world: &World<S>, tick: Duration) -> Option<String> {
         let leader = world.leader()?;
         let node = world.node(leader)?;
         let now = Some((leader, node.consensus().term()));
@@ -47,7 +51,8 @@ impl StableLeader {
         }
         let oldest = node.unordered().in_arrival_order().next()?;
         let waits = time.since(oldest.at.max(self.since));
-        (waits >= WAIT_MAX).then(|| format!("{:?} leads, but has not ordered {oldest:?} for {waits:?}", node.me()))
+        (waits >= WAIT_MAX.max(tick * WAIT_TICKS_MAX))
+            .then(|| format!("{:?} leads, but has not ordered {oldest:?} for {waits:?}", node.me()))
     }
 }
 

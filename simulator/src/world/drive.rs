@@ -17,6 +17,7 @@ use super::disk::Disk;
 use super::host::{Host, Running};
 use super::network::Datagram;
 use super::{EventKind, ScheduledEvent, World, mix};
+use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::{self, Checkers};
 use crate::flight::{Party, internal, message};
 
@@ -74,7 +75,14 @@ impl<S: StateMachine> World<S> {
                 let Some(running) = &mut host.running else { return };
                 host.packets.received += u64::from(!own);
                 if address.port() == PEER_PORT {
+                    let before = Knowledge::at(what, running.node.consensus());
                     running.node.handle_peer_packet(now, from, &packet);
+                    if let Some(before) = before
+                        && let Some(after) = Knowledge::at(what, running.node.consensus())
+                        && let Err(violation) = notices::check(NodeId(id), before, after)
+                    {
+                        self.report(violation);
+                    }
                 } else {
                     running.node.handle_client_packet(now, via, from, &packet);
                 }
