@@ -16,17 +16,22 @@ use simulator::swarm::Verdict;
 /// Number of runs in which each mistake must be found.
 const RUNS: u64 = 200;
 
-/// The mistakes, as values of the constant `MISTAKE` of [`Book`].
-const NONE: u8 = 0;
-const HASH_MAP_IN_APPLY: u8 = 1;
-const DOUBLE_FILL: u8 = 2;
-const GLOBAL_VARIABLE: u8 = 3;
-const SKIPPED_FIELD: u8 = 4;
-const PANIC: u8 = 5;
+/// The mistake of a [`Book`]. It is a value, because each type of service compiles the simulator again.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
+enum Mistake {
+    #[default]
+    None,
+    HashMapInApply,
+    DoubleFill,
+    GlobalVariable,
+    SkippedField,
+    Panic,
+}
 
 /// An order book for one stock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-struct Book<const MISTAKE: u8> {
+struct Book {
+    mistake: Mistake,
     /// Orders that wait for a counterpart, by number.
     orders: BTreeMap<u64, Order>,
     last: u64,
@@ -71,9 +76,10 @@ enum Reply {
 
 static GLOBAL: AtomicU64 = AtomicU64::new(0);
 
-impl<const MISTAKE: u8> Book<MISTAKE> {
+impl Book {
     fn place(&mut self, mut order: Order) -> Reply {
-        self.last += if MISTAKE == GLOBAL_VARIABLE { 1 + GLOBAL.fetch_add(1, Ordering::Relaxed) % 2 } else { 1 };
+        self.last +=
+            if self.mistake == Mistake::GlobalVariable { 1 + GLOBAL.fetch_add(1, Ordering::Relaxed) % 2 } else { 1 };
         self.ordered[order.side as usize] += order.shares;
         let mut fills = Vec::new();
         for number in self.counterparts(&order) {
@@ -84,7 +90,7 @@ impl<const MISTAKE: u8> Book<MISTAKE> {
             }
             order.shares -= shares;
             // The mistake: an order that is exactly filled keeps its shares.
-            if MISTAKE != DOUBLE_FILL || other.shares != shares || order.shares > 0 {
+            if self.mistake != Mistake::DoubleFill || other.shares != shares || order.shares > 0 {
                 other.shares -= shares;
             }
             if other.shares == 0 {
@@ -107,7 +113,7 @@ impl<const MISTAKE: u8> Book<MISTAKE> {
         };
         let waiting =
             self.orders.iter().filter(|(_, other)| matches(other)).map(|(number, other)| (*number, other.price));
-        let mut found: Vec<(u64, u32)> = if MISTAKE == HASH_MAP_IN_APPLY {
+        let mut found: Vec<(u64, u32)> = if self.mistake == Mistake::HashMapInApply {
             waiting.collect::<HashMap<_, _>>().into_iter().collect()
         } else {
             waiting.collect()
@@ -125,7 +131,7 @@ impl<const MISTAKE: u8> Book<MISTAKE> {
     }
 }
 
-impl<const MISTAKE: u8> Service for Book<MISTAKE> {
+impl Service for Book {
     type Request = Request;
     type Reply = Reply;
     type Event = ();
@@ -140,7 +146,9 @@ impl<const MISTAKE: u8> Service for Book<MISTAKE> {
                 self.skipped += 1;
                 let reply = self.place(order);
                 match reply {
-                    Reply::Placed { order, fills } if MISTAKE == SKIPPED_FIELD && self.skipped.is_multiple_of(5) => {
+                    Reply::Placed { order, fills }
+                        if self.mistake == Mistake::SkippedField && self.skipped.is_multiple_of(5) =>
+                    {
                         Reply::Placed { order: order + 1000, fills }
                     }
                     reply => reply,
@@ -148,7 +156,7 @@ impl<const MISTAKE: u8> Service for Book<MISTAKE> {
             }
             Request::Cancel(number) => {
                 let cancelled = self.orders.remove(&number);
-                assert!(MISTAKE != PANIC || cancelled.is_some(), "order {number} does not exist");
+                assert!(self.mistake != Mistake::Panic || cancelled.is_some(), "order {number} does not exist");
                 if let Some(order) = cancelled {
                     self.ordered[order.side as usize] -= order.shares;
                 }
@@ -163,8 +171,8 @@ impl<const MISTAKE: u8> Service for Book<MISTAKE> {
     }
 }
 
-fn book<const MISTAKE: u8>() -> Check<Book<MISTAKE>, Valuewise> {
-    simulator::check(Book::default)
+fn book(mistake: Mistake) -> Check<Book, Valuewise> {
+    simulator::check(move || Book { mistake, ..Book::default() })
         .requests(|rng, client| match rng.random_range(0..10) {
             0 => Request::Waiting,
             1 => Request::Cancel(match client.last_reply() {
@@ -181,8 +189,8 @@ fn book<const MISTAKE: u8>() -> Check<Book<MISTAKE>, Valuewise> {
 }
 
 /// Returns the failure that the mistake causes, after checking that its run became small.
-fn failure<const MISTAKE: u8>() -> Failure {
-    let failure = book::<MISTAKE>().find(RUNS).expect("the mistake is found");
+fn failure(mistake: Mistake) -> Failure {
+    let failure = book(mistake).find(RUNS).expect("the mistake is found");
     println!("{failure}\n");
     let options = failure.shrunk.case.options();
     let size = options.operations * (options.clients + options.plain_clients);
@@ -204,20 +212,20 @@ fn difference(failure: &Failure) -> &str {
 
 #[test]
 fn a_correct_service_is_clean() {
-    assert_eq!(book::<NONE>().find(60).map(|failure| failure.to_string()), None);
+    assert_eq!(book(Mistake::None).find(60).map(|failure| failure.to_string()), None);
 }
 
 #[test]
 fn requests_are_drawn_if_the_test_draws_none() {
-    let check = simulator::check(Book::<NONE>::default).invariant(Book::is_balanced);
+    let check = simulator::check(Book::default).invariant(Book::is_balanced);
     assert_eq!(check.find(20).map(|failure| failure.to_string()), None);
     // The mistake shows only if orders are placed and cancelled.
-    assert!(simulator::check(Book::<PANIC>::default).find(20).is_some());
+    assert!(simulator::check(|| Book { mistake: Mistake::Panic, ..Book::default() }).find(20).is_some());
 }
 
 #[test]
 fn the_order_of_a_hash_map_is_found_and_explained() {
-    let failure = failure::<HASH_MAP_IN_APPLY>();
+    let failure = failure(Mistake::HashMapInApply);
     let what = difference(&failure);
     assert!(what.contains("Place(Order {") && what.contains("of client"), "{what}");
     assert!(what.contains(".fills") && what.contains("first difference"), "{what}");
@@ -226,7 +234,7 @@ fn the_order_of_a_hash_map_is_found_and_explained() {
 
 #[test]
 fn an_order_that_is_filled_twice_is_found() {
-    let failure = failure::<DOUBLE_FILL>();
+    let failure = failure(Mistake::DoubleFill);
     let text = failure.to_string();
     assert!(matches!(failure.first.verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{text}");
     assert!(text.contains("services.rs") && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
@@ -237,19 +245,19 @@ fn an_order_that_is_filled_twice_is_found() {
 
 #[test]
 fn a_global_variable_is_found() {
-    let failure = failure::<GLOBAL_VARIABLE>();
+    let failure = failure(Mistake::GlobalVariable);
     assert!(difference(&failure).contains("global variables"), "{failure}");
 }
 
 #[test]
 fn a_field_that_is_missing_in_snapshots_is_found() {
-    let failure = failure::<SKIPPED_FIELD>();
+    let failure = failure(Mistake::SkippedField);
     assert!(difference(&failure).contains("#[serde(skip)]"), "{failure}");
 }
 
 #[test]
 fn a_panic_is_reported_with_its_request() {
-    let failure = failure::<PANIC>();
+    let failure = failure(Mistake::Panic);
     let Verdict::Safety(Violation::ServicePanicked { what }) = &failure.first.verdict else { panic!("{failure}") };
     assert!(what.contains("does not exist (") && what.contains("Cancel("), "{what}");
 }
