@@ -49,7 +49,11 @@ impl Node {
     /// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
     pub(super) fn handle_bodies(&mut self, now: Instant, bodies: Bodies) {
         for missing in &bodies.missing {
-            self.fetcher.not_there(now, missing);
+            match self.leading {
+                // The Hint was out of date. A follower that still has the request sends another one.
+                Some(_) => _ = self.fetcher.done(missing),
+                None => self.fetcher.not_there(now, missing),
+            }
         }
         let mut is_any_new = false;
         for Body { head, body } in bodies.found {

@@ -143,3 +143,25 @@ pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
     assert_eq!((s.counters(f).snapshots_installed, s.counters(leader).requests_ordered), (1, ordered));
     assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }
+
+/// §7.1 [outdated hints occupy all places in flight]
+#[test]
+fn outdated_hints_do_not_delay_a_deaf_leader() {
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").to(leader);
+    let hints = s.hold("hint");
+    for _ in 0..10 {
+        let ticket = s.submit(0, r2p2::client::Kind::Write, Add(1, 1).encode());
+        s.cancel(0, ticket);
+    }
+    // Longer than requests stay in an unordered set.
+    s.run_for(Duration::from_secs(4));
+    s.completions(0);
+    s.release(&hints);
+    let released = s.now();
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert!(s.counters(leader).bodies_missing > 10);
+    assert!(s.now().since(released) < Duration::from_millis(100), "{:?}", s.now().since(released));
+}
