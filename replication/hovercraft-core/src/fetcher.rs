@@ -146,6 +146,14 @@ impl Fetcher {
         }
     }
 
+    /// Gives a body up if `by` was known to have it, and no longer does. A follower that still has the
+    /// request sends another Hint.
+    pub fn withdraw(&mut self, by: MemberId, identity: &Digest) {
+        if self.wanted.get(identity).is_some_and(|wanted| wanted.ask_first == Some(by)) {
+            self.done(identity);
+        }
+    }
+
     /// Whether this body is being fetched.
     pub fn wants(&self, identity: &Digest) -> bool {
         self.wanted.contains_key(identity)
@@ -191,7 +199,7 @@ impl Fetcher {
                 self.wanted.remove(&identity);
                 continue;
             }
-            let peer = match wanted.ask_first.take() {
+            let peer = match wanted.ask_first.filter(|_| wanted.asked == 0) {
                 Some(peer) if peers.contains(&peer) => peer,
                 _ => next_peer(peers, offset, wanted.last_asked),
             };

@@ -112,7 +112,6 @@ impl<M: StateMachine> Drill<'_, M> {
             world.run_for(REST);
         }
         let before = elections(world);
-        self.lose_copies(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
         for client in first..world.clients().count() {
@@ -149,7 +148,7 @@ impl<M: StateMachine> Drill<'_, M> {
     /// Loses retransmissions from now on.
     fn lose_copies(&mut self, world: &mut World<Observed<M>>) {
         self.pass_copies(world);
-        self.losing = Some((lose_retransmissions(world), setbacks(world)));
+        self.losing = Some((lose_retransmissions(world), setbacks(world, self.is_healthy)));
     }
 
     fn pass_copies(&mut self, world: &mut World<Observed<M>>) {
@@ -183,6 +182,7 @@ impl<M: StateMachine> Drill<'_, M> {
     fn call(&mut self, world: &mut World<Observed<M>>, client: usize, kind: Kind) -> Result {
         // The first answer may be that the session has expired.
         for _ in 0..3 {
+            self.lose_copies(world);
             let what = || format!("without any fault, client {client} sent a {}", name(kind));
             let submitted = self.workload.probe(world, client, kind).map_err(|error| format!("{}: {error}", what()))?;
             if !submitted {
@@ -205,8 +205,9 @@ impl<M: StateMachine> Drill<'_, M> {
     /// Waits for the outcome of a client's operation.
     fn outcome(&mut self, world: &mut World<Observed<M>>, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.has_completions_of(client));
-        let is_set_back =
-            |(_, before): &(u64, Vec<u64>)| setbacks(world).iter().zip(before).any(|(now, was)| now > was);
+        let is_set_back = |(_, before): &(u64, Vec<u64>)| {
+            setbacks(world, self.is_healthy).iter().zip(before).any(|(now, was)| now > was)
+        };
         if !world.has_completions_of(client) && self.losing.as_ref().is_some_and(is_set_back) {
             self.pass_copies(world);
             world.run_until(FOUND_WITHIN, |world| world.has_completions_of(client));
@@ -261,7 +262,6 @@ impl<M: StateMachine> Drill<'_, M> {
                 }
             }
         }
-        self.lose_copies(world);
         world.run_for(REST);
         let last = world.clients().count() - 1;
         self.call(world, last, Kind::Read)?;
@@ -301,9 +301,11 @@ fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
 }
 
 /// Number of each host's events after which the protocol relies on retransmissions. A replier that needs a
-/// snapshot never executes its entries. A leader that hands over may drop the requests that it has.
-fn setbacks<S: StateMachine>(world: &World<S>) -> Vec<u64> {
-    let count = |node: &Node| node.counters().snapshots_received + node.counters().leader_suspected_transfer;
+/// snapshot never executes its entries. A lasting fault may cause a leader transfer, which drops old requests.
+fn setbacks<S: StateMachine>(world: &World<S>, is_healthy: bool) -> Vec<u64> {
+    let count = |node: &Node| {
+        node.counters().snapshots_received + if is_healthy { 0 } else { node.counters().leader_suspected_transfer }
+    };
     (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
 }
 

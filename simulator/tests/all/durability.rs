@@ -268,6 +268,7 @@ pub(crate) fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
             assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
         }
         assert_eq!(world.leader() != Some(leader), is_alone);
+        assert_eq!(world.counter_totals()["leadership_transferred_hang"], u64::from(is_alone));
     }
 }
 

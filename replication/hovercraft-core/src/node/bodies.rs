@@ -47,13 +47,10 @@ impl Node {
     }
 
     /// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
-    pub(super) fn handle_bodies(&mut self, now: Instant, bodies: Bodies) {
+    pub(super) fn handle_bodies(&mut self, now: Instant, from: MemberId, bodies: Bodies) {
         for missing in &bodies.missing {
-            match self.leading {
-                // The Hint was out of date. A follower that still has the request sends another one.
-                Some(_) => _ = self.fetcher.done(missing),
-                None => self.fetcher.not_there(now, missing),
-            }
+            self.fetcher.withdraw(from, missing);
+            self.fetcher.not_there(now, missing);
         }
         let mut is_any_new = false;
         for Body { head, body } in bodies.found {

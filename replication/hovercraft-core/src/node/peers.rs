@@ -149,7 +149,7 @@ impl Node {
             Message::VoteReply(reply) => self.handle_vote_reply(now, from, term, &reply),
             Message::TimeoutNow => self.handle_timeout_now(now, from, term),
             Message::Fetch(fetch) => self.handle_fetch(from, &fetch),
-            Message::Bodies(bodies) => self.handle_bodies(now, bodies),
+            Message::Bodies(bodies) => self.handle_bodies(now, from, bodies),
             Message::Hint(hint) => self.handle_hint(now, from, term, &hint),
             Message::ReadIndex(question) => self.handle_read_index(from, term, question),
             Message::ReadPlace(place) => self.handle_read_place(&place),

@@ -42,6 +42,8 @@ pub(super) struct ReturnPaths {
     sightings: Vec<Option<Sighting>>,
     /// Time of the last request from a gateway.
     forwarded_at: Option<Instant>,
+    /// Whether a follower has passed on a request since then.
+    has_missed: bool,
 }
 
 impl ReturnPaths {
@@ -50,7 +52,7 @@ impl ReturnPaths {
         let key = extensions.key.map_or(0, |key| key.number);
         let is_direct = extensions.forwarded.is_none();
         if !is_direct {
-            self.forwarded_at = Some(now);
+            (self.forwarded_at, self.has_missed) = (Some(now), false);
         }
         let pair = extensions.session.filter(|_| extensions.admin == is_direct).and_then(|session| {
             let new = Sighting { operation: (key, session.client, session.seq), from, is_probe: is_direct };
@@ -68,8 +70,10 @@ impl ReturnPaths {
 
     /// Returns the end of any redirect for a request that a follower has passed on, if no gateway was heard
     /// for `silence`. This node would not notice that the redirect has become wrong.
-    pub(super) fn doubt(&self, now: Instant, silence: Duration, head: &RequestHead) -> Option<Redirect> {
-        let is_deaf = now.since(self.forwarded_at?) >= silence && !mutated!(DeafLeaderKeepsPorts);
+    pub(super) fn doubt(&mut self, now: Instant, silence: Duration, head: &RequestHead) -> Option<Redirect> {
+        // An idle leader that misses one datagram is not deaf.
+        let is_again = std::mem::replace(&mut self.has_missed, true);
+        let is_deaf = is_again && now.since(self.forwarded_at?) >= silence && !mutated!(DeafLeaderKeepsPorts);
         is_deaf.then_some(Redirect { key: head.key, named: head.client, port: head.client.port() })
     }
 

@@ -102,8 +102,9 @@ pub(crate) fn a_deaf_leader_forgets_the_port_of_a_client() {
     s.run_for(Duration::from_millis(600));
     s.lose("request").to(leader);
     s.lose("response").which(move |flight| flight.from != Party::Node(leader));
-    s.set_nat(0, None);
     assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    s.set_nat(0, None);
+    assert_eq!(s.client(0).value(Add(1, 1)), 4);
 }
 
 /// §5.2: followers have refused the copy for the group before they receive one of their own.

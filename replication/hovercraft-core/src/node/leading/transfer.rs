@@ -22,7 +22,7 @@ pub(super) struct Health {
     by_hint: BTreeMap<u32, u64>,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
-    /// The last follower that has hinted at a request unknown to this leader.
+    /// The last follower that has hinted at a request that this leader has missed.
     hinter: Option<MemberId>,
     /// The applied index, and since when committed entries have waited behind it.
     executed: Option<(LogIndex, Instant)>,
@@ -32,6 +32,8 @@ pub(super) struct Health {
     lagged: Duration,
     /// The commit index at the last tick, if it was persisted here.
     in_time: Option<LogIndex>,
+    /// The last commit index, and the time that its entry needed to commit.
+    committed: (LogIndex, Duration),
 }
 
 /// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
@@ -83,7 +85,7 @@ impl Health {
     }
 
     /// Returns for how long the disk has been slower than a quorum of followers, by at least `long` at
-    /// each measurement. The next leader cannot find the same, so leadership does not go round.
+    /// each measurement.
     fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
         if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
             let waited = now.since(since);
@@ -138,7 +140,12 @@ impl Node {
         let membership = self.consensus.membership();
         let may_lead = |id| membership.may_lead(id);
         let Some(leading) = &mut self.leading else { return };
-        let lag = leading.health.lag(now, self.consensus.persisted(), commit, self.config.timing.election_min());
+        if leading.health.committed.0 != commit {
+            leading.health.committed = (commit, leading.time(now).since(self.consensus.log().time_at(commit)));
+        }
+        // Among equally slow disks, this one may be late only because its syncs begin at other times.
+        let long = self.config.timing.election_min().max(leading.health.committed.1 * 2);
+        let lag = leading.health.lag(now, self.consensus.persisted(), commit, long);
         let is_slow = lag >= patience && !self.consensus.is_transferring() && !mutated!(SlowLeaderStays);
         if !leading.health.is_stuck(now, applied, commit, patience) && !is_slow || mutated!(StuckLeaderStays) {
             return;
