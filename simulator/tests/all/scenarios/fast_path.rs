@@ -14,7 +14,11 @@ fn series(s: &mut Scenario<Registers>, count: u64) -> u64 {
 /// Returns a cluster with two sessions. The last write of client 0 has taken the fast path, and the value
 /// is 10. The next tick of the leader is far away.
 fn on_the_fast_path() -> Scenario<Registers> {
-    let mut s = Scenario::cluster(3).clients(2).patient_clients().registers();
+    let mut s = Scenario::cluster(3)
+        .clients(2)
+        .patient_clients()
+        .with(|config| config.node.timing.tick = Duration::from_millis(5))
+        .registers();
     let [leader, _, _] = s.cast();
     (0..2).for_each(|client| _ = s.client(client).value(Add(2, 1)));
     let heartbeats = s.watch("heartbeat");
