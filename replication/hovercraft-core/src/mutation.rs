@@ -297,6 +297,7 @@ mutations! {
     // Terms, leaders and repliers.
     SilentReplierChosen "silent-replier-chosen" "§5.3"
         "The leader chooses repliers that it has not heard for long";
+    VotesInherited "votes-inherited" "§7.5" "A node counts votes for an earlier process that had its identity";
     NoticesOmitted "notices-omitted" "§5.6" "The leader sends no commit notices";
     SilenceTolerated "silence-tolerated" "§7.3" "A follower does not suspect a silent leader";
     DeadLeaderBelieved "dead-leader-believed" "§7.3"

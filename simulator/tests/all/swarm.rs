@@ -31,6 +31,8 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // Late votes for a leader elected a second process with its identity in the same term.
+    18442243751765312595,
     // A late copy of an Append caused the fetch of a body that had already left the log. A new
     // leader then ordered that request again.
     11087354963147021438,

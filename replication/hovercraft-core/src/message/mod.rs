@@ -147,6 +147,8 @@ pub struct VoteReply {
     pub commit: LogIndex,
     /// Term of the entry at the commit index.
     pub commit_term: Term,
+    /// Boot id of the candidate that has asked.
+    pub boot_id: u64,
 }
 
 /// A node that received direct reads asks the leader after which entry it may execute them.
@@ -283,6 +285,7 @@ impl Message {
                 to.u8(u8::from(reply.reject));
                 to.u64(reply.commit);
                 to.u64(reply.commit_term);
+                to.u64(reply.boot_id);
             }
             Self::TimeoutNow => {}
             Self::MembersQuery(query) => to.u64(query.loaded),
@@ -385,6 +388,7 @@ impl Message {
                 reject: from.bool()?,
                 commit: from.number()?,
                 commit_term: from.number()?,
+                boot_id: from.u64()?,
             }),
             kind::TIMEOUT_NOW => Self::TimeoutNow,
             kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),

@@ -219,7 +219,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         },
     );
     let reply = (any::<bool>(), any::<bool>(), number(), number()).prop_map(|(pre, reject, commit, commit_term)| {
-        Message::VoteReply(VoteReply { pre, reject, commit, commit_term })
+        Message::VoteReply(VoteReply { pre, reject, commit, commit_term, boot_id: !commit })
     });
     let items = prop::collection::vec((number(), any::<u128>()), 0..ITEMS_MAX).prop_map(|items| {
         let item = |(index, identity)| FetchItem { index, identity: Digest(identity) };

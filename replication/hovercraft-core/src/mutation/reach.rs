@@ -67,6 +67,7 @@ impl Mutation {
                 | Self::CopyIgnored
                 | Self::ReplaysAnswered
                 | Self::NoticesOmitted
+                | Self::VotesInherited
                 | Self::FastAppendAcknowledged
                 | Self::FastPathToAnyFollower
                 | Self::FastPathNeverEnds

@@ -168,6 +168,7 @@ impl Node {
                     reject: message.reject,
                     commit: message.commit,
                     commit_term: message.commit_term,
+                    boot_id: self.roster.boot_id(to).unwrap_or(0),
                 };
                 self.promise(to.node(), term, Message::VoteReply(reply));
             }

@@ -110,6 +110,24 @@ pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
     assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
 }
 
+/// §7.5 [late votes elect the second process in the term of the first]
+#[test]
+pub(crate) fn a_restarted_in_memory_node_inherits_no_votes() {
+    let mut s = Scenario::cluster(3).registers();
+    s.lose("vote").not_from(1);
+    s.lose("refused");
+    let votes = s.hold("vote_reply").to(1);
+    s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
+    s.run_for(Duration::from_millis(1));
+    s.kill(1);
+    s.start(1);
+    let asked = s.watch("vote").from(1);
+    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.release(&votes);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+}
+
 /// §7.5 [it acknowledges, forgets, and elects one that has missed it]: the group has had only one
 /// leader. So its followers never had a reason to send each other messages.
 #[test]
