@@ -362,11 +362,15 @@ fn replicas_recover_from_losses_without_further_load() {
     for n in 1..=20 {
         assert_eq!(up.kv(&["--timeout", "30", "incr", "n"]).good(), n.to_string());
     }
+    // Status reports are lost too, so the newest one of each node counts.
+    let mut states = [None, None, None];
     until("all replicas have applied everything", || {
         let status = up.status();
-        let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
-        let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();
-        applied.iter().all(|index| index.is_some() && *index == applied[0])
-            && nodes.iter().all(|node| node["state_hash"] == nodes[0]["state_hash"])
+        for (state, node) in states.iter_mut().zip(status["nodes"].as_array().expect("`nodes` is a list")) {
+            if let Some(applied) = node["applied"].as_u64() {
+                *state = Some((applied, node["state_hash"].clone()));
+            }
+        }
+        states.iter().all(|state| state.is_some() && *state == states[0])
     });
 }
