@@ -59,7 +59,7 @@ mod tests {
     const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
     const N2: MemberId = MemberId::new(NodeId(2), Incarnation(1));
     const GRANTED: Message =
-        Message::VoteReply(VoteReply { pre: false, reject: false, commit: 0, commit_term: 0, boot_id: 1 });
+        Message::VoteReply(VoteReply { pre: false, reject: false, commit: 0, commit_term: 0, boot_id: 1, process: 1 });
 
     fn request(pre: bool) -> Message {
         Message::Vote(Vote { pre, transfer: false, last: 0, last_term: 0, commit: 0, commit_term: 0 })

@@ -23,7 +23,10 @@ pub use codec::{MessageError, Reader, Writer};
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId, Term};
 
 /// Version of all layouts. Nodes refuse messages of other versions.
-pub const VERSION: u8 = 2;
+///
+/// Raise it when the layout of any message changes, also of one in `hovercraft-core`. Otherwise old
+/// and new nodes seem to work together until they need that message.
+pub const VERSION: u8 = 3;
 
 /// Length of the envelope in bytes.
 pub const ENVELOPE_LEN: usize = 48;

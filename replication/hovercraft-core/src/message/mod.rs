@@ -149,6 +149,8 @@ pub struct VoteReply {
     pub commit_term: Term,
     /// Boot id of the candidate that has asked.
     pub boot_id: u64,
+    /// Process number of that candidate. A durable node keeps its boot id when it restarts.
+    pub process: u32,
 }
 
 /// A node that received direct reads asks the leader after which entry it may execute them.
@@ -286,6 +288,7 @@ impl Message {
                 to.u64(reply.commit);
                 to.u64(reply.commit_term);
                 to.u64(reply.boot_id);
+                to.u32(reply.process);
             }
             Self::TimeoutNow => {}
             Self::MembersQuery(query) => to.u64(query.loaded),
@@ -389,6 +392,7 @@ impl Message {
                 commit: from.number()?,
                 commit_term: from.number()?,
                 boot_id: from.u64()?,
+                process: from.u32()?,
             }),
             kind::TIMEOUT_NOW => Self::TimeoutNow,
             kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),

@@ -20,7 +20,7 @@ fn a_commit_notice_byte_by_byte() {
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        2, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
+        3, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
         0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(bytes, expected);
@@ -219,7 +219,7 @@ fn any_message() -> impl Strategy<Value = Message> {
         },
     );
     let reply = (any::<bool>(), any::<bool>(), number(), number()).prop_map(|(pre, reject, commit, commit_term)| {
-        Message::VoteReply(VoteReply { pre, reject, commit, commit_term, boot_id: !commit })
+        Message::VoteReply(VoteReply { pre, reject, commit, commit_term, boot_id: !commit, process: commit as u32 })
     });
     let items = prop::collection::vec((number(), any::<u128>()), 0..ITEMS_MAX).prop_map(|items| {
         let item = |(index, identity)| FetchItem { index, identity: Digest(identity) };

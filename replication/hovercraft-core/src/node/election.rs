@@ -264,7 +264,7 @@ impl Node {
 
     pub(super) fn handle_vote_reply(&mut self, now: Instant, from: MemberId, term: Term, reply: &VoteReply) {
         // An earlier process with this identity may have led the same term with this vote (§7.5).
-        if reply.boot_id != self.config.boot_id && !mutated!(VotesInherited) {
+        if (reply.boot_id, reply.process) != (self.config.boot_id, self.config.process()) && !mutated!(VotesInherited) {
             self.counters.peer_messages_ignored_process_ended += 1;
             return;
         }

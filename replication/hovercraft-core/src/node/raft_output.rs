@@ -169,6 +169,7 @@ impl Node {
                     commit: message.commit,
                     commit_term: message.commit_term,
                     boot_id: self.roster.boot_id(to).unwrap_or(0),
+                    process: self.roster.process(to).unwrap_or(0),
                 };
                 self.promise(to.node(), term, Message::VoteReply(reply));
             }

@@ -145,6 +145,11 @@ impl Roster {
         self.heard.get(&member).map(|heard| heard.boot_id)
     }
 
+    /// Process number in the last message that this node has accepted from a member.
+    pub(super) fn process(&self, member: MemberId) -> Option<u32> {
+        self.heard.get(&member)?.process
+    }
+
     /// The number of members whose boot id this node remembers.
     pub(super) fn boot_id_count(&self) -> usize {
         self.heard.len()

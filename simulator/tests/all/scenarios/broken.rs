@@ -70,6 +70,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::ReplaysAnswered, durability::a_restarted_node_executes_its_log_without_answering),
     (Mutation::NoticesOmitted, messages::an_answer_does_not_wait_for_a_heartbeat),
     (Mutation::VotesInherited, leaders::a_restarted_in_memory_node_inherits_no_votes),
+    (Mutation::VotesInherited, old_copies::a_node_with_an_old_copy_inherits_no_votes),
     (Mutation::FastAppendAcknowledged, fast_path::an_operation_takes_three_datagrams),
     (Mutation::FastPathToAnyFollower, fast_path::a_follower_that_lags_is_avoided),
     (Mutation::FastPathNeverEnds, fast_path::the_shared_append_makes_up_for_a_lost_one),

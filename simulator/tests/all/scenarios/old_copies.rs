@@ -64,6 +64,25 @@ pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
     assert_eq!(s.client(0).value(Get(1)), 2);
 }
 
+/// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
+#[test]
+pub(crate) fn a_node_with_an_old_copy_inherits_no_votes() {
+    let mut s = cluster();
+    let copy = s.copy_data(1);
+    s.lose("vote").not_from(1);
+    s.lose("refused");
+    let votes = s.hold("vote_reply").to(1);
+    s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
+    s.kill(1);
+    s.put_back_data(1, copy);
+    s.start(1);
+    let asked = s.lose("vote").from(1);
+    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.release(&votes);
+    s.run_for(Duration::from_millis(1));
+    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+}
+
 /// The members keep what they know about each other on disk, and followers know it about followers.
 #[test]
 fn an_old_copy_is_found_after_a_restart_of_all_nodes() {

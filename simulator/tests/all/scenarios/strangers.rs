@@ -68,7 +68,8 @@ pub(crate) fn garbage_from_a_members_address_is_counted_and_harmless() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, other, _] = s.cast();
     let not_r2p2 = [&b""[..], b"x", &[0xcc; 8], &[0; 1400]];
-    let not_ours = [&[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1][..], &[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1, 2, 99, 0, 1]];
+    let version = hovercraft_core::message::VERSION;
+    let not_ours = [&[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1][..], &[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1, version, 99, 0, 1]];
     for packet in not_r2p2.into_iter().chain(not_ours) {
         s.send_raw(peer_address(other), peer_address(leader), Bytes::copy_from_slice(packet));
     }
