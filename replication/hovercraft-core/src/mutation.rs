@@ -134,6 +134,7 @@ mutations! {
         "A follower that is behind sends hints for requests that were ordered long ago";
     HintsBehindLog "hints-behind-log" "§7.1"
         "A follower that needs a snapshot sends hints for requests that have left the leader's log";
+    HintsNeverEnd "hints-never-end" "§7.1" "A follower keeps sending hints for a request that the leader has fetched";
     AppendNotRepeated "append-not-repeated" "§5.4"
         "The leader does not retransmit entries that are not acknowledged";
     // The aggregator.

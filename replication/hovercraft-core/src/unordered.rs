@@ -9,6 +9,11 @@ use r2p2::{Digest, Instant, Shares};
 
 use crate::digest_map::{DigestMap, digest_map};
 use crate::entry::RequestHead;
+use crate::id::Term;
+
+/// Number of times that a follower sends a body to one leader before its hints about it end (§7.1).
+/// The second time makes up for a lost datagram, so that the client need not wait for its timeout.
+const SENT_MAX: u8 = 2;
 
 /// Limits of an [`UnorderedSet`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,6 +46,17 @@ pub struct Waiting {
     pub stay: u64,
     /// Whether a leader has already ordered the request: this node has fetched the body for an entry.
     pub is_ordered: bool,
+    /// Number of times that this node has sent the body to the leader since the client's last copy.
+    sent: u8,
+    /// Term of that leader.
+    sent_in: Term,
+}
+
+impl Waiting {
+    /// Whether the leader of `term` has fetched the body so often that another Hint would not help.
+    pub fn is_delivered(&self, term: Term) -> bool {
+        self.sent_in == term && self.sent >= SENT_MAX
+    }
 }
 
 /// The requests without a log entry.
@@ -87,7 +103,7 @@ impl UnorderedSet {
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
         self.arrivals.push_back((self.stays, head.identity));
-        let waiting = Waiting { head, body, at: now, stay: self.stays, is_ordered: false };
+        let waiting = Waiting { head, body, at: now, stay: self.stays, is_ordered: false, sent: 0, sent_in: 0 };
         let replaced = self.waiting.insert(head.identity, waiting);
         debug_assert!(replaced.is_none(), "the caller has checked that the request is not in the set");
         Ok(self.stays)
@@ -119,19 +135,29 @@ impl UnorderedSet {
         self.stays += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
-        self.waiting.insert(head.identity, Waiting { head, body, at, stay: self.stays, is_ordered });
+        let waiting = Waiting { head, body, at, stay: self.stays, is_ordered, sent: 0, sent_in: 0 };
+        self.waiting.insert(head.identity, waiting);
         Some(self.stays)
     }
 
     /// Notes a later copy of a request in the set. Its client may have given up other operations
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting { head, .. }) = self.waiting.get_mut(&copy.identity) else { return };
+        let Some(Waiting { head, sent, .. }) = self.waiting.get_mut(&copy.identity) else { return };
+        // The client still has no answer, so the leader must learn of this copy too.
+        *sent = 0;
         // The client may have moved.
         head.client = copy.client;
         if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {
             known.first_unacked = known.first_unacked.max(copy.first_unacked);
         }
+    }
+
+    /// Notes that this node has sent the body of a request to the leader of `term`.
+    pub fn note_sent(&mut self, identity: &Digest, term: Term) {
+        let Some(waiting) = self.waiting.get_mut(identity) else { return };
+        waiting.sent = if waiting.sent_in == term { waiting.sent.saturating_add(1) } else { 1 };
+        waiting.sent_in = term;
     }
 
     /// Whether the request is in the set.

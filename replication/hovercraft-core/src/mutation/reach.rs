@@ -41,6 +41,7 @@ impl Mutation {
                 | Self::StrangersNotAsked
                 | Self::HintsOfOld
                 | Self::HintsBehindLog
+                | Self::HintsNeverEnd
                 | Self::RepeatedUpdatesNotPassed
                 | Self::UpdatesWaitForReplier
                 | Self::OwnRemovalTaken

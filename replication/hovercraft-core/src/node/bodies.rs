@@ -33,6 +33,9 @@ impl Node {
                 continue;
             };
             self.counters.bodies_sent += 1;
+            if self.consensus.leader() == Some(to) {
+                self.unordered.note_sent(&item.identity, self.consensus.term());
+            }
             if len > 0 && len + body.encoded_len() > budget {
                 let full = std::mem::replace(&mut answer, Bodies { found: Vec::new(), missing: Vec::new() });
                 self.send(to.node(), self.consensus.term(), &Message::Bodies(full));

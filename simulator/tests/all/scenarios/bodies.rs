@@ -165,3 +165,65 @@ fn outdated_hints_do_not_delay_a_deaf_leader() {
     assert!(s.counters(leader).bodies_missing > 10);
     assert!(s.now().since(released) < Duration::from_millis(100), "{:?}", s.now().since(released));
 }
+
+/// §7.1 [each Hint moves the whole body]
+///
+/// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
+/// 2. Much later it receives a copy of that write. The leader fetches it and answers from its cache.
+#[test]
+pub(crate) fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
+    let setup = Scenario::cluster(3).with(|config| {
+        (config.node.limits.retention.entries_max, config.node.limits.snapshots.hold_entries_max) = (10, 10);
+    });
+    let mut s = setup.registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let (entries, requests) = (s.lose("append|fast_append|behind").to(f), s.lose("request").to(f));
+    s.client(0).begin_many(40, Add(1, 1));
+    s.client(0).end(40);
+    s.stop(&requests);
+    let copy = s.hold("request").to(f);
+    assert_eq!(s.client(0).value(Add(1, 1)), 42);
+    s.stop(&entries);
+    s.converge();
+    // Longer than `order_age_max`.
+    s.run_for(Duration::from_millis(1100));
+    let answered = s.counters(leader).requests_answered_from_cache;
+    let bodies = s.watch("bodies").from(f);
+    s.release(&copy);
+    s.run_for(Duration::from_secs(3));
+    assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
+}
+
+/// §7.1: the hints about a request have ended, but no body has reached the leader.
+#[test]
+fn hints_begin_again_after_a_retransmission() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, f, _] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(f);
+    // The leader gives the body up when both its fetches and the hints have ended.
+    let bodies = s.lose("bodies").to(leader);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(400));
+    s.stop(&bodies);
+    // After a second, a retransmission would replace the request in the unordered set.
+    s.run_for(Duration::from_millis(550));
+    assert_eq!(s.client(0).outstanding(), 0);
+}
+
+/// §7.1: the same without a retransmission, when another node becomes the leader.
+#[test]
+fn hints_begin_again_for_a_new_leader() {
+    let mut s = Scenario::cluster(3).patient_clients().registers();
+    let [leader, f, successor] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.lose("request").not_to(f);
+    s.lose("bodies").to(leader);
+    s.lose("vote").from(f);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(Duration::from_millis(400));
+    s.kill(leader);
+    assert_eq!(s.until_another_leads(leader), successor);
+    assert_eq!(s.client(0).values(1), [2]);
+}

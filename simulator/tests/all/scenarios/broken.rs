@@ -55,6 +55,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::HintsOfOld, bodies::a_follower_that_is_behind_sends_no_hints_for_old_requests),
     (Mutation::HintsOfOld, overload::a_resumed_follower_sends_no_hints_for_old_requests),
     (Mutation::HintsBehindLog, bodies::a_follower_behind_a_short_log_sends_no_hints),
+    (Mutation::HintsNeverEnd, bodies::the_leader_fetches_a_copy_of_an_old_write_only_twice),
     (Mutation::RepeatedUpdatesNotPassed, leases::idle_sessions_survive_a_leader_that_does_not_hear_the_gateway),
     (Mutation::UpdatesWaitForReplier, leases::an_idle_session_survives_a_pause_of_all_services),
     (Mutation::GatewayRefusesUpdates, leases::idle_sessions_survive_a_gateway_without_credits),

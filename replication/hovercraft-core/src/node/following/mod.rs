@@ -290,6 +290,9 @@ impl Node {
     /// Requests that came while this node was far behind, or late, are left out. They may have been ordered
     /// without its knowledge, and so long ago that the leader would not recognise them. The same
     /// holds for bodies that it has fetched for entries which a snapshot has covered since.
+    ///
+    /// A request stays here if the leader fetches it and then answers from its cache, or refuses
+    /// it. Its hints must end all the same, because each of them moves the whole body.
     pub(super) fn send_hint(&mut self, now: Instant) {
         let after = self.config.timing.hint_after;
         let behind = self.following.behind;
@@ -305,6 +308,7 @@ impl Node {
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
             .filter(|waiting| !waiting.is_ordered)
+            .filter(|waiting| !waiting.is_delivered(self.consensus.term()) || mutated!(HintsNeverEnd))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)

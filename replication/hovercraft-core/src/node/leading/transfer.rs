@@ -22,7 +22,7 @@ pub(super) struct Health {
     by_hint: BTreeMap<u32, u64>,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
-    /// The last follower that has hinted at a request that this leader has missed.
+    /// The last follower that has hinted at a request or retransmission that this leader missed.
     hinter: Option<MemberId>,
     /// The applied index, and since when committed entries have waited behind it.
     executed: Option<(LogIndex, Instant)>,
