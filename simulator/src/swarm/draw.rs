@@ -7,32 +7,28 @@ use hovercraft_core::Mode;
 use hovercraft_core::repliers::ReplierChoice;
 use network_roles::router::Choice;
 use r2p2::wire::Policy;
-use rand::Rng;
-use rand::distr::uniform::SampleRange;
 
-use super::lasting::LastingFault;
+use super::fault_kinds::LastingFault;
 use super::network::network;
 use super::options::{GatewayDraw, Options, RouterDraw};
-use super::variation::seed_for;
-use crate::streams::stream;
+use super::random::Draw;
 use crate::world::{DiskConfig, ExitDetectionConfig};
 
 impl Options {
     /// Draws the options of a seed.
     pub fn draw(seed: u64) -> Self {
         let draw = Draw(seed);
-        let is_routed = draw.chance("routed", 0.05);
-        let mode = match *draw.pick("mode", &MODES) {
-            // A run with a router costs little, and no other run tests that code.
-            _ if is_routed => Mode::Unreplicated,
-            // The aggregator has its own stream, so adding this mode changed no other draw.
-            Mode::Hovercraft if draw.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,
-            mode => mode,
-        };
         let nodes = *draw.pick("nodes", &[1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7, 8, 9]);
         let lossy_receivers = draw.chance("lossy receivers", 0.3);
         let loss_of = |id: u16| if lossy_receivers { draw.share_of("receiver loss", id.into(), 0.5) } else { 0.0 };
-        let kills = if draw.chance("may kill", 0.5) { draw.range("kills", 0..=(nodes - 1) / 2) } else { 0 };
+        let minority = (nodes - 1) / 2;
+        // A run with a router costs little, and no other run tests that code.
+        let (mode, has_router, kills) = if draw.chance("routed", 0.05) {
+            (Mode::Unreplicated, true, minority)
+        } else {
+            let kills = if draw.chance("may kill", 0.5) { draw.range("kills", 0..=minority) } else { 0 };
+            (mode(draw), draw.chance("router", 0.6), kills)
+        };
         let durable = draw.chance("durable", 0.4);
         let short_log = draw.chance("short log", 0.3);
         let members = draw.chance("members", 0.4);
@@ -59,7 +55,7 @@ impl Options {
                 credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
                 delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
             }),
-            router_draw: (is_routed || draw.chance("router", 0.6)).then(|| RouterDraw {
+            router_draw: has_router.then(|| RouterDraw {
                 choice: *draw.pick("router choice", &CHOICES),
                 bound: draw.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
@@ -185,15 +181,20 @@ impl Options {
             (options.replier_queue_max, options.window_entries_max) = (32, options.window_entries_max.max(16));
             options.network.loss /= 4.0;
         }
-        if is_routed {
-            options.kills = (nodes - 1) / 2;
-        }
         // Gateways and routers must keep the packets of a request together.
         if options.has_frontend() && draw.chance("large at the front", 0.5) {
             options.large = 0.3;
         }
         options.set_mode(mode);
         options
+    }
+}
+
+fn mode(draw: Draw) -> Mode {
+    match *draw.pick("mode", &MODES) {
+        // The aggregator has its own stream, so adding this mode changed no other draw.
+        Mode::Hovercraft if draw.chance("aggregator", 0.4) => Mode::HovercraftPlusPlus,
+        mode => mode,
     }
 }
 
@@ -241,38 +242,6 @@ const JUMPS: [Duration; 6] = [
 
 /// Longer than any run.
 const LONG: Duration = Duration::from_secs(600);
-
-/// Draws values by name, each from its own random stream.
-#[derive(Clone, Copy)]
-pub(super) struct Draw(u64);
-
-impl Draw {
-    pub(super) fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
-        stream(seed_for(self.0, name), name, 0).random_range(range)
-    }
-
-    pub(super) fn chance(self, name: &str, share: f64) -> bool {
-        stream(seed_for(self.0, name), name, 0).random_bool(share)
-    }
-
-    pub(super) fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
-        &from[self.range(name, 0..from.len())]
-    }
-
-    pub(super) fn micros(self, name: &str, range: std::ops::RangeInclusive<u64>) -> Duration {
-        Duration::from_micros(self.range(name, range))
-    }
-
-    /// Draws the share of a fault. Half of all draws are 0.
-    pub(super) fn share(self, name: &str, most: f64) -> f64 {
-        self.share_of(name, 0, most)
-    }
-
-    fn share_of(self, name: &str, number: u64, most: f64) -> f64 {
-        let mut rng = stream(seed_for(self.0, name), name, number);
-        if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,7 @@ use r2p2::client::{Kind, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
-use super::lasting::LastingFault;
+use super::fault_kinds::LastingFault;
 use super::options::Options;
 use super::workload::Workload;
 use crate::check::observed::Observed;

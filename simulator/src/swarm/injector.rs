@@ -10,7 +10,8 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::faults::{Fault, FaultId, FaultKind, schedule};
+use super::fault_kinds::{FaultId, FaultKind};
+use super::faults::{Fault, schedule};
 use super::forger::Forger;
 use super::lasting;
 use super::operator::Operator;

@@ -8,25 +8,11 @@ use hovercraft_core::{Mode, StateMachine};
 use r2p2::server::Via;
 use rand::seq::SliceRandom;
 
+use super::fault_kinds::LastingFault;
 use super::options::Options;
 use crate::streams::stream;
 use crate::world::DiskConfig;
 use crate::{Party, World};
-
-/// Kinds of lasting faults.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LastingFault {
-    /// A node never receives anything from one other node.
-    OneWayCut,
-    /// Two nodes cannot reach each other.
-    Cut,
-    /// The leader, or else any node, receives nothing from clients, gateways and routers.
-    Deaf,
-    /// Each sync of a disk takes 200 ms. Nodes without disks have no such fault.
-    SlowDisk,
-    /// Multicast between the nodes reaches none of them.
-    NoMulticast,
-}
 
 /// Duration of a sync of a slow disk.
 const SLOW: DiskConfig = DiskConfig { latency: Duration::from_millis(200), jitter: Duration::ZERO };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::draw::Draw;
+use super::random::Draw;
 use crate::{Latency, NetworkConfig};
 
 /// Draws a network. Most have only a few kinds of faults, or none.

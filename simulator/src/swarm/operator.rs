@@ -15,7 +15,8 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::faults::{Fault, FaultKind};
+use super::fault_kinds::FaultKind;
+use super::faults::Fault;
 use crate::World;
 use crate::world::DataCopy;
 

@@ -12,8 +12,7 @@ use network_roles::router::{Choice, RouterConfig};
 use r2p2::client::Route;
 use r2p2::wire::Policy;
 
-use super::faults::FaultId;
-use super::lasting::LastingFault;
+use super::fault_kinds::{FaultId, LastingFault};
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig};
 use crate::{NetworkConfig, WorldConfig};
 

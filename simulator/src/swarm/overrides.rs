@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 
-use super::faults::FaultId;
+use super::fault_kinds::FaultId;
 use super::options::Options;
 use crate::NetworkConfig;
 use crate::world::ExitDetectionConfig;

@@ -7,7 +7,7 @@ use r2p2::server::Via;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::faults::{FaultId, FaultKind};
+use super::fault_kinds::{FaultId, FaultKind};
 use super::options::Options;
 use crate::world::Nat;
 use crate::{Party, World};

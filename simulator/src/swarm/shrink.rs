@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::case::Case;
-use super::faults::{FaultId, schedule};
+use super::fault_kinds::FaultId;
+use super::faults::schedule;
 use super::overrides::{FEATURES, QUANTITIES};
 use super::verdict::{Report, Verdict, VerdictKind};
 use crate::check::Simulation;

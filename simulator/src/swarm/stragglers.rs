@@ -13,7 +13,7 @@ use hovercraft_core::StateMachine;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::faults::FaultId;
+use super::fault_kinds::FaultId;
 use crate::world::aggregator_address;
 use crate::{Party, World};
 

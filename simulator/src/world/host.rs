@@ -175,7 +175,7 @@ impl<S: StateMachine> World<S> {
         }
         let host = &mut self.hosts[usize::from(id - 1)];
         if let Some(running) = host.running.take() {
-            tally::add(&mut self.ended_totals, &running);
+            tally::add(&mut self.ended_totals, &running.node, &running.applier, running.twin.as_ref());
             host.is_gone |= host.disk.is_none();
         }
         host.is_paused = false;

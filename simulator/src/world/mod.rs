@@ -23,6 +23,7 @@ mod nat;
 mod neighbours;
 mod network;
 mod tally;
+mod time;
 mod traffic;
 mod workers;
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_core::StateMachine;
+use hovercraft_core::applier::Applier;
+use hovercraft_core::{Node, StateMachine};
 use network_roles::aggregator::Counters;
 
 use super::World;
-use super::host::Running;
+use crate::cores::Twin;
 
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
@@ -19,7 +20,7 @@ impl<S: StateMachine> World<S> {
         let mut totals = self.ended_totals.clone();
         add_aggregator(&mut totals, &Counters::default());
         for running in self.hosts.iter().filter_map(|host| host.running.as_ref()) {
-            add(&mut totals, running);
+            add(&mut totals, &running.node, &running.applier, running.twin.as_ref());
         }
         for client in &self.clients {
             let counters = client.core.counters();
@@ -61,12 +62,17 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
 }
 
 /// Adds the counters of a node.
-pub(super) fn add<S: StateMachine>(totals: &mut CounterTotals, running: &Running<S>) {
-    let applier = running.applier.counters();
-    let sessions = running.applier.sessions().counters();
+pub(super) fn add<S: StateMachine>(
+    totals: &mut CounterTotals,
+    node: &Node,
+    applier: &Applier<S>,
+    twin: Option<&Twin<S>>,
+) {
+    let sessions = applier.sessions().counters();
+    let applier = applier.counters();
     let more = [
         ("writes_applied", applier.writes_applied),
-        ("requests_on_workers", running.twin.as_ref().map_or(0, |twin| twin.applier().counters().requests_on_workers)),
+        ("requests_on_workers", twin.map_or(0, |twin| twin.applier().counters().requests_on_workers)),
         ("queries", applier.reads_executed),
         ("duplicates_at_apply", applier.duplicate_writes),
         ("expired_at_apply", applier.entries_ignored_session_expired),
@@ -86,7 +92,7 @@ pub(super) fn add<S: StateMachine>(totals: &mut CounterTotals, running: &Running
         ("messages_dropped", applier.messages_dropped),
         ("messages_too_long", applier.messages_too_long),
     ];
-    for (name, count) in running.node.counters().iter().chain(more) {
+    for (name, count) in node.counters().iter().chain(more) {
         *totals.entry(name).or_default() += count;
     }
 }

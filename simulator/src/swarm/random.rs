@@ -1,0 +1,41 @@
+//! The random values from which the options of a seed are made.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::distr::uniform::SampleRange;
+
+use super::variation::seed_for;
+use crate::streams::stream;
+
+/// Draws values by name, each from its own random stream.
+#[derive(Clone, Copy)]
+pub(super) struct Draw(pub(super) u64);
+
+impl Draw {
+    pub(super) fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
+        stream(seed_for(self.0, name), name, 0).random_range(range)
+    }
+
+    pub(super) fn chance(self, name: &str, share: f64) -> bool {
+        stream(seed_for(self.0, name), name, 0).random_bool(share)
+    }
+
+    pub(super) fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
+        &from[self.range(name, 0..from.len())]
+    }
+
+    pub(super) fn micros(self, name: &str, range: std::ops::RangeInclusive<u64>) -> Duration {
+        Duration::from_micros(self.range(name, range))
+    }
+
+    /// Draws the share of a fault. Half of all draws are 0.
+    pub(super) fn share(self, name: &str, most: f64) -> f64 {
+        self.share_of(name, 0, most)
+    }
+
+    pub(super) fn share_of(self, name: &str, number: u64, most: f64) -> f64 {
+        let mut rng = stream(seed_for(self.0, name), name, number);
+        if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
+    }
+}
