@@ -190,16 +190,6 @@ pub fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     }
 }
 
-/// Lengthens the timeouts so that a stall of one second causes no election and expires no request.
-/// The first election then takes 2 to 4 seconds.
-pub fn tolerate_stalls(config: &mut ClusterConfig) {
-    config.timing.tick_ms = 100;
-    config.timing.acknowledged_within_ms = 2000;
-    config.timing.order_age_max_ms = 2000;
-    config.timing.multicast_check_ms = 10_000;
-    config.timing.hang_timeout_ms = 60_000;
-}
-
 /// Returns a long `--timeout`, unless `args` has one. A busy machine can exceed the defaults.
 fn long_timeout(args: &[&str]) -> Option<&'static OsStr> {
     (!args.contains(&"--timeout")).then_some(OsStr::new("--timeout=30"))
@@ -310,7 +300,7 @@ impl Up {
         Self::spawn(command, directory)
     }
 
-    /// Starts three nodes that keep their leader on a busy machine; see [`tolerate_stalls`].
+    /// Starts three nodes that keep their leader on a busy machine. Their first election takes seconds.
     ///
     /// # Panics
     /// If the cluster does not become ready.
@@ -321,7 +311,7 @@ impl Up {
         if config.fan_out_works().is_err() {
             config.fan_out = FanOut::Unicast;
         }
-        tolerate_stalls(&mut config);
+        config.timing.tolerate_stalls();
         let scratch = Scratch::new();
         let path = scratch.path("cluster.toml");
         std::fs::write(&path, config.to_toml()).expect("the file can be written");

@@ -13,7 +13,7 @@ use std::{fs, thread};
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
-use system_tests::{HANG, program, tolerate_stalls, until};
+use system_tests::{HANG, program, until};
 
 fn config(nodes: usize) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
@@ -41,7 +41,7 @@ fn each_operation_is_measured_once_and_its_stages_add_up() {
     for threads in [Threads::One, Threads::Two] {
         let mut config = ClusterConfig { threads, ..config(3) };
         config.client.direct_reads = true;
-        tolerate_stalls(&mut config);
+        config.timing.tolerate_stalls();
         let cluster = start(config, &[]);
         let sum = |status: &Value, pointer: &str| -> f64 {
             let nodes = status["nodes"].as_array().unwrap().iter();
@@ -67,7 +67,7 @@ fn a_trace_follows_an_operation_through_client_and_nodes() {
     let (variable, exported) = collector();
     let mut config = config(3);
     config.telemetry.trace_one_in = 1;
-    tolerate_stalls(&mut config);
+    config.timing.tolerate_stalls();
     let cluster = start(config, &[&variable]);
     kv(&cluster, &[&variable], ["incr", "x"]);
     // The client, three nodes with three stages each, and the answer of one node.

@@ -9,7 +9,7 @@ use fan_out::TTL_DEFAULT;
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts};
 use r2p2::Address;
-use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, tolerate_stalls, until};
+use system_tests::{HANG, Up, counter, fresh_directory, multicast_works, until};
 
 /// A single-packet request as the C implementation sends it: a header of 8 bytes, then the body.
 fn c_request(policy: u8, rid: u16, body: &[u8]) -> Vec<u8> {
@@ -30,7 +30,7 @@ fn requests_of_the_c_implementation_are_answered_in_its_format() {
     let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     let mut config = ClusterConfig { sessionless_clients: true, ..config };
     // This client never retransmits, so an election could lose its request.
-    tolerate_stalls(&mut config);
+    config.timing.tolerate_stalls();
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let up = Up::start(&["--config", path.to_str().expect("the path is text")]);
     up.cluster(&["wait"]).good();

@@ -217,6 +217,16 @@ impl Default for TimingSection {
 }
 
 impl TimingSection {
+    /// Lengthens the timeouts for tests on a busy machine: a stall of one second then causes no
+    /// election and expires no request. The first election takes 2 to 4 seconds.
+    pub fn tolerate_stalls(&mut self) {
+        self.tick_ms = 100;
+        self.acknowledged_within_ms = 2000;
+        self.order_age_max_ms = 2000;
+        self.multicast_check_ms = 10_000;
+        self.hang_timeout_ms = 60_000;
+    }
+
     pub(crate) fn timing(&self, aggregator: &AggregatorSection) -> Timing {
         Timing {
             tick: Duration::from_millis(self.tick_ms),

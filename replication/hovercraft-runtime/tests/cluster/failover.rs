@@ -8,7 +8,7 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{Client, ClientOptions, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::cluster::{FanOut, Threads};
 
-use crate::harness::{Cluster, GUARD, counter, number, tolerate_stalls};
+use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::{Gate, Ledger};
 
 #[test]
@@ -86,7 +86,7 @@ fn heartbeats_do_not_wait_for_the_service() {
         |config| {
             config.fan_out = FanOut::Unicast;
             config.threads = Threads::Two;
-            tolerate_stalls(config);
+            config.timing.tolerate_stalls();
         },
         || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
     );

@@ -145,16 +145,6 @@ pub(crate) fn config(nodes: usize) -> ClusterConfig {
     ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("this machine has free ports"))
 }
 
-/// Lengthens the timeouts so that a stall of one second causes no election and expires no request.
-/// The first election then takes 2 to 4 seconds.
-pub(crate) fn tolerate_stalls(config: &mut ClusterConfig) {
-    config.timing.tick_ms = 100;
-    config.timing.acknowledged_within_ms = 2000;
-    config.timing.order_age_max_ms = 2000;
-    config.timing.multicast_check_ms = 10_000;
-    config.timing.hang_timeout_ms = 60_000;
-}
-
 pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {
     let found = status.counters.iter().find(|counter| counter.name == name);
     found.unwrap_or_else(|| panic!("the status has no counter {name}")).value

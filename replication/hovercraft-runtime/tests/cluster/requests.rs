@@ -10,7 +10,7 @@ use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome,
 use hovercraft_runtime::cluster::{FanOut, Threads};
 use hovercraft_runtime::node::NodeError;
 
-use crate::harness::{Cluster, GUARD, counter, number, tolerate_stalls};
+use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::Ledger;
 
 #[test]
@@ -30,7 +30,7 @@ fn mode_unreplicated_executes_requests() {
 fn many_requests_in_flight_are_each_executed_once() {
     let cluster = Cluster::start(3, |config| {
         config.fan_out = FanOut::Unicast;
-        tolerate_stalls(config);
+        config.timing.tolerate_stalls();
     });
     let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
     let total = 3000;
@@ -62,7 +62,7 @@ fn many_requests_in_flight_are_each_executed_once() {
 fn each_read_is_executed_once() {
     let cluster = Cluster::start(3, |config| {
         config.fan_out = FanOut::Unicast;
-        tolerate_stalls(config);
+        config.timing.tolerate_stalls();
     });
     let mut client = cluster.client();
     assert_eq!(number(client.write(b"add a 1")), 1);
@@ -159,7 +159,7 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
         config.fan_out = FanOut::Unicast;
         config.sessionless_clients = true;
         // The requests below are sent only once, so an election could lose them.
-        tolerate_stalls(config);
+        config.timing.tolerate_stalls();
     });
     let mut client = cluster.client();
     assert_eq!(number(client.write(b"add a 5")), 5);
