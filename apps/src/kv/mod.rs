@@ -11,8 +11,10 @@ use std::hash::Hasher;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::time::Duration;
 
-use hovercraft::service::{Bytes, Bytewise, ParallelMachine, Reply, SnapshotView, StateMachine, partition_of};
-use hovercraft::{Class, ClientId, Context, Needs, Parallel, Parts, QueryContext, SessionEnd};
+use hovercraft::service::{
+    Bytes, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, SnapshotView, StateMachine, partition_of,
+};
+use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
 use siphasher::sip::SipHasher13;
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};

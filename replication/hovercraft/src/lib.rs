@@ -81,8 +81,6 @@ pub use client::{Client, Outcome};
 #[doc(inline)]
 pub use config::ClusterConfig;
 #[doc(inline)]
-pub use hovercraft_core::service::{Needs, Parallel, ParallelService, Parts};
-#[doc(inline)]
 pub use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]
