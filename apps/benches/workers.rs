@@ -129,8 +129,8 @@ fn measure_costs() -> Costs {
     })
 }
 
-/// Processor time for each of [`SAMPLE`] operations, in the best of many runs. Neighbours of a virtual machine
-/// can double it for a second.
+/// Processor time for each of [`SAMPLE`] operations, in the best of many runs. Other virtual
+/// machines on the same host can double it for a second.
 fn least_time(mut run: impl FnMut()) -> Duration {
     let time = |_| {
         let before = own_thread_time();

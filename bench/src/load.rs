@@ -83,7 +83,7 @@ pub struct InFlight {
 }
 
 impl InFlight {
-    /// Makes its latency count for a class too.
+    /// Sets the class of the operation. Its latency is then also recorded for that class.
     #[must_use]
     pub fn in_class(self, class: Option<&'static str>) -> Self {
         Self { class, ..self }
@@ -134,7 +134,7 @@ pub struct Part {
     pub completed: u64,
     /// Latency from the due time.
     pub from_due: Latencies,
-    /// The same for each class of operations.
+    /// Latency from the due time for each class of operations.
     pub classes: BTreeMap<&'static str, Latencies>,
     /// Latency from submission to the client, which sends the request at once unless its window is
     /// full.

@@ -1,4 +1,4 @@
-//! A service as the commands see it: without its type.
+//! The type-erased interface through which the commands use a service.
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
@@ -38,7 +38,7 @@ pub struct CounterRequests {
 /// Starts a node with a new copy of the service.
 pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
 
-/// An [`App`](crate::App) without its type.
+/// A type-erased [`App`](crate::App).
 pub(crate) struct AnyApp {
     pub(crate) name: String,
     pub(crate) about: String,

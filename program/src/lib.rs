@@ -5,8 +5,8 @@
 //! requests, checks, further services, and commands of your own. The program `hovercraft` is built
 //! in the same way.
 //!
-//! Each command has a file of its own. They know a service only as an [`App`] without its type, so
-//! a program compiles little more than its service.
+//! Each command has a file of its own. They know a service only as a type-erased [`App`], so a
+//! program compiles little more than its service.
 //!
 //! All texts call the program `hovercraft`. Module `words` replaces that by the name of the program
 //! before a user reads them.

@@ -14,8 +14,11 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// The node counts as started without a leader, or the first node of a cluster could never start. For
-    /// the same reason the watchdog ignores the other nodes: a restart does not cure a lost majority.
+    /// Reports the start to systemd, and begins to feed its watchdog.
+    ///
+    /// The report does not wait for a leader. Otherwise the first node of a cluster could never
+    /// start. For the same reason the watchdog ignores the other nodes: a restart does not cure a
+    /// lost majority.
     pub(crate) fn start(mut pulse: Pulse) -> Result<Self, Failure> {
         if let Err(error) = sd_notify::notify(false, &[NotifyState::Ready]) {
             tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX");

@@ -25,7 +25,8 @@ use watches::Watches;
 /// The key-value store.
 pub type Kv = Parallel<Partition, Bytewise>;
 
-/// The keys of the store whose hashes name one partition. Each partition knows all watches.
+/// One partition of the store. A key's hash decides to which partition it belongs. Each partition
+/// knows all watches.
 #[derive(Debug, Default)]
 pub struct Partition {
     pairs: Map,

@@ -60,7 +60,8 @@ impl Attachment {
         }
     }
 
-    /// Leaves first, because a socket can have only 20 memberships, also on interfaces that are gone.
+    /// Leaves the group and joins it again. A socket can have only 20 memberships, and those on
+    /// interfaces that are gone count too.
     fn rejoin(&self, group: IpAddr, index: u32) -> io::Result<()> {
         let (socket, old) = (SockRef::from(&self.socket), self.interface.as_ref().map_or(index, |old| old.index));
         match group {

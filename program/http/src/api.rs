@@ -1,4 +1,4 @@
-//! A service as the server sees it: without its type.
+//! The type-erased interface through which the server calls a service.
 
 use bytes::Bytes;
 use hovercraft_runtime::client::Kind;

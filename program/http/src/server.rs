@@ -123,7 +123,8 @@ async fn answer(state: &State, request: Request<Incoming>, is_welcome: bool) -> 
     answered.unwrap_or_else(|problem| problem.response())
 }
 
-/// Accepts the next connection. Errors concern single connections, or pass.
+/// Accepts the next connection. Tries again after an error, because errors are temporary or concern
+/// only one connection.
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {

@@ -40,7 +40,7 @@ pub(crate) struct Trial {
     pub(crate) rate: f64,
     /// Latency from the time at which operations were due.
     pub(crate) latency: Summary,
-    /// The same for each class of operations, if the workload has classes.
+    /// Latency from the due time for each class of operations, if the workload has classes.
     pub(crate) classes: BTreeMap<&'static str, Summary>,
     /// Latency from the time at which they were sent.
     pub(crate) latency_from_sent: Summary,

@@ -106,14 +106,14 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
     request.freeze()
 }
 
-/// Lets a service write its reply, and adds the place to it.
+/// Lets a service write its reply, and adds the context of the call as a [`Place`].
 fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
     let mut own = Reply::new(reply.remaining().saturating_sub(PLACE_LEN_MAX));
     execute(&mut own);
     if own.failed() {
         reply.fail(&String::from_utf8_lossy(own.as_bytes()));
     } else if own.overflowed() {
-        // Overflows in turn.
+        // The service's reply is too long. Exceed this limit too, so that the node reports it.
         reply.write(&vec![0; reply.remaining() + 1]);
     } else {
         reply.write(&encode(&(Place::of(at), own.as_bytes())));

@@ -146,8 +146,8 @@ impl Fetcher {
         }
     }
 
-    /// Gives a body up if `by` was known to have it, and no longer does. A follower that still has the
-    /// request sends another Hint.
+    /// Handles the answer that `by` lacks a body. Stops fetching it if the Hint came from `by`. A
+    /// follower that still has the request sends another Hint.
     pub fn withdraw(&mut self, by: MemberId, identity: &Digest) {
         if self.wanted.get(identity).is_some_and(|wanted| wanted.ask_first == Some(by)) {
             self.done(identity);

@@ -54,7 +54,7 @@ mutations! {
         "A node starts an election without asking for pre-votes";
     TurnsIgnored "turns-ignored" "§7.3"
         "Two nodes that ask each other for pre-votes both stand for election";
-    OldLifeAccused "old-life-accused" "§7.3"
+    OldProcessAccused "old-process-accused" "§7.3"
         "A node suspects a restarted member because its previous process has ended";
     FollowersNotExcused "followers-not-excused" "§7.7"
         "A leader resigns although its followers are silent no longer than they would tolerate from it";

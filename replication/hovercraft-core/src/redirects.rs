@@ -1,5 +1,5 @@
-//! Ports at which a node reaches clients behind a symmetric NAT, if a gateway has named others
-//! (protocol.md §7.16). They differ from node to node, so they are no replicated state.
+//! Ports at which a node reaches clients behind a symmetric NAT (protocol.md §7.16). They differ
+//! from the port that the gateway sees, and from node to node. So they are not replicated.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ impl Redirects {
         self.of_client(key, to)
     }
 
-    /// The same for all packets to the client with this key.
+    /// Returns the destination for the client at `to`, given the number of its key.
     pub(crate) fn of_client(&self, key: u32, to: Address) -> Address {
         self.0.get(&(key, to)).map_or(to, |port| Address::new(to.ip(), *port))
     }

@@ -1,4 +1,4 @@
-//! Nodes that run in this process: [`start`] returns a [`Pulse, RunningNode`].
+//! Nodes that run in this process: [`start`] returns a [`RunningNode`].
 
 #[doc(inline)]
 pub use hovercraft_runtime::node::{NodeError, Role, RoleChanges, RunningNode, StartError, Stopper, start};

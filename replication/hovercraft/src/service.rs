@@ -1,4 +1,4 @@
-//! Everything about services beside [`Service`] itself: its encoding, and the layer of bytes below.
+//! More ways to write a [`Service`]: on several cores, or with raw bytes.
 
 #[doc(no_inline)]
 pub use bytes::Bytes;

@@ -21,7 +21,7 @@ pub(crate) struct Observed<M> {
 }
 
 impl<M: StateMachine> Observed<M> {
-    /// Creates the initial state on a node, or with 0 that of a twin.
+    /// Creates the initial state on a node. The node id 0 stands for a twin.
     pub(crate) fn new(plan: Arc<Plan<M>>, logs: &Logs, node: u16) -> Self {
         Self { machine: (plan.new)(), plan, log: (node > 0).then(|| logs.join()), progress: Progress::new(node) }
     }

@@ -24,7 +24,7 @@ pub enum Value {
 pub(crate) struct Difference {
     /// Path from the root, such as `.orders[3].price`. Empty for the root itself.
     pub(crate) path: String,
-    /// What the two values have there.
+    /// The contents of the two values at that place.
     pub(crate) found: [String; 2],
     /// Whether the parts are the same, in another order.
     pub(crate) is_order: bool,

@@ -23,7 +23,7 @@ pub struct Twin<S> {
     jobs: VecDeque<Box<Job>>,
     workers: usize,
     rng: SmallRng,
-    /// Probability that a job ends whenever the twin looks.
+    /// Probability that a running job ends in one step of the twin.
     haste: f64,
     expected: Expected,
 }

@@ -84,7 +84,7 @@ impl Options {
             partial: draw.chance("partial", 0.3),
             isolations: draw.chance("isolations", 0.35),
             stragglers: draw.chance("stragglers", 0.35),
-            // A node only ignores these datagrams, and each costs a whole step of the leader.
+            // Rare, because a node ignores its own multicast, and each datagram still costs a step.
             loopback: draw.chance("loopback", 0.2),
             kills,
             spares: if members { draw.range("spares", 0..=3) } else { 0 },

@@ -300,8 +300,9 @@ fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
     })
 }
 
-/// Number of each host's events after which the protocol relies on retransmissions. A replier that needs a
-/// snapshot never executes its entries. A lasting fault may cause a leader transfer, which drops old requests.
+/// Counts, for each host, the events after which a client may have to retransmit. A replier that
+/// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
+/// drops old requests.
 fn setbacks<S: StateMachine>(world: &World<S>, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         node.counters().snapshots_received + if is_healthy { 0 } else { node.counters().leader_suspected_transfer }

@@ -30,7 +30,7 @@ const PATIENCE: Duration = Duration::from_millis(5);
 /// All clients of a run.
 pub(super) struct Workload<M> {
     plan: Arc<Plan<M>>,
-    /// What the replicas have executed.
+    /// The record of the entries that the replicas have executed.
     pub(super) logs: Logs,
     pub(super) sessions: Sessions,
     clients: Vec<ClientWork>,

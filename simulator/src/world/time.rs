@@ -33,7 +33,8 @@ impl<S: StateMachine> World<S> {
         UnixTime::from_nanos(nanos.saturating_add_signed(self.host(id).time_of_day_error))
     }
 
-    /// Sets the time of day on a node's host wrong by so many nanoseconds. The host keeps that error.
+    /// Sets the error of the time of day on a node's host, in nanoseconds. The host keeps that
+    /// error.
     pub fn set_time_of_day_error(&mut self, id: u16, nanos: i64) {
         self.host_mut(id).time_of_day_error = nanos;
     }

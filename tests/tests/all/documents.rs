@@ -11,7 +11,7 @@ mod pages {
     include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 }
 
-/// Longest README in bytes. What does not fit belongs on a page in `docs`.
+/// Longest README in bytes. Text that does not fit belongs on a page in `docs`.
 const README_BYTES_MAX: usize = 8192;
 
 #[test]

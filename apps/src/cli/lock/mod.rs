@@ -31,11 +31,11 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 /// SIGTERM to all processes of COMMAND when a quarter of the lease is left, and SIGKILL when a
 /// twentieth is left.
 ///
-/// Three things can still let two commands run at the same time: a machine that is suspended, a
-/// clock that is wrong by more than 1 % while a lease runs, and `kill -9` of this process if
-/// COMMAND has started others. To be safe then too, pass the fencing token HOVERCRAFT_LOCK_TOKEN to
-/// the resource that the lock protects. A later holder has a greater token, so the resource can
-/// refuse smaller ones.
+/// Two commands can still overlap if a machine is suspended, or if a clock is wrong by more than 1
+/// % during a lease. They can also overlap after `kill -9` of this process, if COMMAND has started
+/// other processes. To be safe then too, pass the fencing token HOVERCRAFT_LOCK_TOKEN to the
+/// resource that the lock protects. A later holder has a greater token, so the resource can refuse
+/// smaller ones.
 ///
 /// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait for
 /// the longest lease before you use it again.

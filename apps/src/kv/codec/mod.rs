@@ -182,7 +182,8 @@ impl Request {
         !matches!(bytes.first(), Some(&(SET | DEL | CAS | INCR | SET_FOR | WATCH)))
     }
 
-    /// The key of an encoded request; `None` if it concerns many keys. A malformed request gets any key.
+    /// The key of an encoded request; `None` if it concerns many keys. For a malformed request the
+    /// result is arbitrary.
     pub(super) fn key_in(bytes: &[u8]) -> Option<&[u8]> {
         match *bytes {
             [SCAN | WATCH, ..] => None,

@@ -6,7 +6,7 @@
 /// How multicast reaches one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reach {
-    /// The number in the node's last report.
+    /// Number of packets that have arrived by multicast, according to the node's last report.
     received: u64,
     /// Packets that the gateway had sent when that number last changed.
     sent: Option<u64>,
@@ -16,8 +16,8 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// Handles a report of the node, after the gateway has sent so many packets. Returns whether
-    /// `needs_copies` has changed.
+    /// Handles a report of the node, which has received `received` of the gateway's `sent` packets.
+    /// Returns whether `needs_copies` has changed.
     pub(super) fn report(&mut self, received: u64, sent: u64) -> bool {
         let before = self.needs_copies;
         if received != self.received || self.sent.is_none() {

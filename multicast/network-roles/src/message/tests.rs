@@ -167,7 +167,7 @@ fn emit_seen(envelope: &Envelope, seen: &Seen) -> Vec<u8> {
 
 fn any_envelope() -> impl Strategy<Value = Envelope> {
     let sender =
-        (1..=NodeId::MAX, any::<u32>()).prop_map(|(node, life)| MemberId::new(NodeId(node), Incarnation(life)));
+        (1..=NodeId::MAX, any::<u32>()).prop_map(|(node, number)| MemberId::new(NodeId(node), Incarnation(number)));
     (any::<[u32; 2]>(), sender, any::<[u64; 3]>(), 1..NUMBER_MAX).prop_map(
         |([group, process], from, [cluster, boot_id, stored], term)| Envelope {
             group: GroupId(group),

@@ -413,7 +413,8 @@ enum Question {
     Status {
         /// The client's number for the request.
         rid: u16,
-        /// The answer repeats it, so that a recorded one does not count.
+        /// A random number that the answer repeats, so that an attacker cannot replay an old
+        /// answer.
         nonce: Option<u64>,
     },
     /// Another request, which only nodes support.

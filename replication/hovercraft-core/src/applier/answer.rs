@@ -77,7 +77,8 @@ pub(super) fn drop_request(
     counters.drops_sent += 1;
 }
 
-/// Returns a status if the reply is an error message. Replaces a reply that is too long by one.
+/// Returns a status if the reply is an error message. A reply that is too long is first replaced by
+/// an error message.
 #[inline]
 pub(super) fn status_of(reply: &mut Reply, counters: &mut ApplierCounters) -> Option<ReplyStatus> {
     if reply.overflowed() {

@@ -163,7 +163,7 @@ impl<S: StateMachine> Applier<S> {
     /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
-        // The node tells a redirect only once, so a halted applier takes it too.
+        // The node passes each redirect on only once, so even a halted applier must store it.
         if let Work::Redirect(redirect) = work {
             self.redirects.set(redirect);
         } else if !self.redirects.is_empty() {
@@ -223,7 +223,8 @@ impl<S: StateMachine> Applier<S> {
         self.halted
     }
 
-    /// The same with its cause, for [`Node::handle_halted`](crate::Node::handle_halted).
+    /// The entry on which the service has panicked, and whether a timer was the cause. The driver
+    /// passes it to [`Node::handle_halted`](crate::Node::handle_halted).
     pub fn halt(&self) -> Option<Halt> {
         self.halted.map(|index| Halt { index, is_in_timer: self.has_timer_panicked && !mutated!(AnsweredWriteSkipped) })
     }

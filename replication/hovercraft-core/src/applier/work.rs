@@ -34,7 +34,8 @@ pub enum Work {
     /// Do not execute the entry at this index, which comes next. The client gets an error reply. This
     /// is how an operator gets a cluster past an entry on which the service panics (protocol.md §7.9).
     Skip(LogIndex),
-    /// The same for the timers and callbacks of the entry. Its request is executed (protocol.md §5.12).
+    /// Skip only the timers and callbacks of the entry with this index, and execute its request
+    /// (protocol.md §5.12).
     SkipCallbacks(LogIndex),
     /// Return to the state before the first entry, after the service has panicked. A snapshot or the
     /// whole log follows.

@@ -62,7 +62,8 @@ impl Directory {
         self.nodes = membership.voters().filter_map(|id| Some((id.node(), address(id)?))).collect();
         let names = membership.names.iter().filter_map(|(id, name)| {
             let at = membership.get(*id)?.addresses;
-            // The name is that of `peers`, which may be in another network.
+            // The name resolves to the `peers` address. It is useless to a client if the member
+            // takes requests at another IP address.
             (at.requests.ip() == at.peers.ip()).then(|| name.with_port(at.requests.port()))
         });
         self.names = names.collect();

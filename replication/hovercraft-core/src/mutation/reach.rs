@@ -50,7 +50,7 @@ impl Mutation {
                 | Self::AggCommitOfAnyTerm
                 | Self::AggregatorWaitedFor
                 | Self::TurnsIgnored
-                | Self::OldLifeAccused
+                | Self::OldProcessAccused
                 | Self::NobodyInherits
                 | Self::FollowersNotExcused
                 | Self::ReadPlaceOfAnyTerm

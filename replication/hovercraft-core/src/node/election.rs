@@ -115,7 +115,7 @@ impl Node {
         if self.is_stopped || self.config.mode == Mode::Unreplicated {
             return;
         }
-        if self.roster.boot_id(member) != Some(boot_id) && !mutated!(OldLifeAccused) {
+        if self.roster.boot_id(member) != Some(boot_id) && !mutated!(OldProcessAccused) {
             self.counters.process_exits_outdated += 1;
             return;
         }

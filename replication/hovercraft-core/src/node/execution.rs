@@ -101,7 +101,8 @@ impl Node {
         }
     }
 
-    /// The value of [`Execution::revived`] for an entry, under the committed settings.
+    /// Returns the index of a skipped entry, and whether the committed settings still execute its
+    /// request. [`Execution::revived`] stores this pair.
     pub(super) fn skip_decision(&self, at: LogIndex) -> (LogIndex, bool) {
         (at, self.consensus.log().settings_at(self.consensus.commit()).spared.contains(&at))
     }

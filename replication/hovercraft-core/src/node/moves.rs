@@ -22,13 +22,14 @@ use crate::id::{MemberId, NodeId};
 use crate::membership::{Addresses, HostName};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
 
-/// State of this module.
+/// A node's state for tracking the addresses and host names of members.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     check_at: Instant,
     conflict: Recurring,
     own_name: Option<HostName>,
-    /// The names that members have told this leader lately. They repeat them until the log has them.
+    /// Host names that members have recently reported to this leader. A member repeats its name
+    /// until the log has it.
     told_names: BTreeMap<MemberId, Option<HostName>>,
 }
 

@@ -4,8 +4,9 @@
 //! another port, and passes only that node's answers to it. So a replier prefers the source of its own
 //! copy of the request. This never touches replicated state.
 //!
-//! A copy from a gateway states the port that the gateway has seen. So a client's probe names an operation,
-//! and the node compares the sources of the two.
+//! A copy from a gateway states the port that the gateway has seen. To show the right port, the
+//! client also sends each node a probe that names the same operation. The node pairs probe and
+//! copy, and answers at the port of the probe.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub(super) struct ReturnPaths {
     /// At most one for each entry that this node has yet to answer.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
     openings: VecDeque<RequestHead>,
-    /// By a hash of the operation. Empty without a gateway.
+    /// Recent sightings, indexed by a hash of the operation. Empty without a gateway.
     sightings: Vec<Option<Sighting>>,
     /// Time of the last request from a gateway.
     forwarded_at: Option<Instant>,
@@ -47,7 +48,8 @@ pub(super) struct ReturnPaths {
 }
 
 impl ReturnPaths {
-    /// Notes any request to a node that has a gateway. Returns the port of its client, if it shows that.
+    /// Notes a request or probe, on a node behind a gateway. Returns a redirect if it reveals the
+    /// port at which this node reaches the client.
     pub(super) fn sight(&mut self, now: Instant, from: Address, extensions: &Extensions) -> Option<Redirect> {
         let key = extensions.key.map_or(0, |key| key.number);
         let is_direct = extensions.forwarded.is_none();
@@ -68,8 +70,9 @@ impl ReturnPaths {
         Some(Redirect { key, named, port: heard.port() })
     }
 
-    /// Returns the end of any redirect for a request that a follower has passed on, if no gateway was heard
-    /// for `silence`. This node would not notice that the redirect has become wrong.
+    /// Notes a request that a follower has passed on. If this node has heard no gateway for
+    /// `silence`, it cannot notice that the client's port has changed. It then returns a redirect
+    /// back to the port that the gateway names.
     pub(super) fn doubt(&mut self, now: Instant, silence: Duration, head: &RequestHead) -> Option<Redirect> {
         // An idle leader that misses one datagram is not deaf.
         let is_again = std::mem::replace(&mut self.has_missed, true);
@@ -96,8 +99,8 @@ impl ReturnPaths {
         self.seen.insert(index, (request.identity, seen));
     }
 
-    /// Returns that address for a committed entry, and forgets all up to it. Another leader may have
-    /// replaced the entry meanwhile.
+    /// Returns where this node has heard the request of a committed entry, and forgets all
+    /// addresses up to `index`. Returns `None` if another leader has replaced the entry meanwhile.
     pub(super) fn take(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         loop {
             let (at, (identity, seen)) = self.seen.first_entry().filter(|first| *first.key() <= index)?.remove_entry();

@@ -50,7 +50,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 /// Interval at which the leader looks for messages to repeat.
 const REPEAT_EVERY: Duration = Duration::from_millis(20);
 
-/// Time, and what waits for it.
+/// A node's view of log time and time of day, and the work that waits for an upkeep entry.
 #[derive(Debug, Default)]
 pub(super) struct Timekeeper {
     /// This node's time of day at [`Instant::ZERO`] of its monotonic clock.
@@ -64,7 +64,8 @@ pub(super) struct Timekeeper {
 
     /// As the leader: the time of day at log time 0 that it has proposed last.
     proposed: Option<UnixTime>,
-    /// Whether a clock has confirmed the agreed time in this term. It stands still without a leader.
+    /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
+    /// while there is no leader.
     is_checked: bool,
     /// The correction that the next upkeep entry has.
     correction: Option<UnixTime>,
@@ -238,7 +239,8 @@ impl Node {
         let applied = self.timekeeper.agenda.clock;
         let agreed = self.timekeeper.proposed.or(applied.is_set().then_some(applied.zero));
         if !membership.is_quorum(|id| clock(id).is_some()) {
-            // So a quick failover does not wait for the clocks of the others.
+            // This node's own clock is enough, so that a failover need not wait for the other
+            // clocks.
             self.timekeeper.is_checked |= is_near(agreed, own);
             return;
         }
@@ -268,7 +270,7 @@ impl Node {
         let is_collected = collected.is_some_and(|at| at <= now) || keeper.updates.len() >= UPDATES_MAX;
         let corrects = keeper.correction.is_some() && has_requests;
         let log = self.consensus.log();
-        // An entry that is on its way does the same.
+        // No upkeep entry is needed if the last entry is late enough to fire the timer.
         let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
         let fires = fires && !mutated!(TimersWaitForRequests);
         if (fires || is_collected || corrects) && self.may_propose_upkeep(now) {
@@ -317,7 +319,8 @@ impl Node {
         }
     }
 
-    /// Does the same in mode `unreplicated`, where nothing has to be agreed.
+    /// Fires timers and repeats messages to clients in mode `unreplicated`, where nothing has to be
+    /// agreed.
     pub(super) fn keep_up_alone(&mut self, now: Instant) {
         let (due, has_messages) = (self.timekeeper.agenda.due, self.timekeeper.agenda.has_messages);
         if let Some(work) = self.timekeeper.repetition(now, self.execution.applied) {

@@ -32,7 +32,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Creates the timers of one of so many partitions.
+    /// Creates the timers of one partition, with an equal share of the limit.
     pub(crate) fn share(partitions: usize) -> Self {
         Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
     }

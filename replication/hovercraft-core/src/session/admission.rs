@@ -1,4 +1,4 @@
-//! The answers of a table about an operation.
+//! The session table's decisions about an operation: execute, answer again or refuse.
 
 use bytes::Bytes;
 use r2p2::wire::ReplyStatus;

@@ -1,4 +1,4 @@
-//! The cached replies of a table.
+//! The reply cache of the session table.
 
 use r2p2::wire::ReplyStatus;
 
@@ -6,8 +6,8 @@ use super::{Cached, Key, Remembered, SessionTable, cost};
 use crate::id::LogIndex;
 
 impl SessionTable {
-    /// Caches the reply to the write that was admitted at `index`. If there is no room, the oldest
-    /// replies of the client keys that have much are evicted.
+    /// Caches the reply to the write that was admitted at `index`. If there is no room, client keys
+    /// that use a large share of the cache lose their oldest replies.
     ///
     /// Returns the hash of the reply and its index if it was cached, so that it is hashed only once.
     ///

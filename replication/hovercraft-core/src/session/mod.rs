@@ -288,8 +288,8 @@ impl SessionTable {
         })
     }
 
-    /// The client of a read without a log entry. The table has not admitted such a read, and the service
-    /// may decide by the client.
+    /// The client of a direct read, if `key` owns its session. Such a read bypasses `admit`, so the
+    /// check is needed here: the service may grant access by client id.
     pub(crate) fn reader(&self, session: Option<Session>, key: u32) -> Option<ClientId> {
         let client = session?.client;
         (self.owner(client).map_or(0, |(_, owner)| owner) == key).then_some(ClientId(client))

@@ -14,9 +14,9 @@ use super::operator::{Operator, OperatorError};
 const PATIENCE: Duration = Duration::from_millis(250);
 
 impl Operator {
-    /// Waits until `node`, or every member without one, takes its full part in the group: it has its
-    /// vote, follows the leader, has executed what is committed, and receives new entries as they
-    /// come. Then the next node can be stopped without a pause for clients.
+    /// Waits until `node` takes its full part in the group; with `None`, until all members do. Such
+    /// a member has its vote, follows the leader, has executed what is committed, and receives new
+    /// entries as they come. Then the next node can be stopped without a pause for clients.
     ///
     /// # Errors
     /// [`OperatorError::Unready`] with the reasons if this takes longer than `patience`.

@@ -199,7 +199,7 @@ mod tests {
         assert!(checked > 4, "only {checked} keys have choices");
     }
 
-    /// What stands between backticks, without quotation marks.
+    /// The text between backticks, without quotation marks.
     fn quoted(text: &str) -> BTreeSet<&str> {
         text.split('`').skip(1).step_by(2).map(|word| word.trim_matches('"')).collect()
     }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::sync::{AtomicU64, Condvar, Mutex, Ordering};
 
-/// Waiting jobs, of which any free worker takes the oldest, and finished ones.
+/// Jobs that wait for a worker, and finished jobs. A free worker takes the oldest waiting job.
 ///
 /// One queue for all workers keeps a job from waiting behind a long one while a worker is free. Its owner
 /// limits the number of jobs. No lock is held while a job runs.
@@ -75,7 +75,7 @@ impl<T> JobQueue<T> {
         None
     }
 
-    /// Returns a job. The result says whether the caller must wake the owner.
+    /// Hands back a finished job. Returns whether the caller must wake the owner.
     #[must_use = "without a wake-up the owner may never collect the job"]
     pub fn finish(&self, job: T) -> bool {
         let mut finished = self.finished.lock().expect(UNPOISONED);

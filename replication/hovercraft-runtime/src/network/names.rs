@@ -81,7 +81,7 @@ impl Names {
         all
     }
 
-    /// Returns those names for requests that the file does not have.
+    /// Returns those of `names` that are not the `requests` address of a configured node.
     pub(crate) fn others(&self, names: &[String]) -> Vec<String> {
         names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
     }

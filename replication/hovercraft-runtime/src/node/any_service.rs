@@ -1,4 +1,4 @@
-//! A service without its type, so that the start of a node is compiled once for all services.
+//! A type-erased service, so that the start of a node is compiled once for all services.
 
 use std::io;
 

@@ -23,7 +23,7 @@ pub(super) struct Arrivals {
     messages: Shared,
 }
 
-/// What has arrived at an address, and elsewhere instead.
+/// Numbers of datagrams that have arrived at an address, and at other addresses instead.
 #[derive(Debug, Default)]
 struct Shared {
     here: u64,

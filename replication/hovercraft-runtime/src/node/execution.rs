@@ -89,7 +89,7 @@ impl Report {
     }
 }
 
-/// What happens when the service panics on an entry.
+/// The node's reaction when the service panics on an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnPanic {
     /// The node stops.

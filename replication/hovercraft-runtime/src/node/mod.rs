@@ -241,7 +241,7 @@ fn start_machine(
     let stopper = Stopper { stop: Arc::new(AtomicBool::new(false)), waker: sockets.waker() };
     let stop = Arc::clone(&stopper.stop);
     let network = thread::Builder::new().name(format!("{node}-network"));
-    // Without a group, nobody can decide to skip an entry.
+    // Without a group, there is no leader that could decide to skip an entry.
     let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
     let recorder = Recorder::new(node, clock, config.telemetry.slow_operation_ms);
     let answers = has_apply_thread.then(|| sockets.answers(config, &entry, answers_guard));

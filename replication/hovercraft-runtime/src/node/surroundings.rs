@@ -23,7 +23,7 @@ const LOOK_UP_EVERY: u32 = 8;
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,
-    /// Those of the configuration and of the membership.
+    /// Host names from the configuration and from the membership.
     names: Names,
     misses_a_member: bool,
     found: Option<Found>,
@@ -132,7 +132,8 @@ impl Surroundings {
                     continue;
                 }
             } else if self.config.names.of_node(id).is_none() {
-                // The name is from the membership, and an address in the file remains a hint.
+                // Only the membership has this name. The node may still be at its configured
+                // address.
                 all.extend(self.config.entry(id).map(NodeEntry::addresses));
             }
             node.handle_address(id, &all);

@@ -35,7 +35,7 @@ const SIGNED_FOR: Duration = Duration::from_secs(60);
 /// that begins to run is unreachable for a moment.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(2);
 
-/// What a node without state tells about itself.
+/// The report of a node without state about itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Account {
     pub(super) group: GroupId,

@@ -46,8 +46,8 @@ pub(super) struct Node<S> {
     pub(super) trace: u32,
 }
 
-/// The part of a configuration that has a better and a worse. It decides between configurations
-/// that are otherwise equal.
+/// The part of a configuration in which one value can dominate another. It decides between
+/// configurations that are otherwise equal.
 #[derive(Clone)]
 pub(super) struct Merit {
     /// Operations with an unknown outcome that have a place in the order. Fewer are better.

@@ -48,7 +48,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::AggCommitUnchecked, aggregator::forged_agg_commits_are_counted_and_commit_nothing),
     (Mutation::AggregatorWaitedFor, aggregator::the_group_works_without_a_dead_aggregator_and_arms_the_next),
     (Mutation::TurnsIgnored, elections::of_two_possible_candidates_one_gives_way),
-    (Mutation::OldLifeAccused, elections::the_end_of_an_earlier_process_causes_no_election),
+    (Mutation::OldProcessAccused, elections::the_end_of_an_earlier_process_causes_no_election),
     (Mutation::NobodyInherits, elections::the_leader_answers_for_a_dead_replier),
     (Mutation::StrangersNotAsked, changes::a_node_finds_its_group_although_all_others_were_replaced),
     (Mutation::OwnRemovalTaken, members::a_leader_that_forgot_a_removal_can_complete_it),

@@ -36,7 +36,8 @@ pub struct Guard {
     aggregation: Option<Sealer>,
     feedback: Option<Sealer>,
     announcements: Option<Sealer>,
-    /// The gateway or router of this node, and the last announcement to it, which follows a proof again.
+    /// The gateway or router of this node, and the last announcement to it. The guard sends that
+    /// announcement again after it has answered a challenge.
     announced: Option<(Option<Address>, Bytes)>,
     requests: Option<Sealer>,
     answers: Option<Sealer>,

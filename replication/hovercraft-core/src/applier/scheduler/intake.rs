@@ -15,7 +15,7 @@ use crate::service::{Class, ClientId, Partitions, SessionEnd};
 use crate::session::SessionTable;
 use crate::upkeep::Upkeep;
 
-/// Number of upcoming pieces of work among which a request looks for another that can run beside it.
+/// Number of upcoming pieces of work that the scheduler searches for an independent request.
 const SIGHT: usize = 8;
 
 /// The next step for the oldest work that a driver has.

@@ -47,15 +47,17 @@ const VIEW_ENTRIES_MAX: u64 = 65_536;
 /// Maximum size in bytes of a buffer for replies that is kept for another job.
 const SPARE_REPLY_MAX: usize = 4096;
 
-/// Cost from which a request delays others by more than a hand-over delays the request.
+/// Minimum cost of a long request. On the applier's thread it would delay other requests by more
+/// than the hand-over to a worker takes.
 const LONG: Duration = Duration::from_micros(50);
-/// Cost from which several workers gain more than the dispatch takes.
+/// Minimum cost at which parallel execution saves more time than the dispatch takes.
 const MEDIUM: Duration = Duration::from_micros(5);
-/// Number of workers from which requests of [`MEDIUM`] cost use them.
+/// Minimum number of workers for requests of [`MEDIUM`] cost to run on them.
 const SEVERAL_WORKERS: usize = 3;
-/// Length from which a chain of dependent long requests runs without hand-overs, to catch up.
+/// Minimum length of a chain that runs on the applier's thread, to catch up without hand-overs. A
+/// *chain* is a sequence of requests that all conflict with the first one.
 const CHAIN_MIN: usize = 32;
-/// Cost from which the hand-over does not matter even in a chain.
+/// Cost at which the hand-over is negligible, so that even a chain runs on workers.
 const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 
 /// Time for which the threads of a node with so many workers poll for jobs and results before they sleep.
@@ -85,7 +87,7 @@ pub(super) struct Scheduler {
     expiry_of_new: Instant,
     /// Number of slots that cannot start now, and their claims. New work need not look at them again.
     searched: (usize, Claim),
-    /// Whether a slot has retired since, for which those slots may have waited.
+    /// Whether a slot has retired since the last search. The searched slots may have waited for it.
     has_retired: bool,
     /// The running reads that have a view, each with its index and log time.
     views: Vec<(Ticket, (LogIndex, Instant))>,
@@ -93,9 +95,10 @@ pub(super) struct Scheduler {
     long_jobs: usize,
     /// Whether the window has only dependent requests, and accepts no work until it is empty.
     is_draining: bool,
-    /// Number of upcoming requests that are known to form a chain, and need not look for company again.
+    /// Number of upcoming requests that are known to form a chain, so that the search for an
+    /// independent request can skip them.
     known_dependent: usize,
-    /// Whether a counter has the present wait for a limit.
+    /// Whether work is waiting at a limit. It makes each such wait count only once.
     is_held_up: bool,
 }
 
@@ -194,7 +197,8 @@ impl Scheduler {
             position += 1;
         }
         self.searched = (position, earlier);
-        // Without a running job, the request may lead a chain. That is decided when it is the first one.
+        // If all earlier slots are done, let them retire first. The request may begin a chain,
+        // which `next` checks only for the first slot.
         let is_next = self.window.range(..position).all(|slot| matches!(slot.state, State::Read | State::Written(_)));
         (found && (position == 0 || !is_next)).then(|| self.start(lender, position))
     }
@@ -243,7 +247,8 @@ impl Scheduler {
         }
     }
 
-    /// A request of medium cost must not queue behind long ones.
+    /// Whether a request should run on a worker. One of medium cost must not queue behind long
+    /// ones.
     fn suits_worker(&self, slot: &Slot) -> bool {
         slot.cost >= LONG || slot.cost >= self.cost_min && self.long_jobs < self.workers
     }

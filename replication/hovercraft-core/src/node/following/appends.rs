@@ -103,7 +103,7 @@ impl Node {
             self.hold(now, term, rest_of(&append, taken));
         }
         if taken == 0 && !is_complete {
-            // The pending Append still has its bodies.
+            // No body is lost here, because the pending Append keeps its own copies.
             self.drop_inline_bodies(&inline);
             return false;
         }
@@ -188,7 +188,8 @@ impl Node {
         is_new.then_some(head.identity)
     }
 
-    /// Drops bodies that came with an Append and that the log has not taken. No limit applies to them.
+    /// Drops bodies that came with an Append and that the log has not taken. They have bypassed the
+    /// limits of the unordered set, so they must not stay there.
     fn drop_inline_bodies(&mut self, inline: &[Digest]) {
         for identity in inline {
             self.unordered.take(identity);

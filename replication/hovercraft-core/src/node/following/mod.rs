@@ -29,7 +29,8 @@ pub(super) struct Following {
     heard_group: bool,
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
-    /// The last AggCommit of this term that had no proof. It may have overtaken its Append.
+    /// The last AggCommit of this term that this node could not verify. It is kept for another
+    /// attempt, because it may have overtaken its Append.
     pub(super) unproved: Option<AggCommit>,
     /// Highest index that the leader of this term has reported persisted.
     pub(super) leader_persisted: LogIndex,

@@ -188,8 +188,9 @@ impl Node {
         self.fetch_missing_bodies(now);
     }
 
-    /// Whether to fetch a request at which the follower `by` has hinted. The copy in this log is no
-    /// substitute, because its client may have moved since.
+    /// Whether to fetch a request at which the follower `by` has hinted. The leader may need it
+    /// even if its own log has the request, because the follower's copy has the client's present
+    /// address.
     fn wants_hinted(&mut self, now: Instant, by: MemberId, identity: &Digest) -> bool {
         if self.unordered.contains(identity) {
             return false;
@@ -202,8 +203,9 @@ impl Node {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
             return !self.sessionless.knows(now, record.entry.request.client, identity) && !mutated!(PlainHintIgnored);
         }
-        // The entry has left the follower's log, and its client still retransmits. A Hint about a younger
-        // entry may have crossed its Append.
+        // The entry has left the follower's log, and its client still retransmits. A Hint about a
+        // young entry does not show that: the follower may have sent it just before the Append
+        // arrived.
         let follower = self.leading.as_ref().and_then(|leading| leading.follower(by));
         follower.is_some_and(|follower| follower.applied >= index)
             && now.since(record.at) >= self.config.timing.order_age_max

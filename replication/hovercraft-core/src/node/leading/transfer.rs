@@ -28,7 +28,7 @@ pub(super) struct Health {
     executed: Option<(LogIndex, Instant)>,
     /// An entry that is committed and not persisted here, and since when.
     unpersisted: Option<(LogIndex, Instant)>,
-    /// Sum of the last such waits, as long as each was long.
+    /// Total time that committed entries have waited for this disk. One short wait resets it.
     lagged: Duration,
     /// The commit index at the last tick, if it was persisted here.
     in_time: Option<LogIndex>,
@@ -84,8 +84,8 @@ impl Health {
         self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
     }
 
-    /// Returns for how long the disk has been slower than a quorum of followers, by at least `long` at
-    /// each measurement.
+    /// Returns the total time for which committed entries have waited for this node's disk. Only
+    /// consecutive waits of at least `long` count.
     fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
         if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
             let waited = now.since(since);

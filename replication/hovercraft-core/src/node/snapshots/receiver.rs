@@ -129,7 +129,8 @@ impl Receiver {
             return false;
         }
         (self.soons, self.attempts) = (self.soons + 1, 0);
-        // A small snapshot is ready at once, and the leader's log may soon have moved beyond it.
+        // Begin with short waits. A small snapshot is ready at once, and becomes useless when the
+        // leader drops the entries that follow it.
         self.rest(now + (WAIT_MIN * 2u32.saturating_pow(self.soons)).min(SOON_WAIT_MAX));
         true
     }

@@ -1,4 +1,4 @@
-//! How the scheduler sees a [`Parallel`] service, without its type.
+//! The type-erased interface through which the scheduler uses a [`Parallel`] service.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -25,7 +25,7 @@ pub trait Partitions {
     #[doc(hidden)]
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet;
 
-    /// Lends partitions. Only a view can be refused.
+    /// Lends partitions. Returns `None` only if a view is wanted and the service offers none.
     #[doc(hidden)]
     fn lend(&mut self, set: PartitionSet, access: Access) -> Option<Box<dyn Loan>>;
 

@@ -17,7 +17,8 @@ pub struct Needs {
 impl Needs {
     /// All partitions.
     pub const ALL: Self = Self { bits: u64::MAX, is_one: false };
-    /// No partition. A request gets partition 0 nevertheless.
+    /// No partition, for callbacks that the service ignores. A request that declares this gets
+    /// partition 0.
     pub const NONE: Self = Self { bits: 0, is_one: false };
 
     /// One partition, whose `apply` or `query` executes the request.
@@ -32,7 +33,8 @@ impl Needs {
         Self { bits: partitions.into_iter().fold(0, |bits, partition| bits | Self::one(partition).bits), is_one: false }
     }
 
-    /// The partitions of a callback in a service with `count` of them, which is a power of two.
+    /// The partitions that a callback gets. `count` is the service's number of partitions, a power
+    /// of two.
     #[inline]
     pub(super) const fn of_callback(self, count: usize) -> PartitionSet {
         let (mut bits, mut width) = (self.bits, PARTITIONS_MAX);

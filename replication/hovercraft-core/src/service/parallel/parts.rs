@@ -15,7 +15,7 @@ use crate::service::Timers;
 pub struct Parts<S> {
     /// Number of partitions of the whole service.
     count: usize,
-    /// The partitions that have a place in `partitions`.
+    /// The partitions for which `partitions` has an element.
     held: PartitionSet,
     declared: PartitionSet,
     /// Ordered by number; `None` while a write has borrowed the partition.

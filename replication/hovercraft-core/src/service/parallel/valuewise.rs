@@ -27,14 +27,15 @@ pub trait ParallelService: Service + Sync {
     /// Requests of 50 µs or more run on a worker. Those of 5 µs or more do so if several can run at once.
     fn cost(request: &Self::Request) -> Duration;
 
-    /// Declares the partitions of a request, by the request alone. All versions of the program must agree.
+    /// Declares the partitions that a request needs. The result may depend only on the request, and
+    /// must be the same in all versions of the program.
     fn needs(request: &Self::Request) -> Needs {
         let _ = request;
         Needs::one(0)
     }
 
-    /// Declares the partitions that receive [`Service::session_opened`], or with an `end`
-    /// [`Service::session_closed`].
+    /// Declares the partitions that receive a session callback: [`Service::session_opened`] if
+    /// `end` is `None`, and otherwise [`Service::session_closed`].
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs {
         let _ = (client, end);
         Needs::ALL
