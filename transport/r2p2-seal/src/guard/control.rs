@@ -5,9 +5,8 @@ use bytes::{Buf, Bytes};
 use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, MAGIC, MessageType, SEAL_LEN};
 
-use super::Guard;
-use super::opening::Arrival;
 use super::sealing::REPEATABLE_FOR;
+use super::{Arrival, Guard};
 use crate::key::{GateKey, KeyName, Purpose, Secret};
 use crate::packet::{CHALLENGE, Options, PROOF, Seal, Sealed};
 use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};

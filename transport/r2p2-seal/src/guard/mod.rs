@@ -56,6 +56,14 @@ pub struct Guard {
     counters: GuardCounters,
 }
 
+/// When, where and from where a packet has arrived.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    now: WallTime,
+    socket: usize,
+    from: Address,
+}
+
 /// The addresses of a socket, as seals state them.
 #[derive(Debug)]
 struct Socket {

@@ -6,23 +6,15 @@ use std::ops::Range;
 use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet};
 
-use super::Guard;
 use super::control::CHALLENGE_LEN;
 use super::sealing::MEMBERS;
+use super::{Arrival, Guard};
 use crate::key::Purpose;
 use crate::packet::{CHALLENGE, Malformed, PROOF, Sealed, Traffic, fingerprint, forwarded, inspect};
 use crate::salt::{SECOND, WallTime};
 
 /// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000 §8.
 const AMPLIFICATION_MAX: usize = 3;
-
-/// When, where and from where a packet has arrived.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Arrival {
-    pub(super) now: WallTime,
-    pub(super) socket: usize,
-    pub(super) from: Address,
-}
 
 /// Counts a refused packet.
 fn refuse<T>(counter: &mut u64) -> Option<T> {
