@@ -8,7 +8,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `page.html`, `page.css` | layout and style |
-//! | `page.js` | drawing, filters and details |
+//! | `script/` | drawing, filters and details |
 //! | `data.rs` | converts the recording into the JSON that the script reads |
 //!
 //! The script draws only what is in view, so that runs with many thousands of datagrams stay
@@ -19,6 +19,17 @@ mod data;
 use serde_json::Value;
 
 use crate::recording::Recording;
+
+/// The script of the page. Its files share one scope, and run in this order.
+const SCRIPT: &str = concat!(
+    "'use strict';\n(() => {\n",
+    include_str!("script/model.js"),
+    include_str!("script/diagram.js"),
+    include_str!("script/datagrams.js"),
+    include_str!("script/panels.js"),
+    include_str!("script/input.js"),
+    "})();"
+);
 
 /// Information about a run that its recording does not contain.
 #[derive(Clone, Debug)]
@@ -46,7 +57,7 @@ pub fn page(recording: &Recording, about: &About) -> String {
             ("title", &escape_html(&about.title)),
             ("style", include_str!("page.css").trim_end()),
             ("recording", &escape_script(&data::of(recording, about))),
-            ("script", include_str!("page.js").trim_end()),
+            ("script", SCRIPT),
         ],
     )
 }
@@ -92,7 +103,7 @@ mod tests {
         assert!(!escaped.contains('<'), "{escaped}");
         assert_eq!(serde_json::from_str::<Value>(&escaped).ok(), Some(data));
         assert_eq!(escape_html("</title> & \"x\""), "&lt;/title&gt; &amp; &quot;x&quot;");
-        for part in [include_str!("page.js"), include_str!("page.css")] {
+        for part in [SCRIPT, include_str!("page.css")] {
             assert!(!part.contains("</"), "`</` would end the element that contains the file");
         }
     }
