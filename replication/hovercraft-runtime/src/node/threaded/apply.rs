@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Select, Sender, TryRecvError, bounded};
+use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
 use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Route, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::service::{AgreedClock, StateMachine, UnixTime};
@@ -23,6 +23,8 @@ use crate::telemetry::Recorder;
 const FLUSH_AFTER: Duration = Duration::from_micros(50);
 /// The same for the applied index alone, if the service has a pipeline. Each flush wakes the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
+/// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
+const YIELDS: usize = 6;
 
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
@@ -167,24 +169,16 @@ impl<S: StateMachine> ApplyThread<S> {
     ) -> Result<(), NodeError> {
         let _guard = EndGuard { shared: Arc::clone(&self.shared), waker: self.waker.clone() };
         loop {
-            let item = match items.try_recv() {
+            let mut next = items.try_recv();
+            if matches!(next, Err(TryRecvError::Empty)) {
+                self.flush()?;
+                next = self.wait(items);
+            }
+            let item = match next {
                 Ok(item) => item,
                 Err(TryRecvError::Empty) => {
-                    self.flush()?;
-                    if !self.applier.is_idle() {
-                        self.wait_for_workers(items);
-                        while self.advance_workers()? {}
-                        continue;
-                    }
-                    // The channel would spin and yield first, on a core that the service's own process needs.
-                    if S::IN_FLIGHT_MAX > 0 {
-                        std::thread::park();
-                        continue;
-                    }
-                    match items.recv() {
-                        Ok(item) => item,
-                        Err(_) => return Ok(()),
-                    }
+                    while self.advance_workers()? {}
+                    continue;
                 }
                 Err(TryRecvError::Disconnected) => return Ok(()),
             };
@@ -222,7 +216,7 @@ impl<S: StateMachine> ApplyThread<S> {
             if route == Route::Wait {
                 if !self.advance_workers()? {
                     self.flush()?;
-                    self.wait_for_workers(&crossbeam_channel::never());
+                    _ = self.wait(&crossbeam_channel::never());
                 }
             } else if let Some(job) = upcoming.next().and_then(|job| self.workers.accept(&mut self.applier, route, job))
                 && !self.execute(job)?
@@ -234,15 +228,20 @@ impl<S: StateMachine> ApplyThread<S> {
         Ok(true)
     }
 
-    /// Waits until a job may have ended, or `items` has news.
-    fn wait_for_workers(&self, items: &Receiver<Item>) {
-        let mut may_poll = polling(self.clock, self.applier.workers());
-        while self.bell.is_empty() && items.is_empty() && may_poll() {}
-        let mut either = Select::new();
-        either.recv(items);
-        either.recv(&self.bell);
-        either.ready();
-        _ = self.bell.try_recv();
+    /// Waits for the next item. Returns `Empty` if a job may have ended instead.
+    fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
+        let is_quiet = || self.bell.is_empty() && items.is_empty();
+        if !self.applier.is_idle() {
+            let mut may_poll = polling(self.clock, self.applier.workers());
+            while is_quiet() && may_poll() {}
+        }
+        // A service with a pipeline has a process of its own, which needs the core.
+        let yields = if S::IN_FLIGHT_MAX == 0 { YIELDS } else { 0 };
+        (0..yields).take_while(|_| is_quiet()).for_each(|_| std::thread::yield_now());
+        select_biased! {
+            recv(self.bell) -> _ => Err(TryRecvError::Empty),
+            recv(items) -> item => item.map_err(TryRecvError::from),
+        }
     }
 
     /// Takes a step with the scheduled work. Returns whether there was one.

@@ -102,23 +102,13 @@ impl Threaded {
         let Some(to_apply) = &self.to_apply else { return Err(item) };
         to_apply.try_send(item).map_err(|error| match error {
             TrySendError::Full(item) | TrySendError::Disconnected(item) => item,
-        })?;
-        self.unpark();
-        Ok(())
-    }
-
-    /// Wakes the apply thread of a service with a pipeline, which does not wait in the channel.
-    fn unpark(&self) {
-        if let (Some(thread), Some(_)) = (&self.thread, &self.deferral) {
-            thread.thread().unpark();
-        }
+        })
     }
 
     /// Makes the apply thread stop after its current operation, and waits for it.
     fn stop(&mut self) -> Result<(), NodeError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.to_apply = None;
-        self.unpark();
         self.join()
     }
 
