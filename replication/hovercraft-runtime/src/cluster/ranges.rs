@@ -106,6 +106,7 @@ impl ClusterConfig {
             // timeouts of the default client.
             ("timing.order_age_max_ms", timing.order_age_max_ms, 1, 2000),
             ("timing.applied_report_us", timing.applied_report_us, 1, 1000 * HOUR_MS),
+            ("timing.think_time_us", timing.think_time_us, 0, 5000),
             // Clients replace a session after one idle minute, so it must live longer than that.
             ("timing.session_expiry_s", timing.session_expiry_s, 120, 1 << 32),
             ("client.operation_timeout_ms", self.client.operation_timeout_ms, 1, HOUR_MS),

@@ -100,3 +100,36 @@ pub(crate) fn a_path_that_fails_is_paused() {
         s.run_for(Duration::from_secs(1));
     }
 }
+
+#[test]
+fn a_client_with_a_think_time_stays_on_the_fast_path() {
+    for (think_ms, expected) in [(0, 0..1), (3, 40..53)] {
+        let mut s = Scenario::cluster(3)
+            .with(|config| config.node.timing.tick = Duration::from_millis(5))
+            .with(|config| config.node.timing.think_time = Duration::from_millis(think_ms))
+            .registers();
+        let [leader, _, _] = s.cast();
+        let fast = s.watch("fast_append");
+        for _ in 0..60 {
+            s.run_for(Duration::from_micros(1500));
+            series(&mut s, 1);
+        }
+        assert!(expected.contains(&fast.hits()), "{} fast Appends with {think_ms} ms", fast.hits());
+        s.kill(leader);
+        assert_eq!(series(&mut s, 1), 61);
+    }
+}
+
+#[test]
+fn the_shared_append_waits_for_a_limited_number_of_bytes() {
+    for (len, expected) in [(4096, 5), (4097, 0)] {
+        let mut s = on_the_fast_path();
+        let (fast, mut body) = (s.watch("fast_append"), Add(1, 1).encode().to_vec());
+        body.resize(len, 0);
+        for _ in 0..6 {
+            s.client(0).begin((r2p2::client::Kind::Write, body.clone()));
+            s.client(0).values(1);
+        }
+        assert_eq!(fast.hits(), expected, "{len} bytes");
+    }
+}

@@ -11,21 +11,24 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use super::appends::entries_budget;
-use super::series::{GAP_MAX, SeriesWatch};
+use super::series::SeriesWatch;
 use crate::entry::{ENTRY_LEN, RequestHead};
 use crate::id::{LogIndex, NodeId};
 use crate::node::Node;
 use crate::repliers::ReplierChoice;
 
-/// Maximum wait of the shared Append. The other nodes then have at most so much work to catch up on.
-const DELAY_MAX: Duration = Duration::from_millis(3);
+/// Maximum wait of the shared Append, as a multiple of the longest gap in a series. The other nodes then
+/// have at most so much work to catch up on.
+pub(in crate::node) const DELAY_GAPS: u32 = 3;
 /// Maximum number of entries for which it waits.
 const DELAYED_MAX: usize = 24;
-/// Maximum length of a request in bytes. Delayed bodies wait in the socket of the other follower.
-const BODY_MAX: u32 = 1024;
+/// Bytes of requests that end its wait. Delayed bodies wait in the socket of the other follower.
+const DELAYED_BYTES_MAX: u32 = 24 << 10;
+/// Maximum length of a request in bytes.
+const BODY_MAX: u32 = 4096;
 
 /// State of the fast path in a leader's term.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct FastPath {
     watch: SeriesWatch,
     /// The newest entry on the fast path, until the shared Append is sent.
@@ -40,12 +43,19 @@ struct FastEntry {
     ordered: Instant,
     /// When the oldest entry was ordered for which the shared Append waits.
     delayed_since: Instant,
+    /// Bytes of the requests since then.
+    delayed_bytes: u32,
 }
 
 impl FastPath {
+    pub(super) fn new(think_time: Duration) -> Self {
+        Self { watch: SeriesWatch::new(think_time), newest: None }
+    }
+
     /// When the shared Append is due, if it waits.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.newest.map(|entry| (entry.ordered + GAP_MAX).min(entry.delayed_since + DELAY_MAX))
+        let gap = self.watch.gap_max();
+        self.newest.map(|entry| (entry.ordered + gap).min(entry.delayed_since + gap * DELAY_GAPS))
     }
 }
 
@@ -76,7 +86,9 @@ impl Node {
             return None;
         }
         let delayed_since = newest.map_or(now, |newest| newest.delayed_since);
-        leading.fast_path.newest = Some(FastEntry { index, replier, is_sent: false, ordered: now, delayed_since });
+        let delayed_bytes = newest.map_or(0, |newest| newest.delayed_bytes) + request.body_len;
+        leading.fast_path.newest =
+            Some(FastEntry { index, replier, is_sent: false, ordered: now, delayed_since, delayed_bytes });
         Some(replier)
     }
 
@@ -96,7 +108,7 @@ impl Node {
         let room = (limits.replier_queue_max.min(limits.window_entries_max))
             .min(limits.retention.entries_max.min(limits.in_step_entries_max as usize));
         let count_max = DELAYED_MAX.min(room / 4 * 3).min(entries_budget(&self.config) / (ENTRY_LEN + 1));
-        let is_full = entry.index + 1 >= leading.next + count_max as u64;
+        let is_full = entry.index + 1 >= leading.next + count_max as u64 || entry.delayed_bytes >= DELAYED_BYTES_MAX;
         let is_awaited = entry.index != self.consensus.log().last()
             || !leading.pending.is_empty()
             || !leading.in_step().any(|node| node == entry.replier)

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
+pub(super) use self::fast_path::DELAY_GAPS;
 use self::fast_path::FastPath;
 use self::follower::Follower;
 use self::ordering::ByteWindow;
@@ -291,7 +292,7 @@ impl Node {
             by_hint: BTreeSet::new(),
             followers: self.roster.peers().iter().map(probed).collect(),
             next: last + 1,
-            fast_path: FastPath::default(),
+            fast_path: FastPath::new(config.timing.think_time),
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,

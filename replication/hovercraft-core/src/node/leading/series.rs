@@ -11,8 +11,10 @@ use crate::id::LogIndex;
 
 /// Number of requests of a series that take the normal path.
 const NORMAL: u32 = 8;
-/// Time without a request that ends a series.
-pub(super) const GAP_MAX: Duration = Duration::from_millis(1);
+/// Time without a request that ends a series, beyond the think time of clients.
+const GAP_MAX: Duration = Duration::from_millis(1);
+/// Gaps that differ by less than this part of the think time count as equal, because a client's work varies.
+const JITTER_DIVISOR: u32 = 8;
 /// The fast path has failed when it was slower so many times more often than it was faster.
 const SLOWER_MAX: u32 = 16;
 /// It has also failed if a series times out within so many fast requests. A heartbeat may save the first ones.
@@ -26,6 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The present series, and the pause after a failure.
 #[derive(Debug, Default)]
 pub(super) struct SeriesWatch {
+    think_time: Duration,
     series: Series,
     /// The first fast entry of the latest series that has one, and when it was ordered.
     first_fast: (LogIndex, Instant),
@@ -50,19 +53,28 @@ struct Series {
 }
 
 impl SeriesWatch {
+    pub(super) fn new(think_time: Duration) -> Self {
+        Self { think_time, ..Self::default() }
+    }
+
+    /// Time without a request that ends a series.
+    pub(super) fn gap_max(&self) -> Duration {
+        GAP_MAX + self.think_time
+    }
+
     /// Notes an entry whose client has all earlier answers. Returns whether it may take the fast path.
     pub(super) fn admits(&mut self, now: Instant, client: u64, index: LogIndex) -> bool {
-        let series = &mut self.series;
+        let (gap_max, series) = (self.gap_max(), &mut self.series);
         let (before, at) = std::mem::replace(&mut series.last, (index, now));
         let gap = now.since(at);
-        let has_ended = gap >= GAP_MAX || (series.client, before + 1) != (client, index);
+        let has_ended = gap >= gap_max || (series.client, before + 1) != (client, index);
         if series.normal.0 < NORMAL {
             series.normal = (series.normal.0 + 1, series.normal.1 + gap);
         } else if series.fast > 0 && !has_ended {
-            let is_slower = gap * NORMAL > series.normal.1;
+            let is_slower = gap.saturating_sub(self.think_time / JITTER_DIVISOR) * NORMAL > series.normal.1;
             self.slower = if is_slower { self.slower + 1 } else { self.slower.saturating_sub(1) };
         }
-        if self.slower >= SLOWER_MAX || (1..=TRIAL).contains(&series.fast) && gap >= GAP_MAX {
+        if self.slower >= SLOWER_MAX || (1..=TRIAL).contains(&series.fast) && gap >= gap_max {
             self.fail(at);
         }
         if has_ended || now < self.paused_until {
@@ -122,6 +134,21 @@ mod tests {
     fn single_delays_and_duplicates_do_not_pause_the_fast_path() {
         assert_eq!(fast_requests(|_| 70, SeriesWatch::retransmitted), 10_000 - NORMAL);
         assert_eq!(fast_requests(|index| if index % 5 == 0 { 900 } else { 70 }, |_, _, _| {}), 10_000 - NORMAL);
+    }
+
+    #[test]
+    fn a_think_time_permits_longer_gaps_that_vary() {
+        for (think_us, fast_us, stays) in [(0, 1500, false), (3000, 1875, true), (3000, 1876, false)] {
+            let (mut watch, mut now) = (SeriesWatch::new(Duration::from_micros(think_us)), Instant::ZERO);
+            for index in 1..40 {
+                let is_fast = watch.admits(now, 7, index);
+                if is_fast {
+                    watch.sent_fast();
+                }
+                now += Duration::from_micros(if is_fast { fast_us } else { 1500 });
+            }
+            assert_eq!(watch.admits(now, 7, 40), stays, "{think_us} µs, {fast_us} µs");
+        }
     }
 
     /// The attempts begin after 0, 0.1, 0.3 and 0.7 s.
