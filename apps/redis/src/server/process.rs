@@ -158,12 +158,11 @@ impl Process {
         running.lifeline.read_exact(&mut [0]).map_err(|_| unfit("ended at its start (see its output above)"))?;
         _ = fs::remove_file(&rdb);
         let socket = UnixStream::connect(format!("/proc/self/fd/{}/socket", installation.lock.as_raw_fd()))?;
-        socket.set_read_timeout(Some(SILENCE_MAX))?;
-        socket.set_write_timeout(Some(SILENCE_MAX))?;
         let writer = BufWriter::with_capacity(64 << 10, socket.try_clone()?);
         let pid = running.child.id();
         let mut process =
             Self { _running: running, reader: BufReader::with_capacity(64 << 10, socket), writer, last_len: 0 };
+        process.limit_silence(Some(SILENCE_MAX))?;
 
         let mut check = Batch::new(1_000_007, 0, false);
         let (time, info) = (check.push(&[b"time"]), check.push(&[b"info", b"server"]));
@@ -186,12 +185,19 @@ impl Process {
         self.writer.flush()
     }
 
-    /// Executes batches without their replies.
+    /// Executes batches without their replies. Each has ended in time before, so their sum has no limit.
     pub(super) fn replay<'a>(&mut self, batches: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<()> {
+        self.limit_silence(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
         self.send(batches)?;
         self.writer.get_mut().write_all(b"CLIENT REPLY ON\r\n")?;
-        read::reply(&mut self.reader, &mut Vec::new(), SHORT).map(drop)
+        read::reply(&mut self.reader, &mut Vec::new(), SHORT)?;
+        self.limit_silence(Some(SILENCE_MAX))
+    }
+
+    fn limit_silence(&self, limit: Option<Duration>) -> io::Result<()> {
+        self.reader.get_ref().set_read_timeout(limit)?;
+        self.writer.get_ref().set_write_timeout(limit)
     }
 
     /// Waits for input. A thread that waits in `read` would also be woken when the server takes the commands.
