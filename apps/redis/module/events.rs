@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
-use crate::{clock, random, write};
+use crate::{background, clock, random, write};
 
 /// A batch whose seed lacks these bits has a digest.
 const SAMPLE_MASK: u64 = 15;
@@ -118,6 +118,7 @@ fn record(event: Event<'_>) {
 extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
     clock::refund_reading();
     if !is_writing() {
+        background::count_key();
         return 0;
     }
     // SAFETY: the server passes a C string and a string, which live until this function returns.

@@ -17,6 +17,7 @@
 //! different times still share a batch. All state belongs to the server's main thread.
 
 mod api;
+mod background;
 mod clock;
 #[path = "../src/event.rs"]
 mod event;
