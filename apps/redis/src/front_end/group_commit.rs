@@ -3,6 +3,10 @@
 //! An entry wakes three threads on every node, which costs as much as dozens of commands. So parts wait
 //! for the requests in flight, and briefly for the next commands of the clients that these answer.
 //! Up to [`FEW_PARTS`] connections never wait. Many connections form two groups that take turns.
+//!
+//! Writers do so too if the cluster answers sooner than they all send their next commands. The clients of
+//! one group then work while the cluster works for the other. With a distant cluster or a slow disk,
+//! this would halve the throughput. Reads stay together, so that they can be shared among the nodes.
 
 use std::time::Duration;
 
@@ -16,7 +20,7 @@ const TURNAROUND: Duration = Duration::from_micros(20);
 /// Time without a command after which a slower group counts as complete.
 const GAP: Duration = Duration::from_micros(100);
 /// Length of a pause for each command that is expected, and the bounds of their sum.
-const PAUSE_PER_PART: Duration = Duration::from_micros(8);
+const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
 /// So many connections gain more from running in parallel than from sharing an entry.
@@ -24,11 +28,18 @@ const FEW_PARTS: usize = 4;
 /// So many commands or bytes are worth an entry.
 const ENOUGH_COMMANDS: usize = 64;
 const ENOUGH_BYTES: usize = 64 << 10;
+/// Share of the active connections that forms one of two groups. It is less than half, so that a group does
+/// not wait for its last clients.
+const GROUP_PERCENT: usize = 45;
+/// Number of parts after which the speeds of clients and cluster are compared.
+const SAMPLE_PARTS: usize = 256;
 
 /// An amount of work.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Load {
     pub(super) parts: usize,
+    /// Number of parts that only read.
+    pub(super) reads: usize,
     pub(super) commands: usize,
     pub(super) bytes: usize,
 }
@@ -36,6 +47,7 @@ pub(super) struct Load {
 impl std::ops::AddAssign for Load {
     fn add_assign(&mut self, other: Self) {
         self.parts += other.parts;
+        self.reads += other.reads;
         self.commands += other.commands;
         self.bytes += other.bytes;
     }
@@ -44,6 +56,7 @@ impl std::ops::AddAssign for Load {
 impl std::ops::SubAssign for Load {
     fn sub_assign(&mut self, other: Self) {
         self.parts -= other.parts;
+        self.reads -= other.reads;
         self.commands -= other.commands;
         self.bytes -= other.bytes;
     }
@@ -58,6 +71,16 @@ pub(super) struct Hold {
     pub(super) pause: Option<Duration>,
 }
 
+/// Measurements for the choice between one group and two.
+#[derive(Debug, Default)]
+struct Sample {
+    parts: usize,
+    /// Time that clients have needed to send these parts.
+    turnaround: Duration,
+    /// The shortest time that the cluster has needed for an answer.
+    round_trip: Option<Duration>,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
     interval_max: Duration,
@@ -70,6 +93,10 @@ pub(super) struct GroupCommit {
     expected_until: Option<(Instant, Instant)>,
     /// Whether a part has come in this turn.
     has_news: bool,
+    /// When the last part or answer came.
+    last_input: Instant,
+    sample: Sample,
+    has_two_groups: bool,
 }
 
 impl GroupCommit {
@@ -80,17 +107,22 @@ impl GroupCommit {
     pub(super) fn queued(&mut self, load: Load) {
         self.waiting += load;
         self.has_news = true;
+        self.sample.parts += load.parts;
         self.expected = self.expected.saturating_sub(load.parts);
     }
 
     pub(super) fn sent(&mut self, load: Load, now: Instant) {
         self.waiting -= load;
         self.in_flight += load;
-        (self.last_sent, self.expected) = (Some(now), 0);
+        self.last_sent = Some(now);
     }
 
-    pub(super) fn answered(&mut self, load: Load) {
+    pub(super) fn answered(&mut self, load: Load, now: Instant) {
         self.in_flight -= load;
+        self.last_input = now;
+        if let Some(took) = self.last_sent.filter(|_| self.in_flight.parts == 0).map(|sent| now.since(sent)) {
+            self.sample.round_trip = Some(self.sample.round_trip.map_or(took, |shortest| shortest.min(took)));
+        }
         (self.expected, self.expected_until) = (self.expected + load.parts, None);
     }
 
@@ -101,22 +133,41 @@ impl GroupCommit {
         let (expected_until, limit) = self
             .expected_until
             .get_or_insert_with(|| (now + span(TURNAROUND, expected), now + span(2 * TURNAROUND, expected)));
-        if std::mem::take(&mut self.has_news) {
+        if self.has_news {
             *expected_until = (now + GAP).clamp(*expected_until, *limit);
         }
-        let active = waiting.parts + in_flight.parts + expected;
-        let is_enough =
-            waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS) || waiting.bytes >= ENOUGH_BYTES;
-        if waiting.parts == 0 || waiting.parts == active || active <= FEW_PARTS || is_enough {
+        let (expected_until, active) = (*expected_until, waiting.parts + in_flight.parts + expected);
+        if std::mem::take(&mut self.has_news) {
+            self.measure(now, active);
+        }
+        let percent = if self.has_two_groups && waiting.reads == 0 { GROUP_PERCENT } else { 100 };
+        let missing = (active * percent / 100).saturating_sub(waiting.parts);
+        if waiting.parts == 0 || (missing == 0 && in_flight.parts == 0) {
             return None;
         }
+        let is_enough =
+            waiting.commands >= (in_flight.commands + expected).max(ENOUGH_COMMANDS) || waiting.bytes >= ENOUGH_BYTES;
         let hold = match in_flight.parts {
-            0 => {
-                Hold { until: *expected_until, pause: Some(span(PAUSE_PER_PART, expected).clamp(PAUSE_MIN, PAUSE_MAX)) }
-            }
+            0 => Hold { until: expected_until, pause: Some(span(PAUSE_PER_PART, missing).clamp(PAUSE_MIN, PAUSE_MAX)) },
             _ => Hold { until: self.last_sent? + span(INTERVAL_PER_PART, active), pause: None },
         };
-        (now < hold.until).then_some(hold)
+        if active <= FEW_PARTS || is_enough || now >= hold.until {
+            self.expected = 0;
+            return None;
+        }
+        Some(hold)
+    }
+
+    /// Notes that parts have come, and chooses the number of groups when the sample is complete.
+    fn measure(&mut self, now: Instant, active: usize) {
+        self.sample.turnaround += now.since(std::mem::replace(&mut self.last_input, now)).min(self.interval_max);
+        if self.sample.parts >= SAMPLE_PARTS {
+            let Sample { parts, turnaround, round_trip } = std::mem::take(&mut self.sample);
+            let of_all = turnaround / parts as u32 * active as u32;
+            // The margin pays for twice as many entries.
+            self.has_two_groups =
+                active > FEW_PARTS && round_trip.is_some_and(|round_trip| round_trip * 3 / 2 < of_all);
+        }
     }
 }
 
@@ -152,24 +203,54 @@ mod tests {
     fn two_small_groups_become_one() {
         let mut group = sent(30);
         assert!(arrive(&mut group, 20, START).is_some());
-        group.answered(parts(30));
+        group.answered(parts(30), START);
         assert_eq!(arrive(&mut group, 29, START).unwrap().pause, Some(PAUSE_MIN));
         assert!(arrive(&mut group, 1, START).is_none());
     }
 
     #[test]
     fn the_wait_for_clients_is_prolonged_only_while_they_send_and_only_to_a_limit() {
-        let mut group = sent(50);
-        group.answered(parts(50));
-        let end = arrive(&mut group, 1, START).unwrap().until;
-        assert_eq!(end, START + 49 * TURNAROUND);
-        assert!(group.hold(end).is_none());
+        let end = START + 49 * TURNAROUND;
+        let [mut silent, mut group] = [sent(50), sent(50)].map(|mut group| {
+            group.answered(parts(50), START);
+            assert_eq!(arrive(&mut group, 1, START).unwrap().until, end);
+            group
+        });
+        assert!(silent.hold(end).is_none());
         assert_eq!(arrive(&mut group, 1, end).unwrap().until, end + GAP);
         assert!(arrive(&mut group, 1, START + 98 * TURNAROUND).is_none());
     }
 
+    #[test]
+    fn writers_form_two_groups_only_while_the_cluster_is_faster_than_they_are() {
+        let (mut group, mut now) = (sent(0), START);
+        // One thread serves 50 connections, and needs 15 µs for each. Returns the parts of the last request.
+        let mut run = |round_trip_us: u64, reads| {
+            let (mut unserved, mut last) = (50 - group.waiting.parts - group.in_flight.parts, 0);
+            for _ in 0..5000 {
+                now += Duration::from_micros(15);
+                if unserved > 0 {
+                    unserved -= 1;
+                    group.queued(Load { reads, ..parts(1) });
+                }
+                group.hold(now);
+                let is_due = group.last_sent.is_some_and(|sent| now >= sent + Duration::from_micros(round_trip_us));
+                if is_due && group.in_flight.parts > 0 {
+                    unserved += group.in_flight.parts;
+                    group.answered(group.in_flight, now);
+                }
+                if group.hold(now).is_none() && group.waiting.parts > 0 {
+                    last = group.waiting.parts;
+                    group.sent(group.waiting, now);
+                }
+            }
+            last
+        };
+        assert_eq!([run(1000, 0), run(200, 0), run(200, 1), run(200, 0), run(1000, 0)], [50, 22, 50, 22, 50]);
+    }
+
     fn parts(parts: usize) -> Load {
-        Load { parts, commands: parts, bytes: parts }
+        Load { parts, reads: 0, commands: parts, bytes: parts }
     }
 
     fn sent(count: usize) -> GroupCommit {

@@ -14,6 +14,7 @@ use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
 
 use super::group_commit::{GroupCommit, Hold, Load};
+use super::merging::merge;
 use crate::notice::{FIRST, LAST};
 use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 
@@ -45,6 +46,8 @@ pub(super) struct Sent {
     pub(super) is_write: bool,
     /// The connections, each with the number of replies that it expects.
     pub(super) parts: Vec<(u64, usize)>,
+    /// Whether the request has one command in place of all parts.
+    pub(super) is_merged: bool,
     load: Load,
     /// Estimated bytes of the replies.
     output_len: usize,
@@ -142,7 +145,8 @@ impl Link {
                 < self.options.outstanding_max
             && let Some(part) = self.waiting.pop_front()
         {
-            let (is_write, load) = (part.writes(), load(&part));
+            let load = load(&part);
+            let is_write = load.reads == 0;
             let (parts, sent) = &mut open[usize::from(!is_write)];
             if sent.load.bytes + load.bytes > shared_len_max
                 || sent.output_len + part.output_len > BURST_MAX
@@ -174,9 +178,14 @@ impl Link {
         self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))
     }
 
-    fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
+    fn submit(&mut self, mut parts: Vec<Part>, mut sent: Sent) -> io::Result<()> {
         if parts.is_empty() {
             return Ok(());
+        }
+        if sent.load.commands > 1
+            && let Some(merged) = merge(&parts, sent.load.bytes)
+        {
+            (parts, sent.is_merged) = (vec![merged], true);
         }
         let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
         let request = postcard::to_extend(&Request { is_write: sent.is_write, parts }, buffer);
@@ -204,7 +213,7 @@ impl Link {
             return self.transmit(request, offset, sent).map(|()| None);
         }
         (0..sent.load.commands).for_each(|_| self.pace.completed(now));
-        self.group.answered(sent.load);
+        self.group.answered(sent.load, now);
         Ok(Some(sent))
     }
 
@@ -221,5 +230,5 @@ impl Link {
 
 fn load(part: &Part) -> Load {
     let commands = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
-    Load { parts: 1, commands, bytes: part.job.len() }
+    Load { parts: 1, reads: usize::from(!part.writes()), commands, bytes: part.job.len() }
 }

@@ -11,6 +11,7 @@ mod connections;
 mod dispatch;
 mod group_commit;
 mod link;
+mod merging;
 mod notices;
 mod scripts;
 mod session;
@@ -133,6 +134,10 @@ impl FrontEnd {
         let socket = SockRef::from(&listener);
         socket.set_tcp_nodelay(true)?;
         socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(300)))?;
+        // Loopback has no congestion. BBR would still model and pace each reply.
+        if options.listen.ip().is_loopback() {
+            _ = socket.set_tcp_congestion(b"reno");
+        }
         socket.listen(CONNECTIONS_MAX as i32)?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         options.listen = listener.local_addr()?;

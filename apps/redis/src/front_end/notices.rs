@@ -39,6 +39,7 @@ impl FrontEnd {
     fn conclude(&mut self, link: usize, sent: &Sent, outcome: Outcome) {
         let error = match outcome {
             Outcome::Ok(reply) => match reply.strip_prefix(MAGIC) {
+                Some(notices) if sent.is_merged => return self.conclude_merged(sent, notices),
                 Some(notices) => return self.handle_all(link, notices),
                 None => "the cluster runs another service; start its nodes with `--app redis`".into(),
             },
@@ -51,8 +52,21 @@ impl FrontEnd {
             }
             _ => return sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
         };
-        let error = write::error(format!("ERR {error}"));
-        sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, &error.repeat(replies)));
+        self.answer_all(sent, &write::error(format!("ERR {error}")));
+    }
+
+    /// The only command of an entry always has room, and its short reply needs no message.
+    fn conclude_merged(&mut self, sent: &Sent, notices: &[u8]) {
+        match Notice::parse_all(notices).find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. })) {
+            Some((_, reply)) => self.answer_all(sent, reply),
+            None => sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
+        }
+    }
+
+    /// Gives the same reply to every command of a request.
+    fn answer_all(&mut self, sent: &Sent, reply: &[u8]) {
+        let output = reply.repeat(sent.parts.iter().map(|(_, replies)| *replies).max().unwrap_or(0));
+        sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, &output[..replies * reply.len()]));
     }
 
     /// Closes the connections that may have missed a message. Their clients connect and subscribe again.

@@ -67,6 +67,12 @@ impl Redis {
     /// # Errors
     /// Why no server runs, and what to install.
     pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
+        // While log and journal grow, glibc would extend the heap of a thread with a system call for each page.
+        #[cfg(target_env = "gnu")]
+        // SAFETY: the call only changes a setting of the allocator, under its lock.
+        unsafe {
+            libc::mallopt(libc::M_TOP_PAD, 64 << 20)
+        };
         // With a secret seed, no client can construct keys that collide.
         let keys = config.key_source().load().map_err(|error| error.to_string())?;
         let key = keys.map(|keys| keys.digest_key()).unwrap_or_default();
@@ -146,11 +152,12 @@ impl StateMachine for Redis {
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let begun = self.in_flight.borrow_mut().pop_front();
-        let Some(Begun::Batch(plan)) =
-            begun.or_else(|| Some(Begun::Batch(self.send(context, &Request::parse(request)?))))
-        else {
-            return reply.fail(MALFORMED);
+        let plan = match begun {
+            Some(Begun::Batch(plan)) => Some(plan),
+            Some(Begun::Blind(_)) => unreachable!("a blind request is a write"),
+            None => Request::parse(request).map(|request| self.send(context, &request)),
         };
+        let Some(plan) = plan else { return reply.fail(MALFORMED) };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {
             Ok(replies) => plan.answer_reads(context.index(), &replies, room, reply),

@@ -11,13 +11,10 @@ use super::settings::Settings;
 use super::subscriptions::Subscriptions;
 use super::uploads::Uploads;
 use super::waiters::Waiters;
-use crate::request::{Job, LEN_MAX, Part, Request, comes_alone};
+use crate::request::{Job, LEN_MAX, Part, Request, are_blind, comes_alone};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 use crate::table::Kind;
-
-/// Minimum number of commands in a blind request. Fewer keep their names in the statistics of the server.
-const BLIND_MIN: usize = 4;
 
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct State {
@@ -54,12 +51,7 @@ impl State {
 
     /// Whether the replies and events of a plain request are known without the server.
     pub(super) fn is_blind(&self, Request { parts, .. }: &Request) -> bool {
-        let is_blind = |part: &Part| {
-            part.mode.db == parts[0].mode.db
-                && matches!(&part.job, Job::Commands(commands) if commands.iter().all(Command::is_blind))
-        };
-        let count = || parts.iter().map(|part| part.job.commands().len()).sum::<usize>();
-        parts.iter().all(is_blind) && count() >= BLIND_MIN && !self.settings.notifies()
+        are_blind(parts) && !self.settings.notifies()
     }
 
     /// Whether the replies may be too long for one entry, even if each has only one value.
