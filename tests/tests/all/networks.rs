@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
+use hovercraft_apps::kv::Request;
+use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::cluster::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
@@ -14,7 +16,7 @@ use system_tests::chaos::lab::{HOSTS, Lab, namespace_command, sh};
 use system_tests::chaos::process::Process;
 use system_tests::chaos::setup::{Host, Network, OPERATOR};
 use system_tests::load::Load;
-use system_tests::{Up, counter, program, run, signal, until};
+use system_tests::{HANG, Up, counter, program, run, signal, until};
 
 const NODES: [Host; 3] = [Host::Node(1), Host::Node(2), Host::Node(3)];
 const CONFIG: &str = "/run/cluster.toml";
@@ -149,6 +151,29 @@ fn clients_behind_nat_discover_the_nodes() {
     load.finish();
 }
 
+/// Nodes answer from `requests`, so the NAT would drop each answer to a request for `group_requests`.
+/// After a leader transfer the client sends its reads to all nodes, and only the leader answers.
+#[test]
+fn clients_behind_nat_avoid_the_port_for_group_requests() {
+    let Some(mut site) = Site::enter(Network::Nat) else { return };
+    let ports = nodes(|id| format!("advertise = '10.77.0.{id}:7400'\ngroup_requests = '10.77.0.{id}:7402'"));
+    site.start(&format!("mode = 'raft'\nfan_out = 'unicast'{ports}"), &NODES);
+    let mut client: PipelinedClient = on_clients(|| PipelinedClient::connect(&client_options()).unwrap());
+    let read = Request::Get { key: "greeting".into() }.encode();
+    for _ in 0..3 {
+        (0..64).for_each(|_| _ = client.submit(Kind::Read, &read).unwrap());
+        while client.outstanding() > 0 {
+            for completion in client.wait(HANG).unwrap() {
+                assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
+            }
+        }
+        on_clients(|| run(["cluster", "transfer", "--config", CONFIG, "--timeout", "60"])).good();
+    }
+    // With lucky timing, a retransmission to a single node would have got its answer too.
+    let status = status();
+    assert_eq!([1, 2, 3].map(|id| counter(&status, id, "socket.received_datagrams.group_requests")), [0; 3]);
+}
+
 /// Later a port of the bridge drops long frames, and no ICMP message tells that.
 #[test]
 fn long_messages_cross_tunnels_without_ip_fragments() {
@@ -250,8 +275,12 @@ fn on_clients<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(|| Lab::move_thread(Host::Clients).map(|()| work())).join().unwrap().unwrap())
 }
 
+fn client_options() -> ClientOptions {
+    ClusterConfig::load(Path::new(CONFIG)).unwrap().client_options()
+}
+
 fn load() -> Load {
-    on_clients(|| Load::pipelined(&ClusterConfig::load(Path::new(CONFIG)).unwrap().client_options(), 2, 2))
+    on_clients(|| Load::pipelined(&client_options(), 2, 2))
 }
 
 fn status() -> Value {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use r2p2::Address;
 
 use crate::id::NodeId;
-use crate::membership::Membership;
+use crate::membership::{Addresses, Membership};
 
 /// Maximum number of addresses kept of nodes that the client has learnt about, in addition to those
 /// of its configuration.
@@ -72,7 +72,7 @@ impl Directory {
             && !self.group_stays
         {
             // Learners are included, because they will need the requests' bodies.
-            *members = all.clone().map(|of| of.group_requests.unwrap_or(of.requests)).collect();
+            *members = all.clone().map(group_address).collect();
         }
         for address in all.map(|of| of.requests).filter(|address| !self.seeds.contains(address)) {
             self.learnt.retain(|known| *known != address);
@@ -147,17 +147,24 @@ impl Directory {
     }
 }
 
+/// Returns where a member gets this client's requests for all nodes (protocol.md §7.16).
+///
+/// A node answers from `requests`, so a symmetric NAT would drop each answer to a request for
+/// `group_requests`. Only loopback is certainly free of NAT.
+fn group_address(of: Addresses) -> Address {
+    of.group_requests.filter(|at| at.ip().is_loopback()).unwrap_or(of.requests)
+}
+
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
     use crate::id::{Incarnation, MemberId};
-    use crate::membership::Addresses;
 
     fn at(node: u16, port: u16) -> Address {
         let [high, low] = node.to_be_bytes();
-        Address::v4(Ipv4Addr::new(10, 0, high, low), port)
+        Address::v4(Ipv4Addr::new(127, 0, high, low), port)
     }
 
     fn membership(epoch: u64, nodes: impl IntoIterator<Item = u16>) -> Membership {
@@ -213,6 +220,17 @@ mod tests {
             [at(1, 2), at(2, 1), at(3, 2)],
             "n2 has no address for group requests, so its other address is used"
         );
+    }
+
+    #[test]
+    fn a_member_on_another_machine_gets_all_requests_at_the_port_from_which_it_answers() {
+        let remote = |port| Address::v4(Ipv4Addr::new(10, 0, 0, 2), port);
+        let mut next = membership(1, [1, 2]);
+        next.members.values_mut().last().unwrap().addresses =
+            Addresses { peers: remote(3), requests: remote(1), group_requests: Some(remote(2)) };
+        let mut directory = directory();
+        assert!(directory.learn(&next));
+        assert_eq!(directory.group().addresses(), [at(1, 2), remote(1)]);
     }
 
     #[test]

@@ -226,7 +226,7 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 }
 
 fn at(node: u16) -> Address {
-    Address::v4(Ipv4Addr::new(10, 0, 0, node as u8), 1)
+    Address::v4(Ipv4Addr::new(127, 0, 0, node as u8), 1)
 }
 
 fn group_at(node: u16) -> Address {
