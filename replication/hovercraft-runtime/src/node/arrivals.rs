@@ -10,7 +10,7 @@ use hovercraft_core::node::Counters;
 use r2p2::{Instant, Recurring};
 use r2p2_udp::datapath::{Datapath as _, SocketId};
 
-use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, Sockets};
+use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 
 /// Interval between two looks at the counters.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -50,9 +50,9 @@ impl Arrivals {
         self.next = now + INTERVAL;
         let received = |socket: SocketId| sockets.udp().counters(socket).received_datagrams;
         let address = |socket| sockets.udp().local_address(socket);
-        if address(GROUP_REQUESTS).port() != 0
-            && self.requests.is_silent(now, received(GROUP_REQUESTS), node.bodies_fetched)
-        {
+        // Without multicast, clients on other machines send everything to `requests` (protocol.md §7.16).
+        let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };
+        if address(GROUP_REQUESTS).port() != 0 && self.requests.is_silent(now, requests, node.bodies_fetched) {
             tracing::warn!(
                 address = %address(GROUP_REQUESTS),
                 "requests of clients reach other nodes, but not this one, which fetches each of them; check firewalls, and \
