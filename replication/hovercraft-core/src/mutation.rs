@@ -219,6 +219,8 @@ mutations! {
     WaitingReadsOvertaken "waiting-reads-overtaken" "§5.12" "Writes overtake a waiting read of their partition";
     TimersOvertaken "timers-overtaken" "§5.12" "A request starts although a timer of its partition is due";
     TimersOfJobsLost "timers-of-jobs-lost" "§5.12" "The applier ignores the timers that a job has set";
+    TimersAcrossOvertaken "timers-across-overtaken" "§5.12" "A request starts although a timer of several partitions is due";
+    TimersAcrossOfJobsLost "timers-across-of-jobs-lost" "§5.12" "The scheduler ignores a job's timers of several partitions";
     CallbacksOvertaken "callbacks-overtaken" "§5.12" "Requests overtake the callback of a session";
     ExpiryOvertaken "expiry-overtaken" "§5.12" "Requests overtake the expiry of a session";
     CheckpointOvertaken "checkpoint-overtaken" "§5.12" "Writes overtake the computation of a state hash";

@@ -15,6 +15,8 @@ impl Mutation {
                 | Self::CopiesBegun
                 | Self::CopiesOvertake
                 | Self::WaitingReadsOvertaken
+                | Self::TimersAcrossOvertaken
+                | Self::TimersAcrossOfJobsLost
                 | Self::CallbacksOvertaken
                 | Self::ExpiryOvertaken
                 | Self::PanicFreesPartitions

@@ -25,6 +25,8 @@ pub struct TooManyTimers;
 pub struct Timers {
     by_time: BTreeSet<(Instant, u64)>,
     by_id: BTreeMap<u64, Instant>,
+    /// The timers that need several partitions, by time and id, with one bit for each partition.
+    across: BTreeMap<(Instant, u64), u64>,
     /// Sum of the hashes of all timers.
     sum: u64,
     /// The part of [`TIMERS_MAX`] that belongs to other partitions.
@@ -55,18 +57,25 @@ impl Timers {
         }
         if let Some(before) = self.by_id.insert(id, at) {
             self.by_time.remove(&(before, id));
-            self.sum = self.sum.wrapping_sub(hash(id, before));
+            self.forget(id, before);
         }
         self.by_time.insert((at, id));
-        self.sum = self.sum.wrapping_add(hash(id, at));
+        self.sum = self.sum.wrapping_add(hash(id, at, 0));
         Ok(())
+    }
+
+    /// Makes a pending timer need these partitions, until it is set again.
+    pub(crate) fn widen(&mut self, id: u64, partitions: u64) {
+        let at = self.by_id[&id];
+        let before = self.across.insert((at, id), partitions).unwrap_or(0);
+        self.sum = self.sum.wrapping_sub(hash(id, at, before)).wrapping_add(hash(id, at, partitions));
     }
 
     /// Removes a timer. Returns whether it was pending.
     pub fn cancel(&mut self, id: u64) -> bool {
         let Some(at) = self.by_id.remove(&id) else { return false };
         self.by_time.remove(&(at, id));
-        self.sum = self.sum.wrapping_sub(hash(id, at));
+        self.forget(id, at);
         true
     }
 
@@ -75,7 +84,7 @@ impl Timers {
         let &(at, id) = self.by_time.first().filter(|(at, _)| *at <= now)?;
         self.by_time.pop_first();
         self.by_id.remove(&id);
-        self.sum = self.sum.wrapping_sub(hash(id, at));
+        self.forget(id, at);
         Some(id)
     }
 
@@ -83,6 +92,11 @@ impl Timers {
     #[inline]
     pub fn next(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
+    }
+
+    /// Time of the next timer that needs several partitions.
+    pub(crate) fn next_across(&self) -> Option<Instant> {
+        self.across.first_key_value().map(|((at, _), _)| *at)
     }
 
     /// Time of the timer with this id, if it is pending.
@@ -94,6 +108,11 @@ impl Timers {
     /// The times and ids of all timers, in the order in which they fire.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (Instant, u64)> {
         self.by_time.iter().copied()
+    }
+
+    /// Like [`iter`](Self::iter), with the partitions of each timer; 0 unless it was widened.
+    pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
+        self.iter().map(|(at, id)| (at, id, self.across.get(&(at, id)).copied().unwrap_or(0)))
     }
 
     /// Number of pending timers.
@@ -110,10 +129,16 @@ impl Timers {
     pub(crate) fn hash(&self) -> u64 {
         self.sum
     }
+
+    /// Removes the hash and the partitions of a timer that has ended or was moved.
+    fn forget(&mut self, id: u64, at: Instant) {
+        let partitions = self.across.remove(&(at, id)).unwrap_or(0);
+        self.sum = self.sum.wrapping_sub(hash(id, at, partitions));
+    }
 }
 
-fn hash(id: u64, at: Instant) -> u64 {
-    mix(&[4, id, at.as_nanos()])
+fn hash(id: u64, at: Instant, partitions: u64) -> u64 {
+    mix(&[4, id, at.as_nanos(), partitions])
 }
 
 #[cfg(test)]
@@ -138,6 +163,23 @@ mod tests {
         assert_eq!(due, [3, 5, 4]);
         assert_eq!(timers.take_due(at(9)), Some(1));
         assert_eq!(timers, Timers::default(), "the hash returns to 0 too");
+    }
+
+    #[test]
+    fn a_timer_needs_several_partitions_until_it_ends_or_is_set_again() {
+        let ends: [fn(&mut Timers); 3] =
+            [|it| _ = it.cancel(2), |it| _ = it.take_due(at(5)), |it| it.set(2, at(5)).unwrap()];
+        for end in ends {
+            let mut narrow = Timers::default();
+            [2, 3].into_iter().for_each(|id| narrow.set(id, at(5)).unwrap());
+            let mut timers = narrow.clone();
+            timers.widen(2, 0b101);
+            assert_eq!(timers.with_partitions().collect::<Vec<_>>(), [(at(5), 2, 0b101), (at(5), 3, 0)]);
+            assert!(timers.next_across() == Some(at(5)) && timers.hash() != narrow.hash());
+            end(&mut timers);
+            end(&mut narrow);
+            assert_eq!(timers, narrow);
+        }
     }
 
     #[test]

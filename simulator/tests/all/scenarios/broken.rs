@@ -100,6 +100,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::WaitingReadsOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::TimersOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::TimersOfJobsLost, super::workers::workers_change_neither_state_nor_answers),
+    (Mutation::TimersAcrossOvertaken, super::workers::workers_change_neither_state_nor_answers),
+    (Mutation::TimersAcrossOfJobsLost, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::CallbacksOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::ExpiryOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::CheckpointOvertaken, super::workers::workers_change_neither_state_nor_answers),

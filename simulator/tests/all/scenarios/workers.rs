@@ -154,6 +154,15 @@ impl History {
             _ => {}
         }
     }
+
+    fn note_across(parts: &mut Parts<Self>, value: u64, context: &mut Context<'_, u64>) {
+        parts.iter_mut().for_each(|part| part.0 = scramble(part.0) ^ value);
+        // The ids are those of `note`, so that single partitions cancel and replace these timers.
+        let id = value >> 62;
+        if value.is_multiple_of(3) {
+            parts.set_timer(context, id, context.now() + TICK * 2 * id as u32).unwrap();
+        }
+    }
 }
 
 impl Service for History {
@@ -218,8 +227,12 @@ impl ParallelService for History {
     fn apply_across(parts: &mut Parts<Self>, request: Request, context: &mut Context<'_, u64>) -> u64 {
         let reply =
             parts[request.partition + u64::from(request.flaw == Some(Flaw::UsesUndeclared))].apply(request, context);
-        parts.iter_mut().for_each(|part| part.0 = scramble(part.0) ^ reply);
+        Self::note_across(parts, reply, context);
         reply
+    }
+
+    fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, u64>) {
+        Self::note_across(parts, scramble(id ^ context.seed()), context);
     }
 
     fn query_across(parts: &Parts<Self>, _: Request, context: &QueryContext) -> u64 {

@@ -3,8 +3,9 @@
 //! The scheduler works like the reorder buffer of a processor:
 //!
 //! 1. Work enters a window in log order, and claims partitions.
-//! 2. A request starts when no earlier work has a conflicting claim, no timer of its partitions is due,
-//!    and its session is certain to admit it. Its client is answered as soon as it ends.
+//! 2. A request starts when no earlier work has a conflicting claim, and its session is certain to
+//!    admit it. No timer may be due that belongs to its partitions or needs several. Its client is
+//!    answered as soon as it ends.
 //! 3. Work retires in log order, through the same code as without workers. Only this step changes
 //!    sessions, cached replies, the applier's timers, message numbers and the applied index.
 //!
@@ -230,8 +231,9 @@ impl Scheduler {
             None => State::Read,
             Some(loan) => {
                 service.take_back(loan);
+                // A write that has panicked will be skipped, so the timers that it has cancelled still count.
                 for partition in job.partitions.iter().filter(|_| job.panic.is_none()) {
-                    job.effects.timers.follow(partition, service.next_timer(partition));
+                    service.follow_timers(partition, &mut job.effects.timers);
                 }
                 State::Written(job)
             }
@@ -264,8 +266,11 @@ impl Scheduler {
             Work::Query { request, .. } => request.session.is_none_or(|session| session.client <= lender.applied),
             _ => false,
         };
-        let is_due = |partition| lender.service.next_timer(partition).is_some_and(|at| at <= slot.at.1);
-        is_admitted && (!slot.claim.partitions().iter().any(is_due) || mutated!(TimersOvertaken))
+        let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
+        let has_own_timer = || slot.claim.partitions().iter().any(|number| is_due(lender.service.next_timer(number)));
+        is_admitted
+            && (!has_own_timer() || mutated!(TimersOvertaken))
+            && (!is_due(lender.service.next_timer_across()) || mutated!(TimersAcrossOvertaken))
     }
 
     /// Whether all requests in the window wait for the first one, so that a hand-over only loses time.

@@ -1,7 +1,8 @@
 //! Partitions whose requests and replies are bytes.
 //!
-//! A snapshot has the number of partitions. Each partition follows with the number of its timers, their
-//! times and ids, and its state in [blocks](crate::blocks). Numbers are u64 in network byte order.
+//! A snapshot has the number of partitions. Each partition follows with the number of its timers, the
+//! timers, and its state in [blocks](crate::blocks). A timer has its time, its id, and a bit for each
+//! partition that it has declared. Numbers are u64 in network byte order.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Instant;
 
-use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing};
+use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::blocks::{BlockReader, BlockWriter};
 use crate::service::{
     Bytewise, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, Timers,
@@ -53,6 +54,12 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         let _ = (parts, context, request, reply);
         missing("query_across")
     }
+
+    /// Handles a timer that [`Parts::set_timer`] has set. The default panics.
+    fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_>) {
+        let _ = (parts, id, context);
+        missing("timer_across")
+    }
 }
 
 impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
@@ -83,9 +90,7 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
-        if let Some(id) = self.take_timer(partition, context.timers_mut()) {
-            self.change_one(partition, context, |state, context| state.timer(id, context));
-        }
+        self.fire(partition, context, M::timer, M::timer_across);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
@@ -122,10 +127,11 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         check_count(read_number(from)? as usize, M::PARTITIONS)?;
         for number in 0..M::PARTITIONS as u64 {
             let (state, timers) = self.parts.partition_mut(number).exclusive();
-            *timers = read_timers(from, M::PARTITIONS)?;
+            *timers = read_timers(from, number, M::PARTITIONS)?;
             let mut blocks = BlockReader::new(from);
             state.restore_from(&mut blocks)?;
             read_end(&mut blocks)?;
+            self.follow_across(number);
         }
         read_end(from)
     }
@@ -176,8 +182,8 @@ impl SnapshotView for Views {
         to.write_all(&(self.0.len() as u64).to_be_bytes())?;
         for (timers, state) in self.0 {
             to.write_all(&(timers.len() as u64).to_be_bytes())?;
-            for (at, id) in timers.iter() {
-                to.write_all([at.as_nanos(), id].map(u64::to_be_bytes).as_flattened())?;
+            for (at, id, partitions) in timers.with_partitions() {
+                to.write_all([at.as_nanos(), id, partitions].map(u64::to_be_bytes).as_flattened())?;
             }
             let mut blocks = BlockWriter::new(to);
             state.write(&mut blocks)?;
@@ -187,11 +193,11 @@ impl SnapshotView for Views {
     }
 }
 
-fn read_timers(from: &mut dyn Read, partitions: usize) -> Result<Timers, String> {
-    let mut timers = Timers::share(partitions);
+fn read_timers(from: &mut dyn Read, number: u64, count: usize) -> Result<Timers, String> {
+    let mut timers = Timers::share(count);
     for _ in 0..read_number(from)? {
-        let at = Instant::from_nanos(read_number(from)?);
-        timers.set(read_number(from)?, at).map_err(|error| error.to_string())?;
+        let timer = (Instant::from_nanos(read_number(from)?), read_number(from)?, read_number(from)?);
+        restore_timer(&mut timers, (number, count), timer)?;
     }
     Ok(timers)
 }

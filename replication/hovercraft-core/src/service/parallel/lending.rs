@@ -1,7 +1,6 @@
 //! The type-erased interface through which the scheduler uses a [`Parallel`] service.
 
 use std::any::Any;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,9 +32,18 @@ pub trait Partitions {
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
+    /// Notes the timers of a partition whose write has ended without a panic, and sets the timer that
+    /// stands for them.
+    #[doc(hidden)]
+    fn follow_timers(&mut self, partition: u64, of_job: &mut Timers);
+
     /// Time of the next timer of a partition that no write has borrowed.
     #[doc(hidden)]
     fn next_timer(&self, partition: u64) -> Option<Instant>;
+
+    /// Time of the next timer that needs several partitions, borrowed or not.
+    #[doc(hidden)]
+    fn next_timer_across(&self) -> Option<Instant>;
 
     /// Drops the next timer of a partition, because its entry is skipped.
     #[doc(hidden)]
@@ -94,7 +102,7 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
             Access::Shared => self.parts.share(set),
             Access::View => self.parts.copy(set, |state| Kind::read_view(state).map(Arc::new))?,
         };
-        Some(Box::new(Self { parts, kind: PhantomData }))
+        Some(Box::new(Self::holding(parts)))
     }
 
     fn take_back(&mut self, loan: Box<dyn Loan>) {
@@ -102,8 +110,19 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
         self.parts.join(loan.downcast::<Self>().expect("a loan returns to its service").parts);
     }
 
+    fn follow_timers(&mut self, partition: u64, of_job: &mut Timers) {
+        of_job.follow(partition, self.next_timer(partition));
+        if !mutated!(TimersAcrossOfJobsLost) {
+            self.follow_across(partition);
+        }
+    }
+
     fn next_timer(&self, partition: u64) -> Option<Instant> {
         self.parts.partition(partition).timers.next()
+    }
+
+    fn next_timer_across(&self) -> Option<Instant> {
+        self.across.next()
     }
 
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers) {

@@ -5,15 +5,22 @@
 //!
 //! Each partition keeps its own timers, which travel with it. The applier has one timer for each
 //! partition: its id is the partition's number, and its time is that of the partition's next timer.
+//!
+//! A timer can only declare the partitions of the call that sets it. So a request that overtakes a
+//! running write cannot conflict with the timers that this write is about to set.
 
 mod bytewise;
 mod lending;
 mod needs;
 mod parts;
+#[cfg(test)]
+mod tests;
 mod valuewise;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+
+use r2p2::Instant;
 
 use super::{Context, Timers, Valuewise};
 use crate::session::mix;
@@ -34,6 +41,9 @@ pub use valuewise::ParallelService;
 #[derive(Debug)]
 pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
+    /// By partition: the time of its next timer that needs several partitions. The scheduler needs
+    /// this time even while a write has borrowed the partition with its timers.
+    across: Timers,
     kind: PhantomData<fn(Kind)>,
 }
 
@@ -60,11 +70,14 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
             assert!(is_valid, "PARTITIONS must be 1, 2, 4, 8, 16, 32 or 64");
         }
         let partitions = partitions.map(|(state, timers)| Some(Partition { state: Arc::new(state), timers }));
-        Self::holding(Needs::ALL.of_callback(Kind::COUNT), partitions.collect())
+        let all = Needs::ALL.of_callback(Kind::COUNT);
+        let mut whole = Self::holding(Parts::new(Kind::COUNT, all, partitions.collect()));
+        all.iter().for_each(|number| whole.follow_across(number));
+        whole
     }
 
-    fn holding(held: PartitionSet, partitions: Vec<Option<Partition<S>>>) -> Self {
-        Self { parts: Parts::new(Kind::COUNT, held, partitions), kind: PhantomData }
+    fn holding(parts: Parts<S>) -> Self {
+        Self { parts, across: Timers::default(), kind: PhantomData }
     }
 
     /// Makes a call that may change one partition and its timers.
@@ -76,7 +89,12 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         call: impl FnOnce(&mut S, &mut Context<'_, E>) -> R,
     ) -> R {
         let (state, timers) = self.parts.partition_mut(number).exclusive();
-        with_timers(number, timers, context, |context| call(state, context))
+        let result = with_timers(number, timers, context, |context| call(state, context));
+        // The call cannot set a timer for several partitions, but it may have cancelled one.
+        if !self.across.is_empty() {
+            self.follow_across(number);
+        }
+        result
     }
 
     /// Makes a call that may change several partitions, and the timers of the first one.
@@ -89,15 +107,40 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         let mut timers = std::mem::take(&mut self.parts.partition_mut(set.first()).timers);
         let result = with_timers(set.first(), &mut timers, context, |context| call(self.parts.declare(set), context));
         self.parts.partition_mut(set.first()).timers = timers;
+        self.follow_across(set.first());
         result
     }
 
-    /// Removes the next timer of a partition, and returns its id.
-    fn take_timer(&mut self, number: u64, of_applier: &mut Timers) -> Option<u64> {
+    /// Fires the next timer of a partition.
+    fn fire<E>(
+        &mut self,
+        number: u64,
+        context: &mut Context<'_, E>,
+        in_one: fn(&mut S, u64, &mut Context<'_, E>),
+        across: fn(&mut Parts<S>, u64, &mut Context<'_, E>),
+    ) {
+        match self.take_timer(number, context.timers_mut()) {
+            Some((id, PartitionSet(0))) => {
+                self.change_one(number, context, |state, context| in_one(state, id, context))
+            }
+            Some((id, set)) => self.change_several(set, context, |parts, context| across(parts, id, context)),
+            None => {}
+        }
+    }
+
+    /// Removes the next timer of a partition. Returns its id, and its partitions if it has declared any.
+    fn take_timer(&mut self, number: u64, of_applier: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
-        let id = timers.take_due(timers.next()?);
+        let (_, id, partitions) = timers.with_partitions().next()?;
+        timers.cancel(id);
         of_applier.follow(number, timers.next());
-        id
+        self.follow_across(number);
+        Some((id, PartitionSet(partitions)))
+    }
+
+    /// Updates `across` from the timers of a partition.
+    fn follow_across(&mut self, number: u64) {
+        self.across.follow(number, self.parts.partition(number).timers.next_across());
     }
 
     fn hash(&self, of_state: fn(&S) -> Option<u64>) -> Option<u64> {
@@ -124,6 +167,23 @@ fn with_timers<E, R>(
     result
 }
 
+/// Adds a timer from a snapshot to the timers of partition `number`, which is one of `count`.
+fn restore_timer(
+    timers: &mut Timers,
+    (number, count): (u64, usize),
+    (at, id, partitions): (Instant, u64, u64),
+) -> Result<(), String> {
+    timers.set(id, at).map_err(|error| error.to_string())?;
+    if partitions == 0 {
+        return Ok(());
+    }
+    if PartitionSet(partitions).first() != number || partitions & !Needs::ALL.of_callback(count).0 != 0 {
+        return Err(format!("a timer of partition {number} declares invalid partitions ({partitions:#x})"));
+    }
+    timers.widen(id, partitions);
+    Ok(())
+}
+
 fn check_count(found: usize, expected: usize) -> Result<(), String> {
     if found == expected {
         return Ok(());
@@ -132,5 +192,5 @@ fn check_count(found: usize, expected: usize) -> Result<(), String> {
 }
 
 fn missing(method: &str) -> ! {
-    panic!("the request needs several partitions, so the service must implement `{method}`")
+    panic!("the call needs several partitions, so the service must implement `{method}`")
 }

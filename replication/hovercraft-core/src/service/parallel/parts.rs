@@ -3,14 +3,16 @@
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-use super::PartitionSet;
-use crate::service::Timers;
+use r2p2::Instant;
 
-/// The partitions that a request has declared. `parts[n]` is partition `n`, modulo their number.
+use super::PartitionSet;
+use crate::service::{Context, Timers, TooManyTimers};
+
+/// The partitions that a request or a timer has declared. `parts[n]` is partition `n`, modulo their number.
 ///
 /// # Panics
-/// Indexing panics for a partition that the request has not declared. It does so on every replica,
-/// with any number of threads.
+/// Indexing panics for a partition that was not declared. It does so on every replica, with any
+/// number of threads.
 #[derive(Debug)]
 pub struct Parts<S> {
     /// Number of partitions of the whole service.
@@ -46,6 +48,19 @@ impl<S> Parts<S> {
         let places =
             self.held.iter().zip(&mut self.partitions).filter(move |(number, _)| declared.0 >> number & 1 == 1);
         places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
+    }
+
+    /// Sets a timer that declares these same partitions. It fires in `timer_across`.
+    ///
+    /// In all else it is a [timer](Context::set_timer) of the lowest of these partitions. That
+    /// partition can cancel it, or replace it by a timer of its own with the same id.
+    ///
+    /// # Errors
+    /// [`TooManyTimers`] if that partition has no room for another timer.
+    pub fn set_timer<E>(&mut self, context: &mut Context<'_, E>, id: u64, at: Instant) -> Result<(), TooManyTimers> {
+        context.set_timer(id, at)?;
+        context.timers_mut().widen(id, self.declared.0);
+        Ok(())
     }
 
     pub(super) fn new(count: usize, held: PartitionSet, partitions: Vec<Option<Partition<S>>>) -> Self {
@@ -103,7 +118,7 @@ impl<S> Parts<S> {
     #[track_caller]
     fn checked(&self, number: u64) -> u64 {
         let number = number % self.count as u64;
-        assert!(self.declared.0 >> number & 1 == 1, "the request uses partition {number}; declare it in `needs`");
+        assert!(self.declared.0 >> number & 1 == 1, "the call uses partition {number}; declare it in `needs`");
         number
     }
 }

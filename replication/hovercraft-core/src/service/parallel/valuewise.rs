@@ -7,7 +7,7 @@ use r2p2::Instant;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing};
+use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::service::codec::{decode_request, encode_into};
 use crate::service::{Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise};
 
@@ -17,7 +17,8 @@ use crate::service::{Class, ClientId, Context, QueryContext, Reply, Service, Ses
 /// partition that the other needs. Those run in log order, so the results are those of one thread.
 ///
 /// A timer belongs to the partition that has set it, and fires there. Each partition has its own ids,
-/// and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX).
+/// and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX). [`Parts::set_timer`] sets a timer
+/// for several partitions.
 pub trait ParallelService: Service + Sync {
     /// Number of partitions: a power of two up to 64. It cannot change during the life of a cluster.
     const PARTITIONS: usize = 1;
@@ -71,6 +72,17 @@ pub trait ParallelService: Service + Sync {
         let _ = (parts, request, context);
         missing("query_across")
     }
+
+    /// Handles a timer that [`Parts::set_timer`] has set, with the partitions of the call that set it.
+    ///
+    /// All later requests wait for such a timer once it is due, and it waits for all earlier ones.
+    ///
+    /// # Panics
+    /// The default panics. See [`Service::apply`] for the consequences.
+    fn timer_across(parts: &mut Parts<Self>, id: u64, context: &mut Context<'_, Self::Event>) {
+        let _ = (parts, id, context);
+        missing("timer_across")
+    }
 }
 
 impl<S: ParallelService> Service for Parallel<S> {
@@ -105,9 +117,7 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
-        if let Some(id) = self.take_timer(partition, context.timers_mut()) {
-            self.change_one(partition, context, |state, context| state.timer(id, context));
-        }
+        self.fire(partition, context, S::timer, S::timer_across);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
@@ -163,18 +173,21 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
-        serializer.collect_seq(self.parts.present().map(|of| (&*of.state, of.timers.iter().collect::<Vec<_>>())))
+        let partitions = self.parts.present();
+        serializer.collect_seq(partitions.map(|of| (&*of.state, of.timers.with_partitions().collect::<Vec<_>>())))
     }
 }
 
 impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let stored = Vec::<(S, Vec<(Instant, u64)>)>::deserialize(deserializer)?;
+        let stored = Vec::<(S, Vec<(Instant, u64, u64)>)>::deserialize(deserializer)?;
         check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
         let mut partitions = Vec::new();
-        for (state, pending) in stored {
+        for (number, (state, pending)) in (0..).zip(stored) {
             let mut timers = Timers::share(S::PARTITIONS);
-            pending.into_iter().try_for_each(|(at, id)| timers.set(id, at)).map_err(Error::custom)?;
+            for timer in pending {
+                restore_timer(&mut timers, (number, S::PARTITIONS), timer).map_err(Error::custom)?;
+            }
             partitions.push((state, timers));
         }
         Ok(Self::whole(partitions.into_iter()))
