@@ -225,6 +225,7 @@ mutations! {
     ExpiryOvertaken "expiry-overtaken" "§5.12" "Requests overtake the expiry of a session";
     CheckpointOvertaken "checkpoint-overtaken" "§5.12" "Writes overtake the computation of a state hash";
     PanicFreesPartitions "panic-frees-partitions" "§5.12" "Requests use the partitions of a write that has panicked";
+    PanicCancelsTimers "panic-cancels-timers" "§5.12" "Requests overtake the timers of a write that has panicked";
     UndeclaredPartitionsGiven "undeclared-partitions-given" "§5.12" "A write on the main thread receives all partitions";
     AnsweredWriteSkipped "answered-write-skipped" "§5.12" "A write is skipped together with a timer that has panicked";
     FastAppendAcknowledged "fast-append-acknowledged" "§5.13" "A follower acknowledges every fast Append";

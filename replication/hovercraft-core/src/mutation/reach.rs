@@ -20,6 +20,7 @@ impl Mutation {
                 | Self::CallbacksOvertaken
                 | Self::ExpiryOvertaken
                 | Self::PanicFreesPartitions
+                | Self::PanicCancelsTimers
                 | Self::UndeclaredPartitionsGiven
                 | Self::AnsweredWriteSkipped
                 | Self::MoveUnproved

@@ -106,6 +106,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::ExpiryOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::CheckpointOvertaken, super::workers::workers_change_neither_state_nor_answers),
     (Mutation::PanicFreesPartitions, super::workers::skipping_a_panic_changes_no_earlier_answer),
+    (Mutation::PanicCancelsTimers, super::workers::skipping_a_panic_changes_no_earlier_answer),
     (Mutation::UndeclaredPartitionsGiven, super::workers::skipping_a_panic_changes_no_earlier_answer),
     (Mutation::AnsweredWriteSkipped, super::workers::skipping_a_panic_changes_no_earlier_answer),
     (Mutation::TimerTooEarly, upkeep::no_timer_fires_before_its_time_although_the_cluster_is_busy),

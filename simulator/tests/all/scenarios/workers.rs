@@ -32,7 +32,7 @@ pub(super) fn workers_change_neither_state_nor_answers() {
 
 #[test]
 pub(super) fn skipping_a_panic_changes_no_earlier_answer() {
-    for flaw in [Flaw::Panics, Flaw::UsesUndeclared, Flaw::SetsFatalTimer] {
+    for flaw in [Flaw::Panics, Flaw::UsesUndeclared, Flaw::SetsFatalTimer, Flaw::PanicsBeforeTimer] {
         let halts = (0..60).filter(|seed| compare::<Machine>(*seed, Some(flaw)).0).count();
         assert!(halts > 20, "{flaw:?} has halted only {halts} logs");
     }
@@ -80,14 +80,18 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
     for index in 1..200_u64 {
         time += TICK * rng.random_range(0..2);
-        let (flaw, client) = (flaw.filter(|_| index == 100), clients[rng.random_range(0..clients.len())]);
-        let request = Request {
+        let sets_timer = flaw == Some(Flaw::PanicsBeforeTimer) && (96..100).contains(&index);
+        let (flaw, client) = (flaw.filter(|_| index == 100 || sets_timer), clients[rng.random_range(0..clients.len())]);
+        let mut request = Request {
             is_read: rng.random_ratio(1, 3) && flaw.is_none(),
             partition: rng.random_range(0..8),
             second: (rng.random_ratio(1, 4) || flaw == Some(Flaw::UsesUndeclared)).then(|| rng.random_range(0..8)),
             cost_us: [0, 10, 100][rng.random_range(0..3)],
             flaw,
         };
+        if flaw == Some(Flaw::PanicsBeforeTimer) {
+            (request.partition, request.second, request.cost_us) = (0, sets_timer.then_some(index - 95), 100);
+        }
         let mut body = if rng.random_ratio(1, 60) { with_key(&encode(&request), "key") } else { encode(&request) };
         let seq = index - client + rng.random_range(1..8);
         let session = Session { client, seq, first_unacked: seq.saturating_sub(rng.random_range(0..30)) };
@@ -134,6 +138,8 @@ enum Flaw {
     Panics,
     UsesUndeclared,
     SetsFatalTimer,
+    /// Requests for two partitions set timers for both. Then a request for the first one panics.
+    PanicsBeforeTimer,
 }
 
 /// A hash of all calls of a partition, so that each reply shows their order.
@@ -177,6 +183,7 @@ impl Service for History {
     fn apply(&mut self, request: Request, context: &mut Context<'_, u64>) -> u64 {
         self.note(context);
         assert_ne!(request.flaw, Some(Flaw::Panics));
+        assert_ne!((request.flaw, request.second), (Some(Flaw::PanicsBeforeTimer), None));
         if request.flaw == Some(Flaw::SetsFatalTimer) {
             context.set_timer(FATAL, context.now()).unwrap();
         }
@@ -225,6 +232,9 @@ impl ParallelService for History {
     }
 
     fn apply_across(parts: &mut Parts<Self>, request: Request, context: &mut Context<'_, u64>) -> u64 {
+        if request.flaw == Some(Flaw::PanicsBeforeTimer) {
+            parts.set_timer(context, context.index(), context.now() + TICK * 3).unwrap();
+        }
         let reply =
             parts[request.partition + u64::from(request.flaw == Some(Flaw::UsesUndeclared))].apply(request, context);
         Self::note_across(parts, reply, context);

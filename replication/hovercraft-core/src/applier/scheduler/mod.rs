@@ -232,7 +232,7 @@ impl Scheduler {
             Some(loan) => {
                 service.take_back(loan);
                 // A write that has panicked will be skipped, so the timers that it has cancelled still count.
-                for partition in job.partitions.iter().filter(|_| job.panic.is_none()) {
+                for partition in job.partitions.iter().filter(|_| job.panic.is_none() || mutated!(PanicCancelsTimers)) {
                     service.follow_timers(partition, &mut job.effects.timers);
                 }
                 State::Written(job)
