@@ -1,7 +1,7 @@
 //! Collects the Rust blocks of README.md and docs/*.md, so that the tests compile them.
 //!
-//! All blocks of a page become one function that returns a `Result`. Each block is nested in the one
-//! before, so it can use what earlier blocks on its page define, and replace it.
+//! All blocks of a page become one function that returns a `Result`. Each block is nested in the
+//! one before, so it can use what earlier blocks on its page define, and replace it.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

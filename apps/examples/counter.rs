@@ -3,8 +3,8 @@
 //!
 //! `cargo run --release --example counter`
 //!
-//! The library needs two things from you: a [`hovercraft::Service`] (`apps/src/counter.rs`, 20 lines)
-//! and a configuration that all nodes and clients share. The rest is the choice of this
+//! The library needs two things from you: a [`hovercraft::Service`] (`apps/src/counter.rs`, 20
+//! lines) and a configuration that all nodes and clients share. The rest is the choice of this
 //! example: nodes that are threads of one process, ports that are free now, and a temporary
 //! directory for the nodes' boot markers.
 

@@ -81,8 +81,8 @@ mod tests {
         assert_eq!(state.apply(Request::Take { item: item(), count: 3 }, &mut context), Reply::Left(0));
     }
 
-    /// Simulates whole clusters with random faults, and checks every reply. If a run fails, the message
-    /// explains the smallest one that does.
+    /// Simulates whole clusters with random faults, and checks every reply. If a run fails, the
+    /// message explains the smallest one that does.
     #[test]
     fn clients_get_correct_replies_under_faults() {
         simulator::check(Book::default).runs(50);

@@ -46,8 +46,8 @@ impl ServiceTime {
         }
     }
 
-    /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A fixed
-    /// time has no classes.
+    /// The class of an operation that has drawn this time: `long` above the mean, else `short`. A
+    /// fixed time has no classes.
     pub fn class_of(self, us: f64) -> Option<&'static str> {
         (!matches!(self, Self::Fixed { .. })).then_some(if us > self.mean() { "long" } else { "short" })
     }

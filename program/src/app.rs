@@ -57,8 +57,8 @@ struct DrawnRequests {
 }
 
 impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
-    /// Creates the description of a service. `new` creates its initial state, which must be the same
-    /// on every node. `name` appears in `--app` and in status reports.
+    /// Creates the description of a service. `new` creates its initial state, which must be the
+    /// same on every node. `name` appears in `--app` and in status reports.
     pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         Self {
             name: name.into(),
@@ -95,8 +95,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets the random requests that `demo`, `bench` and `sim` send. `draw` gets a random number
     /// generator and the number of the client.
     ///
-    /// Without this method, [`run`](Self::run) sends random values of the request type. These are small
-    /// numbers and short texts.
+    /// Without this method, [`run`](Self::run) sends random values of the request type. These are
+    /// small numbers and short texts.
     #[must_use]
     pub fn requests(
         mut self,
@@ -135,8 +135,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Makes `up` start a [command](crate::Program::command) with the options `--config FILE --listen ADDRESS`.
-    /// `client` gets the TCP port, and returns the command line that `up` suggests.
+    /// Makes `up` start a [command](crate::Program::command) with the options
+    /// `--config FILE --listen ADDRESS`. `client` gets the TCP port, and returns the command line
+    /// that `up` suggests.
     #[must_use]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.front_end = Some(FrontEnd { command, client });
@@ -165,12 +166,13 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the simulation that `sim` runs, with invariants or a model. A test of the program can use the
-    /// same one.
+    /// Sets the simulation that `sim` runs, with invariants or a model. A test of the program can
+    /// use the same one.
     ///
     /// Without this method, [`run`](Self::run) simulates the service with its
-    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app) is not
-    /// simulated then: each simulation is another instance of the whole simulator for the compiler.
+    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app)
+    /// is not simulated then: each simulation is another instance of the whole simulator for the
+    /// compiler.
     ///
     /// ```no_run
     /// # use hovercraft_program::App;

@@ -9,11 +9,11 @@ use crate::output::{Failure, say, say_bytes};
 
 /// Send one request to the cluster, and print the reply.
 ///
-/// Requests and replies are JSON if the service exchanges values, and otherwise bytes. An enum variant
-/// without fields and a string may be written without quotes.
+/// Requests and replies are JSON if the service exchanges values, and otherwise bytes. An enum
+/// variant without fields and a string may be written without quotes.
 ///
-/// The request is executed at most once, even if it has to be retransmitted. If there is no reply in
-/// time, the outcome is unknown, and the command says so.
+/// The request is executed at most once, even if it has to be retransmitted. If there is no reply
+/// in time, the outcome is unknown, and the command says so.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft call Show\n  \

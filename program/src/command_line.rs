@@ -90,7 +90,8 @@ fn definition() -> clap::Command {
     for own in &catalog.commands {
         command = command.subcommand((own.definition)());
     }
-    // A command that cannot work in this program explains that if it is used, but is not advertised.
+    // A command that cannot work in this program explains that if it is used, but is not
+    // advertised.
     let has_requests = catalog.workloads().next().is_some();
     let can_demo = catalog.apps.iter().any(|app| app.checked.is_some());
     for (name, works) in [("bench", has_requests), ("demo", can_demo)] {

@@ -13,12 +13,12 @@ use crate::signals::StopSignals;
 
 /// Serve programs in other languages: JSON over HTTP, until Ctrl-C.
 ///
-/// POST /call takes a request as JSON and returns the reply. With the header Idempotency-Key, a write is
-/// executed once, however often and at whichever server it is repeated. GET /events streams the messages
-/// of the service. GET /openapi.json describes requests and replies.
+/// POST /call takes a request as JSON and returns the reply. With the header Idempotency-Key, a
+/// write is executed once, however often and at whichever server it is repeated. GET /events
+/// streams the messages of the service. GET /openapi.json describes requests and replies.
 ///
-/// The server has no encryption, and authenticates only users of this machine. Otherwise listen on a
-/// trusted network, or behind a proxy that adds both.
+/// The server has no encryption, and authenticates only users of this machine. Otherwise listen on
+/// a trusted network, or behind a proxy that adds both.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft http --listen 127.0.0.1:8080\n  \

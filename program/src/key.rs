@@ -12,8 +12,8 @@ use crate::output::{Failure, say};
 
 /// Create and replace the keys of a cluster.
 ///
-/// All nodes of a cluster have the same key file. Clusters on one machine create theirs by themselves.
-/// Clients on other machines get files of their own, which can be limited.
+/// All nodes of a cluster have the same key file. Clusters on one machine create theirs by
+/// themselves. Clients on other machines get files of their own, which can be limited.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft key new cluster.key                                create the key of a cluster\n  \
@@ -68,8 +68,9 @@ enum Command {
     /// Replace the keys of a running cluster, in three steps.
     ///
     /// Take the steps `add`, `use` and `drop` in this order. After each step, copy the file to all
-    /// machines and restart the nodes one by one. Gateways and aggregators need new files after each
-    /// step too. Before `drop`, give new files to all clients: the old ones are worthless after it.
+    /// machines and restart the nodes one by one. Gateways and aggregators need new files after
+    /// each step too. Before `drop`, give new files to all clients: the old ones are worthless
+    /// after it.
     Replace {
         /// The step.
         #[arg(value_enum, value_name = "STEP")]

@@ -104,8 +104,8 @@ impl LocalCluster {
         let clock = Clock::new();
         let deadline = clock.now() + START_PATIENCE;
         let ids: Vec<u16> = self.nodes.iter().map(NodeProcess::id).collect();
-        // The newest report of each node. A report has many packets, so with loss all of them rarely arrive in
-        // the same round.
+        // The newest report of each node. A report has many packets, so with loss all of them
+        // rarely arrive in the same round.
         let mut reports: Vec<StatusReport> = Vec::new();
         loop {
             self.expect_all_alive("while the cluster was starting")?;

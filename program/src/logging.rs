@@ -20,7 +20,8 @@ pub fn start() {
     subscribe(LevelFilter::INFO);
 }
 
-/// Starts to pass on log lines and spans. `level` applies without `RUST_LOG`. Later calls do nothing.
+/// Starts to pass on log lines and spans. `level` applies without `RUST_LOG`. Later calls do
+/// nothing.
 pub(super) fn subscribe(level: LevelFilter) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| install(level));
@@ -80,7 +81,8 @@ impl Drop for Line {
 /// are dropped and counted.
 pub(super) fn start_output() {
     log_output::start();
-    // A log file that reaches the limit on file sizes (`ulimit -f`) would otherwise end the process.
+    // A log file that reaches the limit on file sizes (`ulimit -f`) would otherwise end the
+    // process.
     // SAFETY: ignoring a signal has no preconditions.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }

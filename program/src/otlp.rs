@@ -1,7 +1,7 @@
 //! Sends the spans of sampled operations to an OpenTelemetry collector, as JSON over HTTP (OTLP).
 //!
-//! The spans bring their own ids and times, and are sampled already. That leaves little to do for the
-//! OpenTelemetry SDK, which would bring a second HTTP client and a protobuf stack.
+//! The spans bring their own ids and times, and are sampled already. That leaves little to do for
+//! the OpenTelemetry SDK, which would bring a second HTTP client and a protobuf stack.
 
 use std::error::Error;
 use std::sync::OnceLock;

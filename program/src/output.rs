@@ -123,8 +123,8 @@ pub(crate) fn tell_progress(text: impl fmt::Display) {
 /// Ends the output of a command that returns `code`: reports output that could not be written, and
 /// returns the exit code of the process.
 ///
-/// A closed pipe (`hovercraft status | head -1`) is not an error, because its reader has all that it
-/// wants.
+/// A closed pipe (`hovercraft status | head -1`) is not an error, because its reader has all that
+/// it wants.
 pub(crate) fn finish(code: ExitCode) -> ExitCode {
     let error = STDOUT_ERROR.get().filter(|error| error.kind() != ErrorKind::BrokenPipe);
     let code = error.map_or(code, |error| {
@@ -148,8 +148,8 @@ pub(crate) fn terminal_width() -> usize {
     size.map_or(100, |size| size.ws_col.into())
 }
 
-/// Breaks long lines at spaces. A continued line begins where the text of its first line does: behind
-/// the indentation, or in the second column of a table.
+/// Breaks long lines at spaces. A continued line begins where the text of its first line does:
+/// behind the indentation, or in the second column of a table.
 pub(crate) fn wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for mut line in text.split('\n').map(str::to_owned) {

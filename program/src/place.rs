@@ -144,7 +144,8 @@ pub(crate) fn find_config(named: Option<&Path>) -> Result<PathBuf, Failure> {
         .todo("Start a cluster in another terminal with `hovercraft up`, or choose one with --config FILE."))
 }
 
-/// Creates or replaces a file that only this user can read, even if its directory is open to others.
+/// Creates or replaces a file that only this user can read, even if its directory is open to
+/// others.
 pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     // A file of an earlier cluster may have other permissions.
     _ = fs::remove_file(path);

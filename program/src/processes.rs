@@ -115,8 +115,8 @@ impl NodeProcess {
         self.ended
     }
 
-    /// Reports if the process has just ended, and returns whether it was killed. One that ended with an
-    /// exit code would do so again, so it stays down.
+    /// Reports if the process has just ended, and returns whether it was killed. One that ended
+    /// with an exit code would do so again, so it stays down.
     pub(crate) fn needs_replacement(&mut self) -> bool {
         let Some(status) = self.just_ended() else { return false };
         let next = match status.code() {

@@ -15,8 +15,8 @@ use crate::workload::Draw;
 
 /// A [`Service`] or a [`StateMachine`], with its requests and replies as text.
 ///
-/// Values are written as JSON, and bytes as they are. The parameter only tells the two apart, and the
-/// compiler finds it.
+/// Values are written as JSON, and bytes as they are. The parameter only tells the two apart, and
+/// the compiler finds it.
 pub trait Runnable<Kind>: Subject<Kind> {
     /// Media type of requests and replies in the form that people and programs can read.
     const MEDIA_TYPE: &'static str;
@@ -48,8 +48,8 @@ pub trait Runnable<Kind>: Subject<Kind> {
     /// JSON schemas of requests, replies and events.
     fn schemas() -> [Value; 3];
 
-    /// Returns the simulation of clusters that run this service. Without `draw`, clients send random
-    /// values.
+    /// Returns the simulation of clusters that run this service. Without `draw`, clients send
+    /// random values.
     fn simulation(new: Arc<dyn Fn() -> Self + Send + Sync>, draw: Option<Draw>) -> Box<dyn Simulation>;
 }
 
@@ -136,8 +136,8 @@ fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
     serde_json::to_string(value).map_err(|error| format!("this value has no JSON form: {error}"))
 }
 
-/// Parses a value from JSON. Text that is no JSON stands for itself, so that the variant `Show` of an
-/// enum and the string `hello` need no quotes.
+/// Parses a value from JSON. Text that is no JSON stands for itself, so that the variant `Show` of
+/// an enum and the string `hello` need no quotes.
 fn from_text<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     let error = match serde_json::from_slice(text) {
         Ok(value) => return Ok(value),

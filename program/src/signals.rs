@@ -20,8 +20,8 @@ impl StopSignals {
 
     /// Calls `stop` for each signal that asks the process to stop.
     ///
-    /// SIGHUP does not: it arrives when the terminal is closed in which the process was started, and
-    /// some tools send it after they have rotated log files.
+    /// SIGHUP does not: it arrives when the terminal is closed in which the process was started,
+    /// and some tools send it after they have rotated log files.
     pub fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
         let forward = move || {
             for signal in self.0.forever() {
@@ -43,7 +43,8 @@ fn cannot(error: io::Error) -> Failure {
 
 /// Whether this process was started with a signal ignored, as by `nohup`.
 pub fn is_ignored(signal: libc::c_int) -> bool {
-    // SAFETY: an all-zero `sigaction` is valid, and the kernel only writes the current action to it.
+    // SAFETY: an all-zero `sigaction` is valid, and the kernel only writes the current action to
+    // it.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(signal, std::ptr::null(), &raw mut action) == 0 && action.sa_sigaction == libc::SIG_IGN

@@ -1,5 +1,5 @@
-//! Fuzzing with valid input that is changed in a few places. Random bytes are refused by the first check;
-//! a genuine packet or file with one other number gets much further.
+//! Fuzzing with valid input that is changed in a few places. Random bytes are refused by the first
+//! check; a genuine packet or file with one other number gets much further.
 
 use bytes::Bytes;
 use rand::Rng;
@@ -22,7 +22,8 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
                 bytes.truncate(at);
                 bytes.extend_from_slice(&other[at..]);
             }
-            // The numbers of internal messages lie at multiples of 8 behind the header, or 4 or 2 off.
+            // The numbers of internal messages lie at multiples of 8 behind the header, or 4 or 2
+            // off.
             5..=10 if bytes.len() >= 32 => {
                 let place = at / 8 * 8 + [0, 0, 2, 4, at % 8][rng.random_range(0..5)];
                 let Some(number) = bytes.get_mut(place..place + 8) else { continue };
@@ -50,8 +51,8 @@ pub fn mutate(rng: &mut SmallRng, packet: &[u8], other: &[u8]) -> Bytes {
     bytes.into()
 }
 
-/// Calls `run` with `count` seeds from the environment variable `FUZZ_SEED` on (default 1), or with as many
-/// as fit into `FUZZ_SECONDS`.
+/// Calls `run` with `count` seeds from the environment variable `FUZZ_SEED` on (default 1), or with
+/// as many as fit into `FUZZ_SECONDS`.
 ///
 /// # Panics
 /// If `run` has panicked for any seed. The message names the seeds, at most ten.

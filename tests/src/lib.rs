@@ -38,7 +38,8 @@ pub fn program() -> &'static Path {
         let is_test = folder.file_name() == Some(OsStr::new("deps"));
         let profile = if is_test { folder.parent().expect("cargo puts tests into <profile>/deps") } else { folder };
         let program = profile.join("hovercraft-under-test");
-        // `cargo test` has built it together with the test. `cargo run --bin chaos` builds only `chaos`.
+        // `cargo test` has built it together with the test. `cargo run --bin chaos` builds only
+        // `chaos`.
         if !is_test {
             let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
             build.args(["build", "--quiet", "-p", "system-tests", "--bin", "hovercraft-under-test"]);
@@ -300,7 +301,8 @@ impl Up {
         Self::spawn(command, directory)
     }
 
-    /// Starts three nodes that keep their leader on a busy machine. Their first election takes seconds.
+    /// Starts three nodes that keep their leader on a busy machine. Their first election takes
+    /// seconds.
     ///
     /// # Panics
     /// If the cluster does not become ready.

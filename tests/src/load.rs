@@ -25,8 +25,8 @@ use crate::until;
 /// linearizability check fast.
 const OPERATIONS_PER_KEY: u64 = 400;
 
-/// Maximum mean rate of a client, in operations per second. Unlimited clients use up all processors. Then
-/// a restarted node has no time left to catch up, and other tests stall.
+/// Maximum mean rate of a client, in operations per second. Unlimited clients use up all
+/// processors. Then a restarted node has no time left to catch up, and other tests stall.
 const RATE_MAX: f64 = 500.0;
 
 /// Maximum time of one wait for answers.

@@ -76,7 +76,8 @@ impl Nodes {
         self.start_with(id, wrapper, config, log.into(), "info");
     }
 
-    /// Starts a node with its standard error connected to `log`. `level` is the value of `RUST_LOG`.
+    /// Starts a node with its standard error connected to `log`. `level` is the value of
+    /// `RUST_LOG`.
     #[track_caller]
     pub fn start_with(&mut self, id: u16, wrapper: &[OsString], config: &Path, log: Stdio, level: &str) {
         let mut words: Vec<OsString> = wrapper.to_vec();

@@ -1,7 +1,7 @@
 //! Safe wrappers of the server's module interface.
 //!
-//! Only the server creates a [`Context`] or a [`Filter`], as the argument of a callback. It is valid
-//! until the callback returns, and no code of this library keeps one.
+//! Only the server creates a [`Context`] or a [`Filter`], as the argument of a callback. It is
+//! valid until the callback returns, and no code of this library keeps one.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_long, c_void};
 use std::ptr::null_mut;
@@ -128,7 +128,8 @@ impl Context {
         Ok(())
     }
 
-    /// Adds commands with their flags, and a filter that sees all commands but those of [`Self::call`].
+    /// Adds commands with their flags, and a filter that sees all commands but those of
+    /// [`Self::call`].
     pub(crate) fn register(
         self,
         commands: &[(&CStr, &CStr)],
@@ -160,8 +161,8 @@ impl Context {
     /// Executes a command in RESP2.
     pub(crate) fn call(self, command: &[&[u8]]) -> Result<Value, Vec<u8>> {
         let name = CString::new(command[0]).unwrap_or_default();
-        // SAFETY: the format `v` takes an array of strings and its length. With `E`, every error is a
-        // reply. The reply is copied before it is freed.
+        // SAFETY: the format `v` takes an array of strings and its length. With `E`, every error is
+        // a reply. The reply is copied before it is freed.
         let value = unsafe {
             let create = |bytes: &&[u8]| (api().CreateString)(null_mut(), bytes.as_ptr(), bytes.len());
             let strings: Vec<Handle> = command[1..].iter().map(create).collect();

@@ -1,7 +1,8 @@
 //! Lets other threads go first while the server executes writes that are answered already.
 //!
-//! Linux often wakes a thread on the core of a busy server, although another core is about to be idle. The
-//! thread then waits for a whole `MSET`. A lower priority would also delay the commands that clients wait for.
+//! Linux often wakes a thread on the core of a busy server, although another core is about to be
+//! idle. The thread then waits for a whole `MSET`. A lower priority would also delay the commands
+//! that clients wait for.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -10,7 +11,8 @@ use crate::clock;
 
 /// Number of keys between two yields. They take about 50 µs.
 const KEYS: u32 = 32;
-/// A longer yield has given a whole time slice to another program, and further ones would starve the server.
+/// A longer yield has given a whole time slice to another program, and further ones would starve
+/// the server.
 const YIELD_MAX: Duration = Duration::from_millis(2);
 /// The server then does not yield for so many times the length of that yield.
 const PAUSE_FACTOR: u32 = 10;

@@ -1,4 +1,5 @@
-//! The clocks of the server's main thread. Other threads keep the real ones, because they sleep by them.
+//! The clocks of the server's main thread. Other threads keep the real ones, because they sleep by
+//! them.
 //!
 //! The time of day is that of the log entry. The monotonic clock stands still during a script. Lua
 //! reads it every 100 000 instructions, so the readings measure the script's work alike on all

@@ -1,7 +1,7 @@
 //! Collects the events of a write: changed keys and published messages.
 //!
-//! A server removes expired keys when it likes, and a read does so on one replica only. So expiry is
-//! no event.
+//! A server removes expired keys when it likes, and a read does so on one replica only. So expiry
+//! is no event.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -14,7 +14,8 @@ pub(crate) fn is_seeded() -> bool {
 
 fn substitute(path: &CStr) -> &CStr {
     match path.to_bytes() {
-        // With one seed for the hash tables of all servers, a cursor of `SCAN` is valid on every replica.
+        // With one seed for the hash tables of all servers, a cursor of `SCAN` is valid on every
+        // replica.
         b"/dev/urandom" => {
             IS_SEEDED.store(true, Ordering::Relaxed);
             c"seed"

@@ -13,8 +13,8 @@
 //! | `hc.deny` | returns the error for a command that scripts must not call |
 //! | `hc.save DIRECTORY` | forks a process that writes an RDB file |
 //!
-//! The time travels in the stream of commands. So it never changes during a command, and entries with
-//! different times still share a batch. All state belongs to the server's main thread.
+//! The time travels in the stream of commands. So it never changes during a command, and entries
+//! with different times still share a batch. All state belongs to the server's main thread.
 
 mod api;
 mod background;
@@ -48,7 +48,8 @@ extern "C" fn on_load(context: Context, _: Handle, _: c_int) -> c_int {
         (c"hc.expired", c"deny-script"),
         (c"hc.refuse", c"deny-script"),
         (c"hc.save", c"deny-script"),
-        // These precede a command that the module executes. The server checks scripts by their flags.
+        // These precede a command that the module executes. The server checks scripts by their
+        // flags.
         (c"hc.read", c"readonly"),
         (c"hc.deny", c"readonly"),
         (c"hc.write", c"write"),

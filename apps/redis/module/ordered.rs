@@ -1,7 +1,7 @@
 //! Deterministic forms of the commands that depend on the layout of hash tables or on chance.
 //!
-//! Each result depends only on the contents of the keys. Their encoding differs between a replica that
-//! has loaded a snapshot and one that has not.
+//! Each result depends only on the contents of the keys. Their encoding differs between a replica
+//! that has loaded a snapshot and one that has not.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -133,8 +133,8 @@ fn draw(context: Context, key: &[u8], count: i64) -> Reply<Vec<Value>> {
     }
 }
 
-/// Returns the members that follow a random position in the order of `SSCAN`. That order is the same
-/// for every size of the table, and the cost does not grow with the set.
+/// Returns the members that follow a random position in the order of `SSCAN`. That order is the
+/// same for every size of the table, and the cost does not grow with the set.
 fn neighbours(context: Context, key: &[u8], count: usize, hash: Hash) -> Reply<Vec<Value>> {
     let (mut members, mut from) = (Vec::new(), random::next());
     while members.len() < count {
@@ -151,7 +151,8 @@ fn neighbours(context: Context, key: &[u8], count: usize, hash: Hash) -> Reply<V
     Ok(members)
 }
 
-/// With `BY`, members of equal weight keep the order of their hash table. So this sorts a list of them.
+/// With `BY`, members of equal weight keep the order of their hash table. So this sorts a list of
+/// them.
 fn sort(context: Context, command: &[&[u8]]) -> Reply {
     let key = command[1];
     let patterns: Vec<_> = command[2..].windows(2).filter(|pair| is_keyword(pair[0], "by")).collect();

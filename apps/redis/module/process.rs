@@ -24,8 +24,9 @@ unsafe extern "C" {
 
 thread_local!(static CHILDREN: RefCell<Vec<c_int>> = const { RefCell::new(Vec::new()) });
 
-/// Ties the server to its node through the standard input, which is a socket. The server writes a byte
-/// when it is ready. When the node is gone, even by `kill -9`, the server removes its files and ends.
+/// Ties the server to its node through the standard input, which is a socket. The server writes a
+/// byte when it is ready. When the node is gone, even by `kill -9`, the server removes its files
+/// and ends.
 pub(crate) fn watch_node(context: Context) -> Result<(), &'static str> {
     let directory = std::env::var_os("HOVERCRAFT_REDIS_DIRECTORY").ok_or("the directory of a node")?;
     std::thread::spawn(move || {
@@ -43,7 +44,8 @@ extern "C" fn on_idle(_: Context, _: ServerEvent, _: u64, _: Handle) {
     CHILDREN.with_borrow_mut(|children| children.retain(|child| waitpid(*child, &mut 0, WNOHANG) == 0));
 }
 
-/// Forks a process that writes `dump.rdb` into the directory, and locks the directory until it ends.
+/// Forks a process that writes `dump.rdb` into the directory, and locks the directory until it
+/// ends.
 ///
 /// `BGSAVE` would not do: `FLUSHALL` kills its process, and only one can run at a time.
 pub(crate) fn save(context: Context, directory: &str) -> io::Result<()> {
@@ -55,7 +57,8 @@ pub(crate) fn save(context: Context, directory: &str) -> io::Result<()> {
     match unsafe { fork() } {
         -1 => return Err(io::Error::last_os_error()),
         0 => {
-            // The node notices the end of the server by its sockets, so the child must not hold them.
+            // The node notices the end of the server by its sockets, so the child must not hold
+            // them.
             for descriptor in (3..256).filter(|descriptor| *descriptor != lock.as_raw_fd()) {
                 // SAFETY: the child uses none of them.
                 unsafe { close(descriptor) };

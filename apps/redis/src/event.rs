@@ -5,7 +5,8 @@ pub(crate) const CHANNEL: u8 = 0;
 pub(crate) const PATTERN: u8 = 1;
 pub(crate) const SHARD: u8 = 2;
 
-/// Bytes of messages that one entry may publish. With its replies they fit into the outbox of a session.
+/// Bytes of messages that one entry may publish. With its replies they fit into the outbox of a
+/// session.
 pub(crate) const PUBLISHED_MAX: usize = 24 << 20;
 
 /// An effect of a write, which is the same on all replicas.
@@ -18,7 +19,8 @@ pub(crate) enum Event<'a> {
     /// One or all databases were emptied.
     Flushed,
     Swapped(u8, u8),
-    /// A message, as a RESP array, for the subscribers of `name`. It is empty if it exceeds [`PUBLISHED_MAX`].
+    /// A message, as a RESP array, for the subscribers of `name`. It is empty if it exceeds
+    /// [`PUBLISHED_MAX`].
     Published {
         topic: u8,
         name: &'a [u8],

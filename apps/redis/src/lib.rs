@@ -1,8 +1,8 @@
 //! An unmodified Redis as a replicated service, and a front end for its clients (docs/redis.md).
 //!
-//! The [`FrontEnd`] keeps the state of TCP connections and sends their commands to the cluster. On each
-//! node, the service [`Redis`] passes them to a server process of its own. The library in `module/`
-//! runs inside that process and makes it deterministic.
+//! The [`FrontEnd`] keeps the state of TCP connections and sends their commands to the cluster. On
+//! each node, the service [`Redis`] passes them to a server process of its own. The library in
+//! `module/` runs inside that process and makes it deterministic.
 
 mod event;
 mod front_end;
@@ -27,7 +27,8 @@ pub fn configure(config: &mut ClusterConfig) {
     if limits.reply_max <= default.reply_max {
         limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);
     }
-    // A round trip to the server outlasts a spin, and a spinning follower wakes up for every request.
+    // A round trip to the server outlasts a spin, and a spinning follower wakes up for every
+    // request.
     if config.spin_us == ClusterConfig::SPIN_US_DEFAULT {
         config.spin_us = 0;
     }

@@ -15,7 +15,8 @@ pub(crate) const LAST: u8 = 2;
 /// News for connections, which are named first.
 #[derive(Serialize, Deserialize, Debug)]
 pub(crate) enum Notice {
-    /// The payload answers the first `answered` commands. Further ones had no effect, and are sent again.
+    /// The payload answers the first `answered` commands. Further ones had no effect, and are sent
+    /// again.
     Done { connection: u64, answered: usize },
     /// The command waits. This notice is always a message, so `Done` cannot overtake it.
     Blocked(u64),
@@ -29,7 +30,8 @@ pub(crate) enum Notice {
     Published(Vec<u64>),
     /// The subscriber has missed a message, because one entry has published too much.
     Missed(u64),
-    /// The payload is the digest of a written value. It is here because replicas compare their replies.
+    /// The payload is the digest of a written value. It is here because replicas compare their
+    /// replies.
     Digest,
 }
 

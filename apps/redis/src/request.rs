@@ -1,12 +1,13 @@
 //! Requests of a front end.
 //!
-//! A request has parts of several connections, which thus share the cost of a log entry. A connection
-//! has at most one part in flight, and gets exactly one `Notice::Done` for it. That notice is in the
-//! reply, or in a message if it comes later, is too long, or must keep its order with other messages.
+//! A request has parts of several connections, which thus share the cost of a log entry. A
+//! connection has at most one part in flight, and gets exactly one `Notice::Done` for it. That
+//! notice is in the reply, or in a message if it comes later, is too long, or must keep its order
+//! with other messages.
 //!
 //! The transport sends a request or reply in one burst, and repeats all of it. One that exceeds the
-//! socket buffer of a busy receiver may never arrive. So long writes travel in pieces, and long output
-//! in messages.
+//! socket buffer of a busy receiver may never arrive. So long writes travel in pieces, and long
+//! output in messages.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,8 @@ pub(crate) const BURST_MAX: usize = 512 << 10;
 pub(crate) const PIECE: u8 = 2;
 /// Bytes in each piece. The last one is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
-/// Minimum number of keys in a blind request. Fewer `SET`s keep their name in the statistics of the server.
+/// Minimum number of keys in a blind request. Fewer `SET`s keep their name in the statistics of the
+/// server.
 const BLIND_MIN: usize = 4;
 /// First byte of an encoded [`Job::Commands`].
 const COMMANDS: u8 = 0;

@@ -1,5 +1,5 @@
-//! The table of commands: those of Redis 7.0. It is a part of the program, so that the front end, all
-//! nodes and the module treat a command alike.
+//! The table of commands: those of Redis 7.0. It is a part of the program, so that the front end,
+//! all nodes and the module treat a command alike.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -61,8 +61,8 @@ impl Spec {
     }
 }
 
-/// Compares an argument with a keyword as Redis does: without regard to case, and up to a zero byte.
-/// Otherwise `SORT … "STORE\0"` would pass as a read, and change one replica.
+/// Compares an argument with a keyword as Redis does: without regard to case, and up to a zero
+/// byte. Otherwise `SORT … "STORE\0"` would pass as a read, and change one replica.
 pub(crate) fn is_keyword(argument: &[u8], keyword: &str) -> bool {
     matches!(argument.split_at_checked(keyword.len()), Some((word, [] | [0, ..])) if word.eq_ignore_ascii_case(keyword.as_bytes()))
 }

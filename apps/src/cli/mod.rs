@@ -1,5 +1,5 @@
-//! The program `hovercraft`: the commands that every program has, with five services, and the commands
-//! `kv`, `lock`, `redis` and `new`.
+//! The program `hovercraft`: the commands that every program has, with five services, and the
+//! commands `kv`, `lock`, `redis` and `new`.
 
 mod demo;
 mod kv;

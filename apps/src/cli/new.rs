@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use hovercraft_program::command::{Failure, say};
 
-/// The files of a new project. They belong to a project with the name `book`, which the system tests
-/// build and use.
+/// The files of a new project. They belong to a project with the name `book`, which the system
+/// tests build and use.
 const FILES: [(&str, &str); 4] = [
     ("Cargo.toml", include_str!("../../template/manifest.toml")),
     ("README.md", include_str!("../../template/README.md")),
@@ -21,8 +21,8 @@ const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Create a project with a replicated service of your own.
 ///
 /// The project has a service with typed requests, its tests, and a program with all commands that
-/// `hovercraft` has. HovercRaft is not published yet, so the project refers to the repository by its
-/// path.
+/// `hovercraft` has. HovercRaft is not published yet, so the project refers to the repository by
+/// its path.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft new book\n  \

@@ -17,8 +17,8 @@ use bytes::Bytes;
 /// the merge catches up.
 const MERGES_PER_CHANGE: usize = 4;
 
-/// Maximum number of unmerged changes that are copied for a long read. Beyond it, reads get no copy, so
-/// that a series of overlapping reads cannot prevent the merge for ever.
+/// Maximum number of unmerged changes that are copied for a long read. Beyond it, reads get no
+/// copy, so that a series of overlapping reads cannot prevent the merge for ever.
 const SHARED_CHANGES_MAX: usize = 128;
 
 /// An ordered map from keys to values.

@@ -1,7 +1,8 @@
 //! Keeps sockets attached to their group while interfaces change.
 //!
-//! The kernel ties a membership to the number of an interface, and a sender to its number and address.
-//! Neither follows when a container gets a new interface or another address, and no call fails for it.
+//! The kernel ties a membership to the number of an interface, and a sender to its number and
+//! address. Neither follows when a container gets a new interface or another address, and no call
+//! fails for it.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};
@@ -11,7 +12,8 @@ use socket2::{InterfaceIndexOrAddress, SockRef};
 use crate::group::Group;
 use crate::interface::LocalInterface;
 
-/// A socket that sends to a group or has joined it. The socket stays open as long as this value lives.
+/// A socket that sends to a group or has joined it. The socket stays open as long as this value
+/// lives.
 #[derive(Debug)]
 pub struct Attachment {
     group: Group,
@@ -22,8 +24,9 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Tracks a socket that was just prepared by [`Group::configure_sender`] with this `ttl`, or without a
-    /// `ttl` by [`Group::join`]. Returns `None` if nothing can change: for unicast, and on loopback.
+    /// Tracks a socket that was just prepared by [`Group::configure_sender`] with this `ttl`, or
+    /// without a `ttl` by [`Group::join`]. Returns `None` if nothing can change: for unicast, and
+    /// on loopback.
     ///
     /// # Errors
     /// If the process has no descriptor left.
@@ -39,7 +42,8 @@ impl Attachment {
         }
     }
 
-    /// Attaches the socket anew if its interface has changed. After a failure the next call tries again.
+    /// Attaches the socket anew if its interface has changed. After a failure the next call tries
+    /// again.
     pub fn renew(&mut self) {
         let Group::Multicast { address, interface } = &self.group else { return };
         let Ok(now) = interface.resolve() else {

@@ -12,8 +12,8 @@ use socket2::{Domain, Socket, Type};
 pub struct Route {
     /// The source of datagrams from a socket that is bound to all addresses.
     pub source: IpAddr,
-    /// Longest UDP payload without IP fragments, in bytes. It follows the MTU of the interface, and the
-    /// ICMP messages of routers.
+    /// Longest UDP payload without IP fragments, in bytes. It follows the MTU of the interface, and
+    /// the ICMP messages of routers.
     pub packet_max: usize,
 }
 

@@ -16,7 +16,8 @@ use serde_json::json;
 use crate::api::Api;
 use crate::state::State;
 
-/// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes receive.
+/// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
+/// receive.
 const BODY_MAX: usize = 1 << 20;
 /// Time in which a client must send the body of a request.
 const BODY_PATIENCE: Duration = Duration::from_secs(10);
@@ -63,7 +64,8 @@ pub(crate) async fn send(
         .map_err(|why| Problem::new(StatusCode::BAD_GATEWAY, "the reply cannot be shown", why).executed(Executed::Yes))
 }
 
-/// Value of the header `Idempotency-Key`. Its draft standard demands quotes, which most clients omit.
+/// Value of the header `Idempotency-Key`. Its draft standard demands quotes, which most clients
+/// omit.
 fn idempotency_key(request: &Request<Incoming>) -> Result<Option<String>, Problem> {
     let Some(value) = request.headers().get("idempotency-key") else { return Ok(None) };
     let key = value.to_str().unwrap_or_default().trim();

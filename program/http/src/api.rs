@@ -14,8 +14,8 @@ pub struct Api {
     pub codec: &'static Codec,
 }
 
-/// Converts between the text that clients use and the bytes that nodes exchange. An error is a sentence
-/// that says what is wrong with the input.
+/// Converts between the text that clients use and the bytes that nodes exchange. An error is a
+/// sentence that says what is wrong with the input.
 #[derive(Debug)]
 pub struct Codec {
     /// Media type of the text.
@@ -24,7 +24,8 @@ pub struct Codec {
     pub parse: fn(&[u8]) -> Result<Bytes, String>,
     /// Tells whether an encoded request reads or writes.
     pub kind: fn(&Bytes) -> Kind,
-    /// Adds an idempotency key to an encoded request. Returns `None` if the service has no such keys.
+    /// Adds an idempotency key to an encoded request. Returns `None` if the service has no such
+    /// keys.
     pub with_key: fn(&[u8], &str) -> Option<Bytes>,
     /// Returns a reply as text.
     pub show_reply: fn(&Bytes) -> Result<Bytes, String>,

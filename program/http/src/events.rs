@@ -1,7 +1,7 @@
 //! Messages of the service as server-sent events.
 //!
-//! A service sends messages to sessions. So each stream has a client, and with it a session, of its own.
-//! The service learns that the session has ended when the HTTP client is gone.
+//! A service sends messages to sessions. So each stream has a client, and with it a session, of its
+//! own. The service learns that the session has ended when the HTTP client is gone.
 
 use std::convert::Infallible;
 use std::time::Duration;

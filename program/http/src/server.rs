@@ -60,8 +60,8 @@ impl Server {
         move || stop.notify_one()
     }
 
-    /// Serves connections until it is stopped, and then completes the requests in flight. With `is_private`,
-    /// it serves only this user and root.
+    /// Serves connections until it is stopped, and then completes the requests in flight. With
+    /// `is_private`, it serves only this user and root.
     ///
     /// # Errors
     /// The system cannot watch the listener.

@@ -44,7 +44,8 @@ pub(crate) struct Args {
     /// Cluster sizes to compare, separated by commas; each 1 to 9 nodes.
     #[arg(long, value_name = "N", value_delimiter = ',', default_value = "3", value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: Vec<u16>,
-    /// Durabilities to compare, separated by commas: the failures that an acknowledged write survives.
+    /// Durabilities to compare, separated by commas: the failures that an acknowledged write
+    /// survives.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory")]
     durability: Vec<DurabilityArg>,
     /// Also measure each system without authentication and encryption.

@@ -156,8 +156,8 @@ impl Bench<'_> {
     }
 }
 
-/// Table of the percentiles of each class, as medians over the usable trials of each named group. `None`
-/// if the workload has no classes.
+/// Table of the percentiles of each class, as medians over the usable trials of each named group.
+/// `None` if the workload has no classes.
 pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String, &'a [Trial])>) -> Option<Table> {
     let mut table = None;
     for (name, trials) in groups {

@@ -61,8 +61,8 @@ pub(super) enum Call {
     SessionClosed(ClientId, SessionEnd),
 }
 
-/// A service that remembers all calls that change its state. Only for the duration of a demo: the record
-/// grows with each of them, and the clients limit their number.
+/// A service that remembers all calls that change its state. Only for the duration of a demo: the
+/// record grows with each of them, and the clients limit their number.
 pub(crate) struct Recorded<M> {
     pub(super) machine: M,
     pub(super) executed: Vec<Executed>,

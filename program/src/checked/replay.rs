@@ -1,9 +1,9 @@
 //! The load of `demo` for a service that has random requests and no check of its own.
 //!
 //! The nodes record all calls that change the state (`Recorded`). After the load, a new copy of the
-//! service executes them again. At the same place of the log, it must give the reply that the client
-//! got. No operation may have its place before one that had ended before it began. Both together
-//! prove that the history is linearizable, and need no model of the service.
+//! service executes them again. At the same place of the log, it must give the reply that the
+//! client got. No operation may have its place before one that had ended before it began. Both
+//! together prove that the history is linearizable, and need no model of the service.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

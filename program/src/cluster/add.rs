@@ -37,8 +37,8 @@ pub(super) struct Args {
     /// Address and port at which it receives messages from other nodes.
     #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
     peers: Option<Address>,
-    /// Address and port at which it receives requests sent to all nodes, if that differs, with `fan_out =
-    /// "unicast"`.
+    /// Address and port at which it receives requests sent to all nodes, if that differs, with
+    /// `fan_out = "unicast"`.
     #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
     group_requests: Option<Address>,
     /// Keep it a learner; do not make it a voter.

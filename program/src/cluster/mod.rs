@@ -1,5 +1,5 @@
-//! `hovercraft cluster`: shows and changes the members and settings of a cluster. One file per subcommand;
-//! their shared parts are in [`contact`].
+//! `hovercraft cluster`: shows and changes the members and settings of a cluster. One file per
+//! subcommand; their shared parts are in [`contact`].
 
 mod add;
 mod backup;

@@ -17,8 +17,8 @@ use crate::output::{Failure, say, tell};
 /// running.
 ///
 /// The node begins a new cluster, without the other nodes. A majority of them could continue as the
-/// old cluster, so keep them off. Keep their data directories too, until you are sure that nothing is
-/// missing. Then start them as new members, with --join and other directories.
+/// old cluster, so keep them off. Keep their data directories too, until you are sure that nothing
+/// is missing. Then start them as new members, with --join and other directories.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the node refuses: it still hears from a leader, so there is nothing to recover.\n\n\

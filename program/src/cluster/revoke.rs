@@ -10,8 +10,8 @@ use crate::output::{Failure, say};
 
 /// Revoke the key of a client, and end its sessions.
 ///
-/// This holds for all key files of that name, so give the client's next key another name. The cluster
-/// has no list of names: compare the printed number with that of `hovercraft key client`.
+/// This holds for all key files of that name, so give the client's next key another name. The
+/// cluster has no list of names: compare the printed number with that of `hovercraft key client`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft cluster revoke alice\n  \

@@ -1,4 +1,5 @@
-//! `hovercraft cluster skip`: lets the cluster continue behind an entry on which the service panics.
+//! `hovercraft cluster skip`: lets the cluster continue behind an entry on which the service
+//! panics.
 
 use std::process::ExitCode;
 

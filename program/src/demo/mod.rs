@@ -1,6 +1,7 @@
 //! `hovercraft demo`: kills the leader of a cluster under load, and checks what the clients saw.
 //!
-//! The service decides what the clients send, and whether their history is correct: [`CheckedLoad`].
+//! The service decides what the clients send, and whether their history is correct:
+//! [`CheckedLoad`].
 
 mod clients;
 mod measures;

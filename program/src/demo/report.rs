@@ -51,7 +51,8 @@ pub(crate) struct Report {
     pub killed: u16,
     /// Node id of the leader at the end.
     pub leader_after: u16,
-    /// From the last completion before the kill to the first completion of an operation submitted after it.
+    /// From the last completion before the kill to the first completion of an operation submitted
+    /// after it.
     pub failover_ms: f64,
     /// Time of the kill, since the start of the load.
     pub killed_at_ms: f64,

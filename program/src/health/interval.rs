@@ -11,8 +11,8 @@ pub(crate) struct Interval {
     pub(crate) nodes: Vec<Activity>,
     /// Ids of the others.
     pub(crate) silent: Vec<u32>,
-    /// Aggregator, gateway and router, with the number of requests that each has refused. `None` if it
-    /// has not answered.
+    /// Aggregator, gateway and router, with the number of requests that each has refused. `None` if
+    /// it has not answered.
     pub(crate) roles: Vec<(&'static str, Option<u64>)>,
 }
 
@@ -21,7 +21,8 @@ pub(crate) struct Interval {
 pub(crate) struct Activity {
     pub(crate) before: StatusReport,
     pub(crate) now: StatusReport,
-    /// Seconds by which the node's clock is at least ahead of that of this machine; negative if it is behind.
+    /// Seconds by which the node's clock is at least ahead of that of this machine; negative if it
+    /// is behind.
     pub(crate) clock_ahead: f64,
 }
 

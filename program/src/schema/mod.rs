@@ -1,8 +1,8 @@
 //! JSON schemas of types that implement `Deserialize`.
 //!
-//! A type tells its deserializer what it expects next. The one in this module notes that, and answers
-//! with an invented value. An enum gets another variant in each pass, until all of them have been seen.
-//! So users need no further derive macro.
+//! A type tells its deserializer what it expects next. The one in this module notes that, and
+//! answers with an invented value. An enum gets another variant in each pass, until all of them
+//! have been seen. So users need no further derive macro.
 
 mod node;
 
@@ -22,8 +22,8 @@ const PASSES_MAX: usize = 1000;
 /// Maximum number of types within each other. A type that has no finite value exceeds it.
 const DEPTH_MAX: usize = 64;
 
-/// Returns the schema of the JSON from which `T` can be deserialized. A part of `T` that refuses the
-/// invented values, or that contains itself, permits anything.
+/// Returns the schema of the JSON from which `T` can be deserialized. A part of `T` that refuses
+/// the invented values, or that contains itself, permits anything.
 pub(crate) fn of<T: DeserializeOwned>() -> Value {
     let mut node = Node::Unknown;
     for _ in 0..PASSES_MAX {

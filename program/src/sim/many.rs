@@ -1,5 +1,5 @@
-//! `sim swarm`: many runs on all cores, until one fails, or for a long time with a file for the failed
-//! runs.
+//! `sim swarm`: many runs on all cores, until one fails, or for a long time with a file for the
+//! failed runs.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -34,8 +34,8 @@ pub(super) struct Swarm {
     /// Time limit in hours, such as 12 or 0.5.
     #[arg(long, value_parser = parse_hours, conflicts_with = "minutes")]
     hours: Option<Duration>,
-    /// Continue the swarm in this file, or begin one. Failed runs are saved there as they occur, and
-    /// do not end the swarm.
+    /// Continue the swarm in this file, or begin one. Failed runs are saved there as they occur,
+    /// and do not end the swarm.
     #[arg(long, value_name = "FILE", conflicts_with = "json")]
     resume: Option<PathBuf>,
     /// Seed from which the seeds of all runs derive, decimal or hexadecimal [default: random].
@@ -260,7 +260,8 @@ impl Seeds {
         Self { state: Mutex::new((Explorer::new(swarm, first), first)), ended: Condvar::new() }
     }
 
-    /// Returns number and seed of the next run below the number `end`. Other threads may wait for its report.
+    /// Returns number and seed of the next run below the number `end`. Other threads may wait for
+    /// its report.
     fn begin(&self, end: u64) -> Option<(u64, u64)> {
         let mut state = self.state.lock().expect(UNPOISONED);
         while state.1 < end {

@@ -1,7 +1,7 @@
 //! `hovercraft top`: a live view of a cluster in the terminal.
 //!
-//! Threads for reports, keys and signals send messages to the main thread, which changes the `model` and
-//! draws the `view`. So a silent node never delays a key.
+//! Threads for reports, keys and signals send messages to the main thread, which changes the
+//! `model` and draws the `view`. So a silent node never delays a key.
 
 mod model;
 mod view;

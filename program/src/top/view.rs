@@ -103,7 +103,8 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
         let Some(node) = model.interval.node(*id) else { return row([format!("{mark} n{id} down")]).fg(Color::Red) };
         let (report, total) = (&node.now, node.histogram(TOTAL));
         let is_learner = !report.voters.is_empty() && !report.voters.contains(id);
-        // Reports are from different moments, so the leader's index only suits a node that is far behind.
+        // Reports are from different moments, so the leader's index only suits a node that is far
+        // behind.
         let commit = model.interval.leader().filter(|_| report.unready().is_some()).unwrap_or(report).commit;
         let row = row([
             format!("{mark} n{id} {}", if is_learner { "learner" } else { &report.role }),

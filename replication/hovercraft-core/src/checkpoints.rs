@@ -1,8 +1,8 @@
 //! Compares the hashes that replicas have computed at equal log indices (protocol.md §7.13).
 //!
-//! The inputs are the hashes of this node and those that other members report, in any order and with
-//! any losses. The output is a [`Verdict`] on the newest index for which there is one. Memory is
-//! bounded by [`KEPT_MAX`] hashes for each member.
+//! The inputs are the hashes of this node and those that other members report, in any order and
+//! with any losses. The output is a [`Verdict`] on the newest index for which there is one. Memory
+//! is bounded by [`KEPT_MAX`] hashes for each member.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,7 +38,8 @@ pub(crate) enum Verdict {
 pub(crate) struct Checkpoints(BTreeMap<MemberId, VecDeque<Checkpoint>>);
 
 impl Checkpoints {
-    /// Records a hash. It replaces those from its index on: a restarted member executes entries again.
+    /// Records a hash. It replaces those from its index on: a restarted member executes entries
+    /// again.
     pub(crate) fn add(&mut self, member: MemberId, checkpoint: Checkpoint) {
         let kept = self.0.entry(member).or_default();
         kept.retain(|earlier| earlier.index < checkpoint.index);
@@ -57,8 +58,8 @@ impl Checkpoints {
         self.0.get(&member)?.back().copied()
     }
 
-    /// Judges the replica `me` at the newest index on which a quorum agrees, from `from` on. Without
-    /// such an index, returns the first one with a dispute.
+    /// Judges the replica `me` at the newest index on which a quorum agrees, from `from` on.
+    /// Without such an index, returns the first one with a dispute.
     pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
         for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {

@@ -73,8 +73,8 @@ pub struct NodeConfig {
     /// The first membership of the group, or the membership that a joining node was told. A
     /// membership in the log takes precedence.
     pub membership: Membership,
-    /// Addresses at which others reach this node, if the driver knows them. They take precedence over
-    /// those in the membership, and the group adopts them (protocol.md §7.14).
+    /// Addresses at which others reach this node, if the driver knows them. They take precedence
+    /// over those in the membership, and the group adopts them (protocol.md §7.14).
     pub addresses: Option<Addresses>,
     /// How requests are replicated.
     pub mode: Mode,
@@ -82,9 +82,9 @@ pub struct NodeConfig {
     pub service_version: u32,
     /// Whether the service has partitions, so that replicas may answer entries out of order.
     pub has_partitions: bool,
-    /// The settings with which a new cluster begins. Settings in the log take precedence. The lengths
-    /// of requests and replies are those of `limits`. A joining node was told the id of its cluster,
-    /// and a node in mode `unreplicated` needs one from the start.
+    /// The settings with which a new cluster begins. Settings in the log take precedence. The
+    /// lengths of requests and replies are those of `limits`. A joining node was told the id of its
+    /// cluster, and a node in mode `unreplicated` needs one from the start.
     pub settings: Settings,
     /// Whether the node accepts requests that name no cluster. Sessionless clients of other
     /// implementations cannot name one. A cluster that accepts them needs addresses that no other
@@ -157,7 +157,8 @@ pub struct Timing {
     /// A leader that misses the clients' multicast hands over leadership.
     pub deaf_window: Duration,
     /// Time after which a leader hands over leadership if it has committed entries to execute,
-    /// executes none, and another node makes progress. The same holds if its disk is late for so long.
+    /// executes none, and another node makes progress. The same holds if its disk is late for so
+    /// long.
     pub stuck_after: Duration,
     /// Maximum age of a request that the leader still orders. It is smaller than the age limit of
     /// the unordered set by more than two retransmission timeouts of a client. Otherwise followers
@@ -324,8 +325,8 @@ impl NodeConfig {
         self.digest_key != DigestKey::default()
     }
 
-    /// Random number that all messages of this process carry. The boot id of a durable node stays the
-    /// same when it restarts, this number does not.
+    /// Random number that all messages of this process carry. The boot id of a durable node stays
+    /// the same when it restarts, this number does not.
     pub fn process(&self) -> u32 {
         (self.feedback_epoch >> 32) as u32 ^ self.feedback_epoch as u32
     }

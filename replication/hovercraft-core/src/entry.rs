@@ -30,9 +30,9 @@ pub enum EntryKind {
     /// Sets everything else that determines replicated state, from this entry on. The body, a
     /// [`crate::Settings`], travels and is stored with the entry.
     Settings = 4,
-    /// Keeps time and sessions: it fires timers and expires sessions that are due, keeps others alive,
-    /// acknowledges messages and sets the time of day. The body, a [`crate::upkeep::Upkeep`], travels
-    /// and is stored with the entry.
+    /// Keeps time and sessions: it fires timers and expires sessions that are due, keeps others
+    /// alive, acknowledges messages and sets the time of day. The body, a
+    /// [`crate::upkeep::Upkeep`], travels and is stored with the entry.
     Upkeep = 5,
 }
 
@@ -41,8 +41,8 @@ pub enum EntryKind {
 pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
-    /// Whether the request is a read. The leader decides this with [`crate::StateMachine::classify`]
-    /// (protocol.md §6.3).
+    /// Whether the request is a read. The leader decides this with
+    /// [`crate::StateMachine::classify`] (protocol.md §6.3).
     pub read_only: bool,
     /// The one node that answers the client. It never changes (protocol.md §6.4).
     pub replier: NodeId,
@@ -140,8 +140,8 @@ impl Entry {
         Self { kind: EntryKind::Settings, ..Self::membership(body_len, time) }
     }
 
-    /// An upkeep entry. `replier` answers the clients whose updates it has. `body_len` is the length of
-    /// the encoded contents in bytes.
+    /// An upkeep entry. `replier` answers the clients whose updates it has. `body_len` is the
+    /// length of the encoded contents in bytes.
     pub fn upkeep(replier: NodeId, body_len: usize, time: Instant) -> Self {
         Self { kind: EntryKind::Upkeep, replier, ..Self::membership(body_len, time) }
     }

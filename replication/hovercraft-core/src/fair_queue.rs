@@ -1,4 +1,5 @@
-//! A queue in which client keys take turns, so that a greedy client only delays itself (protocol.md §3.5).
+//! A queue in which client keys take turns, so that a greedy client only delays itself (protocol.md
+//! §3.5).
 
 use std::collections::{BTreeMap, VecDeque};
 

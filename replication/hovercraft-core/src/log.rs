@@ -102,8 +102,8 @@ impl Log {
 
     /// Log time at `index`. The first entry of a term has no time of its own.
     ///
-    /// Replaced entries must not count. They may be far ahead of the log that has replaced them, and a
-    /// leader that continued from there would end all leases at once.
+    /// Replaced entries must not count. They may be far ahead of the log that has replaced them,
+    /// and a leader that continued from there would end all leases at once.
     pub fn time_at(&self, index: LogIndex) -> Instant {
         let mut times = (self.first()..=index).rev().filter_map(|at| Some(self.get(at)?.entry.time));
         times.find(|time| *time != Instant::ZERO).unwrap_or(self.compacted_time)

@@ -13,7 +13,8 @@ use crate::session::{REPLY_COST, SessionLimits};
 /// Maximum number of skipped entries.
 pub const SKIPPED_MAX: usize = 1024;
 
-/// Maximum number of revoked client keys. With the skipped entries they fit a message between nodes.
+/// Maximum number of revoked client keys. With the skipped entries they fit a message between
+/// nodes.
 pub const REVOKED_MAX: usize = 512;
 
 /// Upper bound on the lengths of requests and replies, in bytes.
@@ -136,7 +137,8 @@ impl Settings {
         set(&mut next, value);
         let cache_min = (next.reply_max + REPLY_COST) as u64;
         match name {
-            // Nodes would adopt another limit at different times, and refuse bodies of entries meanwhile.
+            // Nodes would adopt another limit at different times, and refuse bodies of entries
+            // meanwhile.
             "limits.request_max" if next.request_max != self.request_max => Err(SettingError::Fixed { name }),
             _ if !(min..=max).contains(&value) => Err(SettingError::OutOfRange { name, min, max }),
             "limits.reply_max" | CACHE if (next.sessions.cache_bytes_max as u64) < cache_min => {
@@ -155,7 +157,8 @@ impl Settings {
         (next.skipped.len() <= SKIPPED_MAX).then_some(next)
     }
 
-    /// These settings, with which the client key with this number is revoked, or with `undo` valid again.
+    /// These settings, with which the client key with this number is revoked, or with `undo` valid
+    /// again.
     ///
     /// # Errors
     /// See [`SettingError`].

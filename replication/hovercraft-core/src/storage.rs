@@ -179,8 +179,9 @@ pub trait Storage {
         Ok(false)
     }
 
-    /// Prepares for [`Storage::write_nonblocking`] if that is worth it. Returns whether the next batch
-    /// can probably be written that way. Called after a sync, when nothing waits for the storage.
+    /// Prepares for [`Storage::write_nonblocking`] if that is worth it. Returns whether the next
+    /// batch can probably be written that way. Called after a sync, when nothing waits for the
+    /// storage.
     ///
     /// # Errors
     /// See [`StorageError`].

@@ -44,7 +44,8 @@ pub struct Waiting {
     pub at: Instant,
     /// Number of this stay in the set. A request that leaves and returns gets a new one.
     pub stay: u64,
-    /// Whether a leader has already ordered the request: this node has fetched the body for an entry.
+    /// Whether a leader has already ordered the request: this node has fetched the body for an
+    /// entry.
     pub is_ordered: bool,
     /// Number of times that this node has sent the body to the leader since the client's last copy.
     sent: u8,
@@ -92,7 +93,8 @@ impl UnorderedSet {
     /// Adds a request that is not in the set yet, and returns the number of its stay.
     ///
     /// # Errors
-    /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then unchanged.
+    /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then
+    /// unchanged.
     pub fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Result<u64, Full> {
         if !self.counts.admits(head.key, 1, self.limits.count_max)
             || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)

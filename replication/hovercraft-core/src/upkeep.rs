@@ -24,8 +24,8 @@ pub struct Upkeep {
 pub struct SessionUpdate {
     /// The session.
     pub client: u64,
-    /// The key with which the client has proved itself; 0 without keys. Only the owner of the session
-    /// can update it.
+    /// The key with which the client has proved itself; 0 without keys. Only the owner of the
+    /// session can update it.
     pub key: u32,
     /// The application of the client has taken all messages up to this number.
     pub acknowledged: u64,

@@ -1,5 +1,5 @@
-//! Finds the user at the other end of a TCP connection on loopback. Every user of a machine can connect
-//! there, so the address alone proves nothing.
+//! Finds the user at the other end of a TCP connection on loopback. Every user of a machine can
+//! connect there, so the address alone proves nothing.
 
 use std::io::Read;
 use std::net::{IpAddr, SocketAddr};
@@ -16,15 +16,15 @@ const REQUEST_LEN: u32 = 72;
 const UID_AT: usize = 80;
 const INODE_AT: usize = 84;
 
-/// Returns whether a process of this user, or of root, has opened the connection from `peer` to `local`.
-/// `false` unless both are loopback addresses, and if the kernel does not say.
+/// Returns whether a process of this user, or of root, has opened the connection from `peer` to
+/// `local`. `false` unless both are loopback addresses, and if the kernel does not say.
 pub fn is_own_connection(local: SocketAddr, peer: SocketAddr) -> bool {
     let is_local = [local, peer].iter().all(|address| address.ip().to_canonical().is_loopback());
     is_local && owner(peer, local).is_some_and(|uid| uid == 0 || uid == own_uid())
 }
 
-/// The user who owns the socket at `source` that is connected to `destination`. A search of /proc/net/tcp
-/// would take longer with every connection that a stranger opens.
+/// The user who owns the socket at `source` that is connected to `destination`. A search of
+/// /proc/net/tcp would take longer with every connection that a stranger opens.
 fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let family = if source.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let ip = |address: SocketAddr| match address.ip().to_canonical() {
@@ -53,7 +53,8 @@ fn owner(source: SocketAddr, destination: SocketAddr) -> Option<u32> {
     let mut answer = [0; 512];
     let len = socket.read(&mut answer).ok()?;
     let field = |at: usize| answer[..len].get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
-    // Without the connection, the kernel may describe a listener. A closed socket has no inode, and user 0.
+    // Without the connection, the kernel may describe a listener. A closed socket has no inode, and
+    // user 0.
     let is_connection = answer[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && answer[20..24] == *ports.as_flattened();
     (is_connection && field(INODE_AT)? != 0).then_some(field(UID_AT)?)
 }

@@ -164,8 +164,8 @@ impl<W: Write + AsRawFd> Output<W> {
         Self { to, mentioned: 0, is_torn: false }
     }
 
-    /// Writes a line. `dropped` is the number of lines that were dropped so far. Returns whether the
-    /// whole line was written.
+    /// Writes a line. `dropped` is the number of lines that were dropped so far. Returns whether
+    /// the whole line was written.
     fn put(&mut self, line: &[u8], dropped: u64) -> bool {
         let missing = dropped - self.mentioned;
         if missing > 0 {

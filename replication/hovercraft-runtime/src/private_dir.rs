@@ -16,9 +16,9 @@ pub(crate) enum NotPrivate {
 
 /// Creates `path` if it is missing, with access for this user alone.
 ///
-/// With `must_own`, path and parent must be directories of this user, and neither may be a link. This
-/// is for predictable names in a shared temporary directory, where another user may have prepared
-/// something. Nothing is created behind a link of another user.
+/// With `must_own`, path and parent must be directories of this user, and neither may be a link.
+/// This is for predictable names in a shared temporary directory, where another user may have
+/// prepared something. Nothing is created behind a link of another user.
 pub(crate) fn create(path: &Path, must_own: bool) -> Result<(), NotPrivate> {
     if !must_own {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(path);

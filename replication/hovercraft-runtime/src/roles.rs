@@ -141,8 +141,8 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 
 /// Starts the aggregator of one or more groups on a thread of this process.
 ///
-/// All groups must have the same key and the same aggregator address. Settings that do not belong to a group
-/// (`forward_after_us`, buffer sizes, metrics) come from the first configuration.
+/// All groups must have the same key and the same aggregator address. Settings that do not belong
+/// to a group (`forward_after_us`, buffer sizes, metrics) come from the first configuration.
 ///
 /// # Errors
 /// Why the role cannot start, and what to do about it.

@@ -177,7 +177,8 @@ fn one_aggregator_serves_several_groups() {
     let before = status().value("aggregator.commits_announced");
     for cluster in [&one, &two] {
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
-        // The leader does without the aggregator until all processes have proved themselves to each other.
+        // The leader does without the aggregator until all processes have proved themselves to each
+        // other.
         let progress =
             || ["commits_announced", "appends_forwarded"].map(|of| status().value(&format!("aggregator.{of}")));
         let start = progress();

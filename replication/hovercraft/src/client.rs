@@ -1,5 +1,5 @@
-//! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many. With
-//! the feature `tokio`, the tasks of an asynchronous program share an `AsyncClient`.
+//! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many.
+//! With the feature `tokio`, the tasks of an asynchronous program share an `AsyncClient`.
 //!
 //! The parameter of a client is the service. `Client<Counter>` sends and returns the values of
 //! [`Counter`](crate::Service), and `Client<Bytes>` sends and returns bytes.

@@ -1,4 +1,5 @@
-//! The calls that the replicas of one log have executed, with the results. All replicas must have the same.
+//! The calls that the replicas of one log have executed, with the results. All replicas must have
+//! the same.
 //!
 //! The first replica that executes a call sets the result, and the others are compared with it. A
 //! replica that has executed another log than the first ones is left out: then the protocol has a
@@ -124,8 +125,8 @@ impl Finding {
     }
 }
 
-/// Place of a call: index of its entry, and number among the calls with that index. Timers and ended
-/// sessions come before the entry itself.
+/// Place of a call: index of its entry, and number among the calls with that index. Timers and
+/// ended sessions come before the entry itself.
 pub(crate) type Place = (LogIndex, u32);
 
 /// The calls that the replicas of one log have executed.
@@ -168,8 +169,8 @@ impl Progress {
 }
 
 impl Executed {
-    /// Records a call that a replica has executed. Returns whether the replica is the first one to do
-    /// so.
+    /// Records a call that a replica has executed. Returns whether the replica is the first one to
+    /// do so.
     pub(super) fn called(
         &mut self,
         progress: &mut Progress,
@@ -268,7 +269,8 @@ impl Executed {
     }
 }
 
-/// The logs of one run. All nodes of a group share one. Without replication, each process has its own.
+/// The logs of one run. All nodes of a group share one. Without replication, each process has its
+/// own.
 #[derive(Clone, Debug)]
 pub(crate) struct Logs {
     all: Arc<Mutex<Vec<Log>>>,

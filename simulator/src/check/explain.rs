@@ -98,8 +98,8 @@ fn cause<M: StateMachine>(
     (text, first)
 }
 
-/// Lets copies of the service execute the last calls up to a place. They begin with the last state that
-/// all replicas had. Returns the first call with which the copies differ.
+/// Lets copies of the service execute the last calls up to a place. They begin with the last state
+/// that all replicas had. Returns the first call with which the copies differ.
 fn first_difference<M: StateMachine>(plan: &Arc<Plan<M>>, log: &Executed, end: Place) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let copy = |_| start.map_or_else(|| Ok(ServiceCopy::new(plan)), |(_, state)| ServiceCopy::restored(plan, state));
@@ -166,8 +166,8 @@ impl Texts {
     }
 }
 
-/// Returns the last calls of a log with their results, one line for each. They end with the mistake of
-/// the service, if there is one.
+/// Returns the last calls of a log with their results, one line for each. They end with the mistake
+/// of the service, if there is one.
 pub(super) fn last_calls(texts: &Texts, log: &Executed) -> Vec<String> {
     let end = log.finding.as_ref().map_or(u64::MAX, Finding::index);
     let line = |((index, _), (call, done, _)): (&Place, &(Call, Done, Replica))| {

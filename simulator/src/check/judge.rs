@@ -45,8 +45,8 @@ pub(crate) fn evidence<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Vec
     log.map(|log| last_calls(&plan.texts, &lock(log))).unwrap_or_default()
 }
 
-/// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also does after a
-/// mistake of the service: that is a finding of the log.
+/// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also does after
+/// a mistake of the service: that is a finding of the log.
 pub(crate) fn judge<M: StateMachine>(
     options: &Options,
     plan: &Arc<Plan<M>>,
@@ -58,8 +58,8 @@ pub(crate) fn judge<M: StateMachine>(
     if logs.iter().any(|log| log.finding.is_some()) {
         return Verdict::Clean;
     }
-    // A worker without a log executes copies that the network has made. The parts of two long answers
-    // to a sessionless client may then be mixed.
+    // A worker without a log executes copies that the network has made. The parts of two long
+    // answers to a sessionless client may then be mixed.
     let may_mix = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
     let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix);
     if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {

@@ -1,7 +1,7 @@
 //! Tests of your own service in simulated clusters.
 //!
-//! [`check`] runs the service on whole clusters in virtual time, with all faults and checkers of this
-//! crate. A few lines make a test:
+//! [`check`] runs the service on whole clusters in virtual time, with all faults and checkers of
+//! this crate. A few lines make a test:
 //!
 //! ```
 //! # use hovercraft_core::{Class, Context, QueryContext, Service};
@@ -38,7 +38,8 @@
 //! No model of the service is needed. Each run fails if
 //!
 //! - two replicas that have executed the same log differ in a reply or in their state;
-//! - a new copy of the service executes the same log differently, also if it begins with a snapshot;
+//! - a new copy of the service executes the same log differently, also if it begins with a
+//!   snapshot;
 //! - a client receives another reply than the log gives, or one that is out of date;
 //! - the service panics, or an [invariant](Check::invariant) does not hold;
 //! - a [model](Check::model), if there is one, does not explain the history of the clients;
@@ -46,9 +47,9 @@
 //!   faults.
 //!
 //! # Services that are not deterministic
-//! The order of a `HashMap` differs in every copy of a service. So a run that fails because of it may
-//! succeed when it is repeated with the same seed. The simulator repeats each run several times while
-//! it looks for a smaller one, and reports the log that shows the difference.
+//! The order of a `HashMap` differs in every copy of a service. So a run that fails because of it
+//! may succeed when it is repeated with the same seed. The simulator repeats each run several times
+//! while it looks for a smaller one, and reports the log that shows the difference.
 
 pub(crate) mod executed;
 mod explain;
@@ -87,8 +88,8 @@ use crate::swarm::options::Options;
 use crate::swarm::phases::run_plan;
 use crate::swarm::verdict::Report;
 
-/// Tests a service in simulated clusters. `new` creates its initial state, which must be the same on
-/// every node.
+/// Tests a service in simulated clusters. `new` creates its initial state, which must be the same
+/// on every node.
 ///
 /// See the [module documentation](self).
 pub fn check<S, Kind>(new: impl Fn() -> S + Send + Sync + 'static) -> Check<S, Kind>
@@ -133,11 +134,11 @@ pub struct Check<S: Subject<Kind>, Kind> {
 }
 
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Sets the requests of the clients. `draw` gets random numbers and the client that will send the
-    /// request.
+    /// Sets the requests of the clients. `draw` gets random numbers and the client that will send
+    /// the request.
     ///
-    /// It must use no other random numbers, so that a run can be repeated. Without this method, clients
-    /// send random values of the request type. These are small numbers and short texts.
+    /// It must use no other random numbers, so that a run can be repeated. Without this method,
+    /// clients send random values of the request type. These are small numbers and short texts.
     pub fn requests(
         self,
         draw: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
@@ -163,8 +164,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Sets the requests of clients that remember something, such as the orders that they have placed.
-    /// `new` gets the number of a client, and returns the function that draws its requests.
+    /// Sets the requests of clients that remember something, such as the orders that they have
+    /// placed. `new` gets the number of a client, and returns the function that draws its requests.
     pub fn clients(
         self,
         new: impl Fn(usize) -> Box<dyn FnMut(&mut SmallRng, &SimulatedClient) -> S::Request> + Send + Sync + 'static,
@@ -177,15 +178,15 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         check
     }
 
-    /// Sets the generators of encoded requests, which may depend on the options of the run. They also
-    /// draw requests that are too long.
+    /// Sets the generators of encoded requests, which may depend on the options of the run. They
+    /// also draw requests that are too long.
     pub(crate) fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
         (self.plan.clients, self.plan.has_oversized) = (Arc::new(new), false);
         self
     }
 
-    /// Sets the requests that are sent after all faults have ended. Otherwise they are drawn like all
-    /// others.
+    /// Sets the requests that are sent after all faults have ended. Otherwise they are drawn like
+    /// all others.
     pub(crate) fn probes(mut self, probe: fn(RequestKind) -> Bytes) -> Self {
         self.plan.probe = Some(probe);
         self
@@ -203,8 +204,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Compares the replies with a model: an independent, simple description of the same service. Some
-    /// order of the operations must explain all replies (linearizability).
+    /// Compares the replies with a model: an independent, simple description of the same service.
+    /// Some order of the operations must explain all replies (linearizability).
     pub fn model<M>(self) -> Self
     where
         M: Model<Op = S::Request, Ret = S::Reply> + 'static,
@@ -212,11 +213,11 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self.model_by_part::<M, ()>(|request| Some(((), request)), Some)
     }
 
-    /// Compares the replies with a model of a part of the service, such as one account. Histories of
-    /// parts are much easier to check than that of the whole.
+    /// Compares the replies with a model of a part of the service, such as one account. Histories
+    /// of parts are much easier to check than that of the whole.
     ///
-    /// `split` returns the part to which a request belongs, and the operation on it. The model does not
-    /// know requests for which it returns `None`. `reply` converts a reply.
+    /// `split` returns the part to which a request belongs, and the operation on it. The model does
+    /// not know requests for which it returns `None`. `reply` converts a reply.
     pub fn model_by_part<M, Part>(
         mut self,
         split: impl Fn(S::Request) -> Option<(Part, M::Op)> + Send + Sync + 'static,
@@ -256,8 +257,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    /// Sets the seed from which the seeds of all runs derive [default: 1]. The same seed always gives
-    /// the same clusters, faults and requests.
+    /// Sets the seed from which the seeds of all runs derive [default: 1]. The same seed always
+    /// gives the same clusters, faults and requests.
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = seed;
         self
@@ -292,18 +293,18 @@ impl<S: Subject<Kind>, Kind> fmt::Debug for Check<S, Kind> {
 
 /// A service that the swarm can simulate, without its type.
 ///
-/// Every [`Check`] is one. The commands of `sim` work with this trait, so they are the same for every
-/// program.
+/// Every [`Check`] is one. The commands of `sim` work with this trait, so they are the same for
+/// every program.
 pub trait Simulation: Send + Sync {
     /// Executes a run.
     fn run(&self, case: &Case) -> Report;
 
-    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics before
-    /// its cluster exists has no recording.
+    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
+    /// before its cluster exists has no recording.
     fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>);
 
-    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be repeated
-    /// until it fails again.
+    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
+    /// repeated until it fails again.
     fn is_deterministic(&self) -> bool {
         false
     }
@@ -344,8 +345,8 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                 None => history.executed(ticket, *at),
             },
             Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => history.executed(ticket, *at),
-            // The outcome is unknown. Also if the session has expired, an earlier copy may have been
-            // executed before.
+            // The outcome is unknown. Also if the session has expired, an earlier copy may have
+            // been executed before.
             _ => {}
         }
         // A read sees the write at its own index.

@@ -108,8 +108,8 @@ impl SimulatedClient {
         self.sent
     }
 
-    /// The last successful reply to this client, for a typed service. `None` before the first one, and
-    /// if the reply is not of this type.
+    /// The last successful reply to this client, for a typed service. `None` before the first one,
+    /// and if the reply is not of this type.
     ///
     /// A client may have several requests in flight, so this is not always the reply to its last
     /// request.

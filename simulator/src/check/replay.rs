@@ -74,8 +74,8 @@ impl<M: StateMachine> ServiceCopy<M> {
     }
 }
 
-/// Executes a log on a new copy, and compares all results and states. With random numbers, the copy is
-/// replaced now and then by one that is restored from a snapshot.
+/// Executes a log on a new copy, and compares all results and states. With random numbers, the copy
+/// is replaced now and then by one that is restored from a snapshot.
 pub(super) fn replay<M: StateMachine>(
     plan: &Arc<Plan<M>>,
     log: &Executed,

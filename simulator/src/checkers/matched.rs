@@ -1,5 +1,6 @@
-//! A follower acknowledges in a term only entries that the leader of that term has (protocol.md §5.5,
-//! §6.6). A wrong acknowledgement loses a write only if the quorum depends on it, which is rare.
+//! A follower acknowledges in a term only entries that the leader of that term has (protocol.md
+//! §5.5, §6.6). A wrong acknowledgement loses a write only if the quorum depends on it, which is
+//! rare.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ impl Matched {
         bound(&mut self.0);
     }
 
-    /// Checks that a node may acknowledge `index` in `term`. Its own entry there is of the term `found`.
+    /// Checks that a node may acknowledge `index` in `term`. Its own entry there is of the term
+    /// `found`.
     ///
     /// # Errors
     /// The leader has another entry there.

@@ -1,7 +1,7 @@
 //! A notice verifies nothing, and commits at most verified(T) (protocol.md §6.6).
 //!
-//! A mistake here commits a wrong entry only if the follower's log diverges just then, which is rare. So
-//! this checker compares the follower's state before and after each notice.
+//! A mistake here commits a wrong entry only if the follower's log diverges just then, which is
+//! rare. So this checker compares the follower's state before and after each notice.
 
 use hovercraft_core::consensus::{Consensus, Role};
 use hovercraft_core::{LogIndex, NodeId, Term};

@@ -1,6 +1,6 @@
 //! The place of a direct read is an entry that the leader proposes after the question has arrived
-//! (protocol.md §5.8). An earlier place gives a stale answer only if the leader is deposed just then, so
-//! the history of the clients hardly ever shows this mistake.
+//! (protocol.md §5.8). An earlier place gives a stale answer only if the leader is deposed just
+//! then, so the history of the clients hardly ever shows this mistake.
 
 use hovercraft_core::message::{ReadIndex, ReadPlace};
 use hovercraft_core::{LogIndex, NodeId, Term};
@@ -8,7 +8,8 @@ use hovercraft_core::{LogIndex, NodeId, Term};
 use super::recent::Recent;
 use super::{HISTORY_MAX, Result, Violation};
 
-/// The end of the leader's log when each question first arrived, by leader, term, process and number.
+/// The end of the leader's log when each question first arrived, by leader, term, process and
+/// number.
 #[derive(Debug, Default)]
 pub struct ReadPlaces(Recent<(NodeId, Term, u64, u64), LogIndex, HISTORY_MAX>);
 

@@ -38,8 +38,9 @@ struct Session {
 }
 
 impl SessionModel {
-    /// Checks the effect of an entry that a node has executed. `body` is that of an upkeep entry. Only
-    /// the first execution at each index counts; [`super::at_most_once`] checks that other nodes reach the same effect.
+    /// Checks the effect of an entry that a node has executed. `body` is that of an upkeep entry.
+    /// Only the first execution at each index counts; [`super::at_most_once`] checks that other
+    /// nodes reach the same effect.
     ///
     /// # Errors
     /// The entry had another effect than the rules demand.
@@ -137,8 +138,8 @@ impl SessionModel {
         Err(Violation::WrongSession { what: format!("{found} are open after index {index}, instead of {expected}") })
     }
 
-    /// Ends a session, because a client with the key `owner` opens another one: the least recently used
-    /// one of the keys that have the most.
+    /// Ends a session, because a client with the key `owner` opens another one: the least recently
+    /// used one of the keys that have the most.
     fn evict(&mut self, owner: u32) {
         let count = |of: u32| self.sessions.values().filter(|session| session.owner == of).count();
         let most = self.sessions.values().map(|session| count(session.owner)).max().unwrap_or_default();

@@ -2,8 +2,9 @@
 //! client has given up (protocol.md §3.3). Nothing of that may get lost or change on the way to the
 //! leader, which may be a detour over other nodes.
 //!
-//! A direct read has no entry. Its node must commit an entry that was not committed anywhere when the client
-//! sent the read (§5.8). The history shows a mistake here only if a write to the same data comes between.
+//! A direct read has no entry. Its node must commit an entry that was not committed anywhere when
+//! the client sent the read (§5.8). The history shows a mistake here only if a write to the same
+//! data comes between.
 
 use bytes::Bytes;
 use hovercraft_core::entry::{Entry, RequestHead};

@@ -14,8 +14,8 @@ use crate::flight::Party;
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[allow(missing_docs)] // The messages name the fields.
 pub enum Violation {
-    /// An error in the system's log. The system is built to handle all simulated faults, so it has no
-    /// reason to log one.
+    /// An error in the system's log. The system is built to handle all simulated faults, so it has
+    /// no reason to log one.
     #[error("the system logged an error: {what}")]
     ErrorLogged { what: String },
     /// An invalid message has changed its receiver, or was not counted.
@@ -428,7 +428,8 @@ pub enum Violation {
     /// The order of the log contradicts real time.
     #[error("an operation sees all operations that were answered before it (protocol.md §6.9): {what}")]
     StaleAnswer { what: String },
-    /// Copies of the service differ although they have executed the same log; see [`crate::check()`].
+    /// Copies of the service differ although they have executed the same log; see
+    /// [`crate::check()`].
     #[error("the service is not deterministic: {what}")]
     NotDeterministic { what: String },
     /// A condition that the author of the service has stated does not hold; see [`crate::check()`].

@@ -1,7 +1,7 @@
 //! Virtual worker threads around the real scheduler (protocol.md §5.12).
 //!
-//! A [`Twin`] checks results: its jobs end in random order, and it must agree with one thread. A [`Model`]
-//! measures speed: its jobs take virtual time.
+//! A [`Twin`] checks results: its jobs end in random order, and it must agree with one thread. A
+//! [`Model`] measures speed: its jobs take virtual time.
 
 mod model;
 mod twin;

@@ -32,7 +32,8 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/performance.md, as `cargo bench -p hovercraft-apps --bench workers` has measured them.
+    /// The costs in docs/performance.md, as `cargo bench -p hovercraft-apps --bench workers` has
+    /// measured them.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),
         dispatch: Duration::from_nanos(799),
@@ -62,8 +63,8 @@ pub enum Load {
     Saturated,
 }
 
-/// The apply thread of a node and its workers, each on a core of its own. The real applier makes all
-/// decisions. The model has no network, so a latency lasts from the commit to the answer.
+/// The apply thread of a node and its workers, each on a core of its own. The real applier makes
+/// all decisions. The model has no network, so a latency lasts from the commit to the answer.
 #[derive(Clone, Copy, Debug)]
 pub struct Model {
     /// Number of workers; 0 executes everything on one thread.

@@ -13,8 +13,8 @@ use crate::checkers::{Result, Violation};
 
 /// An applier with workers, which gets the same work as an original without.
 ///
-/// It lags behind by a random amount, and its jobs end in random order. It must send exactly the packets
-/// of the original, in any order, and reach the same hashes and snapshots.
+/// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
+/// packets of the original, in any order, and reach the same hashes and snapshots.
 #[derive(Debug)]
 pub struct Twin<S> {
     applier: Applier<S>,
@@ -51,7 +51,8 @@ impl<S: StateMachine> Twin<S> {
         &self.applier
     }
 
-    /// Takes work that the original has executed, with the packets and the checkpoint that it has caused.
+    /// Takes work that the original has executed, with the packets and the checkpoint that it has
+    /// caused.
     ///
     /// # Errors
     /// The twin has got another result, for this work or earlier one.
@@ -66,8 +67,8 @@ impl<S: StateMachine> Twin<S> {
         self.expected.verdict(self.workers)
     }
 
-    /// Finishes all work, and compares the whole state. After a panic of the twin's service, only the
-    /// packets that it has sent are compared.
+    /// Finishes all work, and compares the whole state. After a panic of the twin's service, only
+    /// the packets that it has sent are compared.
     ///
     /// # Errors
     /// The first difference.

@@ -1,5 +1,5 @@
-//! Swarms inside a test: runs on all processors, a smaller run with the same failure, and a page that
-//! shows it.
+//! Swarms inside a test: runs on all processors, a smaller run with the same failure, and a page
+//! that shows it.
 //!
 //! Only this module does I/O. It exists with the feature `shell`.
 
@@ -38,9 +38,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Executes this many runs on all processors.
     ///
     /// # Panics
-    /// If a run fails. The message contains the reason, the executed log, the command that repeats the
-    /// run, and the path of a page with a diagram. They describe the smallest run with the same failure
-    /// that was found within a minute.
+    /// If a run fails. The message contains the reason, the executed log, the command that repeats
+    /// the run, and the path of a page with a diagram. They describe the smallest run with the same
+    /// failure that was found within a minute.
     #[track_caller]
     pub fn runs(self, count: u64) {
         if let Ok(text) = std::env::var(REPLAY) {
@@ -55,8 +55,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         }
     }
 
-    /// Executes this many runs on all processors, and returns the first failed one. Its reduction takes
-    /// up to a minute.
+    /// Executes this many runs on all processors, and returns the first failed one. Its reduction
+    /// takes up to a minute.
     pub fn find(&self, count: u64) -> Option<Failure> {
         let (number, report) = first_failure(self, self.swarm_seed(), count)?;
         let case = Case::of(report.seed);

@@ -164,7 +164,8 @@ impl Options {
             reminders: if draw.chance("reminders", 0.3) { 0.3 } else { 0.0 },
             large_states: draw.chance("large states", 0.4),
         };
-        // Most mistakes show during faults, so as many faults in less time find more for the same work.
+        // Most mistakes show during faults, so as many faults in less time find more for the same
+        // work.
         if draw.chance("dense", 0.8) {
             options.fault_time = options.fault_time / 4 + options.tick * 30;
             options.fault_every /= 3;

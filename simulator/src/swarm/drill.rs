@@ -56,8 +56,8 @@ pub(super) fn run<M: StateMachine>(
     Drill { options, workload, is_healthy: affected.is_empty(), losing: None }.all(world)
 }
 
-/// Lets each client write once, with retransmissions. An idle client does not notice that nodes have moved,
-/// and nodes cannot send messages to an idle client that has.
+/// Lets each client write once, with retransmissions. An idle client does not notice that nodes
+/// have moved, and nodes cannot send messages to an idle client that has.
 pub(super) fn meet_again<M: StateMachine>(
     options: &Options,
     world: &mut World<Observed<M>>,
@@ -71,7 +71,8 @@ pub(super) fn meet_again<M: StateMachine>(
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = drill.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
         if is_sent && options.nats && options.gateway.is_some() {
-            // Only after a timeout does a client show its new port to all nodes (protocol.md §7.16).
+            // Only after a timeout does a client show its new port to all nodes (protocol.md
+            // §7.16).
             let rule = world.lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;
             world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
@@ -99,8 +100,8 @@ type Result = std::result::Result<(), String>;
 impl<M: StateMachine> Drill<'_, M> {
     fn all(&mut self, world: &mut World<Observed<M>>) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
-        // A node that was behind keeps old requests until they expire. As the next leader it would order
-        // them again, before those of the drill.
+        // A node that was behind keeps old requests until they expire. As the next leader it would
+        // order them again, before those of the drill.
         let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
@@ -112,7 +113,8 @@ impl<M: StateMachine> Drill<'_, M> {
             world.run_for(REST);
         }
         let before = elections(world);
-        // In mode `raft` a sessionless client does not find the leader, because it never sends again.
+        // In mode `raft` a sessionless client does not find the leader, because it never sends
+        // again.
         let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
         for client in first..world.clients().count() {
             self.call(world, client, Kind::Write)?;
@@ -133,7 +135,8 @@ impl<M: StateMachine> Drill<'_, M> {
         if !world.run_until(ANSWERED_WITHIN, |world| no_leaks(world).is_ok()) {
             return no_leaks(world);
         }
-        // The quorum may need each follower. One that has had to fetch a body may be behind a short log.
+        // The quorum may need each follower. One that has had to fetch a body may be behind a short
+        // log.
         let is_compacted = |id| world.node(id).is_some_and(|node| node.consensus().log().first() > 1);
         let within = if world.leader().is_some_and(is_compacted) { FOUND_WITHIN } else { ANSWERED_WITHIN };
         if !world.run_until(within, |world| lagging(world).is_none()) {
@@ -195,7 +198,8 @@ impl<M: StateMachine> Drill<'_, M> {
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
         }
-        // A deaf leader learns of each request by a Hint, which takes longer than the shortest sessions last.
+        // A deaf leader learns of each request by a Hint, which takes longer than the shortest
+        // sessions last.
         if !self.is_healthy && self.options.session_expiry < REST * 2 {
             return Ok(());
         }
@@ -293,7 +297,8 @@ fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
         }
         // Questions for the members and session updates are repeated until they are answered.
         let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
-        // A direct read that gets no answer becomes an ordered one, which has a first copy of its own.
+        // A direct read that gets no answer becomes an ordered one, which has a first copy of its
+        // own.
         let is_direct = header.policy == Policy::Fixed;
         let copy = (flight.to, is_direct, header.first, header.order);
         !header.extensions.admin && !is_update && !seen.entry((flight.from, header.rid)).or_default().insert(copy)

@@ -1,11 +1,11 @@
 //! Choice of the seeds of a swarm, guided by coverage.
 //!
-//! A *situation* is a counter of the cores that has counted a few times, or often. The explorer keeps a
-//! seed for each situation that a run has reached. Up to every second run is a variation of such a seed, and
-//! rare situations and short runs are preferred. All other runs have new seeds.
+//! A *situation* is a counter of the cores that has counted a few times, or often. The explorer
+//! keeps a seed for each situation that a run has reached. Up to every second run is a variation of
+//! such a seed, and rare situations and short runs are preferred. All other runs have new seeds.
 //!
-//! A seed depends only on the reports of runs well before it, which count in the order of their numbers.
-//! So a swarm has the same runs on any number of threads.
+//! A seed depends only on the reports of runs well before it, which count in the order of their
+//! numbers. So a swarm has the same runs on any number of threads.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +25,8 @@ type Situation = (&'static str, bool);
 /// A count from which a situation is a different one. Further steps would only prefer long runs.
 const OFTEN: u64 = 16;
 
-/// Chooses the seeds of a swarm: new ones, and variations of those that have reached rare situations.
+/// Chooses the seeds of a swarm: new ones, and variations of those that have reached rare
+/// situations.
 #[derive(Debug)]
 pub struct Explorer {
     swarm: u64,
@@ -129,8 +130,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the seeds of a swarm in which only run 2 reaches some situation. So many runs are under way
-    /// at once, and end in reverse order.
+    /// Returns the seeds of a swarm in which only run 2 reaches some situation. So many runs are
+    /// under way at once, and end in reverse order.
     fn seeds(at_once: usize) -> Vec<u64> {
         let (mut explorer, mut report, mut seeds) = (Explorer::new(1, 0), crate::swarm::run(1), Vec::new());
         while seeds.len() < 200 {

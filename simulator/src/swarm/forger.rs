@@ -3,7 +3,8 @@
 //!
 //! It claims that requests are answered, that a member has persisted everything, that all entries
 //! are committed, and that the group has new addresses. None of that may have any effect.
-//! If the nodes have keys, it also lies from the aggregator's address, with the tags that it has seen.
+//! If the nodes have keys, it also lies from the aggregator's address, with the tags that it has
+//! seen.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

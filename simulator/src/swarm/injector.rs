@@ -353,9 +353,11 @@ fn repair<S: StateMachine>(world: &mut World<S>, id: u16) {
     world.set_archive_full(id, false);
 }
 
-/// Changes a setting of the cluster, and gives the next process on a host other limits than the log has.
+/// Changes a setting of the cluster, and gives the next process on a host other limits than the log
+/// has.
 fn change_settings<S: StateMachine>(options: &Options, world: &mut World<S>, rng: &mut SmallRng) {
-    // Until the first settings are committed, any configuration may still become that of the cluster.
+    // Until the first settings are committed, any configuration may still become that of the
+    // cluster.
     if !world.leader().and_then(|id| world.node(id)).is_some_and(|node| node.cluster().is_complete()) {
         return;
     }

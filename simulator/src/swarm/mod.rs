@@ -1,8 +1,8 @@
 //! Randomised runs. A seed determines cluster, limits, workload and faults ([`Options`]).
 //!
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
-//! majority must recover and answer all clients. In the last phase the cluster must work as well as a
-//! new one, and survive the end of its leader.
+//! majority must recover and answer all clients. In the last phase the cluster must work as well as
+//! a new one, and survive the end of its leader.
 
 pub(crate) mod case;
 pub mod coverage;

@@ -40,22 +40,23 @@ pub(super) struct Operator {
     /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
-    /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted entries.
+    /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted
+    /// entries.
     pub(super) affected: BTreeSet<u16>,
 }
 
 /// The operator's current task.
 #[derive(Clone, Copy, Debug)]
 enum Task {
-    /// Keeps a copy of a node's data, which ends with batch `number`, until the group must recognise it
-    /// as old.
+    /// Keeps a copy of a node's data, which ends with batch `number`, until the group must
+    /// recognise it as old.
     KeepsCopy {
         id: u16,
         number: u64,
         epoch: u64,
     },
-    /// Waits until the group refuses the old copy. The others know of batch `known`, and there had been
-    /// so many restarts in the world.
+    /// Waits until the group refuses the old copy. The others know of batch `known`, and there had
+    /// been so many restarts in the world.
     RollsBack {
         id: u16,
         known: u64,
@@ -97,7 +98,8 @@ impl Operator {
         self.dead.contains(&id)
     }
 
-    /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not restart.
+    /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not
+    /// restart.
     pub(super) fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
     }
@@ -148,8 +150,8 @@ impl Operator {
             },
             Task::RollsBack { id, known, restarts } => {
                 let is_refused = world.node(id).is_none_or(|node| node.old_copy().is_some());
-                // A node that was not heard until it had stored as much again may stay undetected by a member
-                // that restarts or is cut off (protocol.md §7.5).
+                // A node that was not heard until it had stored as much again may stay undetected
+                // by a member that restarts or is cut off (protocol.md §7.5).
                 let has_caught_up = world.stored(id).is_some_and(|stored| stored.number >= known);
                 let may_escape = has_caught_up && (world.faults().restarts > restarts || world.leader().is_none());
                 if is_refused || may_escape { self.admits(world, id, true) } else { Some(task) }

@@ -81,7 +81,8 @@ pub struct Options {
     pub one_way: bool,
     /// Whether some pairs of nodes cannot reach each other.
     pub partial: bool,
-    /// Whether leaders are cut off until they are deposed, while clients and operators still reach them.
+    /// Whether leaders are cut off until they are deposed, while clients and operators still reach
+    /// them.
     pub isolations: bool,
     /// Whether some kinds of internal messages arrive much later at times.
     pub stragglers: bool,
@@ -103,7 +104,8 @@ pub struct Options {
     pub settings: bool,
     /// Whether requests must name their cluster; see [`Options::names_cluster`].
     pub cluster_ids: bool,
-    /// Whether a second cluster uses the same multicast addresses. Only if requests name their cluster.
+    /// Whether a second cluster uses the same multicast addresses. Only if requests name their
+    /// cluster.
     pub neighbour: bool,
     /// Whether services are slow at times.
     pub slow_services: bool,
@@ -266,8 +268,9 @@ impl Options {
             }
             self.disk = None;
             self.spares = 0;
-            // Each copy of a request opens a session here (protocol.md §3.3). A client sends one, and a gateway
-            // up to two. The later sessions must not evict the one that the client uses.
+            // Each copy of a request opens a session here (protocol.md §3.3). A client sends one,
+            // and a gateway up to two. The later sessions must not evict the one that the client
+            // uses.
             self.sessions_max = self.sessions_max.max(3);
             (self.joins, self.leaves, self.replaces, self.transfers) = (false, false, false, false);
             (self.settings, self.cluster_ids) = (false, false);

@@ -23,8 +23,8 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// Maximum time that a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
 
-/// The same in ticks, if that is longer. A leader that has lost its quorum orders nothing and sends no
-/// heartbeats. It resigns after at most 120 ticks (protocol.md §7.7).
+/// The same in ticks, if that is longer. A leader that has lost its quorum orders nothing and sends
+/// no heartbeats. It resigns after at most 120 ticks (protocol.md §7.7).
 const WAIT_TICKS_MAX: u32 = 125;
 
 /// The current leader, and the time since which it has been stable and has executed its whole log.
@@ -112,7 +112,8 @@ pub(super) fn unfinished<M: StateMachine>(
             if !node.membership().members.values().any(|member| places.contains(&member.addresses.peers)) {
                 continue;
             }
-            // A node that has never learned its cluster believes no stranger that it was removed (protocol.md §3.4).
+            // A node that has never learned its cluster believes no stranger that it was removed
+            // (protocol.md §3.4).
             let mut known = node.membership().members.iter();
             if !node.cluster().is_complete()
                 && !known.any(|(id, was)| {

@@ -42,8 +42,8 @@ pub fn registers() -> RegistersSimulation {
     RegistersSimulation(simulation_of(Parallel::default))
 }
 
-/// The simulation of [`LongRegisters`]. It has no type parameters, so that other crates do not compile the
-/// simulator again for it.
+/// The simulation of [`LongRegisters`]. It has no type parameters, so that other crates do not
+/// compile the simulator again for it.
 #[derive(Debug)]
 pub struct RegistersSimulation(pub(super) Check<Parallel<LongRegisters, Bytewise>, Bytewise>);
 
@@ -139,8 +139,8 @@ fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<
 /// Maximum length of an answer that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Makes an answer as long as its request wants. Each further word is one more than the word before,
-/// so that no part of an answer fits into another one.
+/// Makes an answer as long as its request wants. Each further word is one more than the word
+/// before, so that no part of an answer fits into another one.
 fn lengthen(request: &[u8], reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);

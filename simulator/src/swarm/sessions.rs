@@ -2,7 +2,8 @@
 //! §5.10, §5.11). This works for any service.
 //!
 //! - A session is opened once, writes only while it is open, and ends once.
-//! - Its application takes the messages once and in order, and misses only those that exceed a limit.
+//! - Its application takes the messages once and in order, and misses only those that exceed a
+//!   limit.
 //! - It does not expire while its client relies on it. So leases are exclusive.
 //! - Log time and the time of day never decrease.
 
@@ -125,7 +126,8 @@ impl Sessions {
     }
 }
 
-/// Checks that no client relies on a session that has expired, if all clocks are as good as documented.
+/// Checks that no client relies on a session that has expired, if all clocks are as good as
+/// documented.
 fn check_lease<S: StateMachine>(options: &Options, world: &World<S>, session: u64) -> Result {
     let faults = world.faults();
     let are_clocks_good = options.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;

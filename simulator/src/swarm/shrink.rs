@@ -84,8 +84,8 @@ pub fn shrink_simulation(
     shrink(case, report, |case| run_until(attempts, || simulation.run(case), fails), goes_on)
 }
 
-/// Repeats a run until the result is as wanted, if it may depend on something beside the seed. Returns
-/// the last result.
+/// Repeats a run until the result is as wanted, if it may depend on something beside the seed.
+/// Returns the last result.
 pub fn run_again<T>(simulation: &dyn Simulation, run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     run_until(if simulation.is_deterministic() { 1 } else { ATTEMPTS }, run, is_wanted)
 }

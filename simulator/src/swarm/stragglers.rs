@@ -1,7 +1,8 @@
-//! Internal messages that arrive much too late: after an election, a restart or a membership change.
+//! Internal messages that arrive much too late: after an election, a restart or a membership
+//! change.
 //!
-//! Random latency delays single datagrams, and a retransmission soon replaces each. This fault holds back
-//! all messages of some kinds, so that the cluster has moved on when they arrive.
+//! Random latency delays single datagrams, and a retransmission soon replaces each. This fault
+//! holds back all messages of some kinds, so that the cluster has moved on when they arrive.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +21,8 @@ use crate::{Party, World};
 /// Maximum number of datagrams that one fault keeps. Further ones are lost, unless it keeps copies.
 const HELD_MAX: usize = 256;
 
-/// Time that the node needs to check a snapshot. It suffices for the held entries to arrive meanwhile.
+/// Time that the node needs to check a snapshot. It suffices for the held entries to arrive
+/// meanwhile.
 const SEAL_DELAY: Duration = Duration::from_millis(8);
 
 /// Kinds of messages that are late together.

@@ -1,5 +1,5 @@
-//! Work that a recovered cluster must do without any request: it fires timers, and delivers messages
-//! (protocol.md §5.9, §5.10).
+//! Work that a recovered cluster must do without any request: it fires timers, and delivers
+//! messages (protocol.md §5.9, §5.10).
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::check::observed::Observed;
 /// A run does not wait for timers that are due later than this.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Waits for the next timer, and for all messages that were sent so far. The error says what is missing.
+/// Waits for the next timer, and for all messages that were sent so far. The error says what is
+/// missing.
 pub(super) fn finish<M: StateMachine>(
     options: &Options,
     world: &mut World<Observed<M>>,

@@ -1,8 +1,8 @@
 //! Seeds whose runs resemble that of another seed, their *parent*.
 //!
-//! A variation has most options of its parent, and other faults, requests and delays. Its seed contains
-//! that of the parent, so one number still names a run. From the highest bit, it has 12 ones, its number in
-//! 12 bits, and the parent.
+//! A variation has most options of its parent, and other faults, requests and delays. Its seed
+//! contains that of the parent, so one number still names a run. From the highest bit, it has 12
+//! ones, its number in 12 bits, and the parent.
 
 use rand::Rng;
 

@@ -48,7 +48,8 @@ struct ClientWork {
     state: SimulatedClient,
     left: usize,
     next: Instant,
-    /// Operations in flight: their places in the list of all operations, and when they are cancelled.
+    /// Operations in flight: their places in the list of all operations, and when they are
+    /// cancelled.
     outstanding: BTreeMap<Ticket, (usize, Instant)>,
 }
 

@@ -65,8 +65,8 @@ impl<S: StateMachine> World<S> {
         std::mem::take(&mut self.clients[client].completions)
     }
 
-    /// Takes the messages and other events of the service for a client since the last call, with their
-    /// times.
+    /// Takes the messages and other events of the service for a client since the last call, with
+    /// their times.
     pub fn events(&mut self, client: usize) -> Vec<(Instant, Event)> {
         self.events_with_sessions(client).into_iter().map(|(at, _, event)| (at, event)).collect()
     }

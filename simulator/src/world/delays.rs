@@ -32,8 +32,8 @@ impl<S: StateMachine> World<S> {
         self.host_mut(id).service.delay = delay;
     }
 
-    /// Completes the present work of all disks and services now. Its duration was fixed when it began,
-    /// so a repaired disk would still hang.
+    /// Completes the present work of all disks and services now. Its duration was fixed when it
+    /// began, so a repaired disk would still hang.
     pub fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Archived, Synced};
         self.events.bring_forward(self.now, |event| matches!(event, Synced { .. } | Archived { .. } | Applied { .. }));

@@ -64,7 +64,8 @@ impl<S: StateMachine> World<S> {
                 {
                     self.checkers[group].received(NodeId(id), &envelope, &message);
                 }
-                // An earlier datagram of the batch may have stopped the node, which then counts nothing.
+                // An earlier datagram of the batch may have stopped the node, which then counts
+                // nothing.
                 if address.port() == PEER_PORT && is_first_of_batch {
                     self.deceive_node(id, from, &packet);
                 }

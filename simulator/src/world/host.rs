@@ -196,8 +196,8 @@ impl<S: StateMachine> World<S> {
 
     /// Installs another program version on a host, which takes effect at the next start.
     ///
-    /// A world has only one program, so `version` is at most [`StateMachine::VERSION`]. A node with an
-    /// older version behaves as the core does for such a program.
+    /// A world has only one program, so `version` is at most [`StateMachine::VERSION`]. A node with
+    /// an older version behaves as the core does for such a program.
     pub fn set_service_version(&mut self, id: u16, version: u32) {
         self.host_mut(id).service_version = version;
     }

@@ -1,6 +1,6 @@
 //! Invalid messages from the addresses of nodes and aggregators: copies of real messages with one
-//! field that protocol.md §4 forbids, and messages that make no sense at present. Every receiver must
-//! refuse and count them, and must not change in any other way.
+//! field that protocol.md §4 forbids, and messages that make no sense at present. Every receiver
+//! must refuse and count them, and must not change in any other way.
 
 use std::net::Ipv4Addr;
 
@@ -37,7 +37,8 @@ pub(super) struct Imposter {
 }
 
 impl Imposter {
-    /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always have some.
+    /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always
+    /// have some.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
         let is_rare = matches!(internal(packet), "arm" | "armed" | "installed" | "timeout_now" | "snapshot_chunk");
         if is_rare || self.rng.random_bool(self.share) { ATTEMPTS } else { 0 }

@@ -41,7 +41,8 @@ impl<S: StateMachine> World<S> {
         self.clients.iter_mut().for_each(|client| client.core.set_seeds(seeds.clone()));
     }
 
-    /// Tells all running nodes the longest datagram of their interfaces, so that they probe their paths.
+    /// Tells all running nodes the longest datagram of their interfaces, so that they probe their
+    /// paths.
     pub fn set_packet_limit(&mut self, limit: usize) {
         for running in self.hosts.iter_mut().filter_map(|host| host.running.as_mut()) {
             running.node.set_packet_limit(limit, 0);

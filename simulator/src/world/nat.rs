@@ -6,8 +6,8 @@ use r2p2::Address;
 
 use super::addresses::octets;
 
-/// A router in front of a client. It passes no multicast, and only datagrams from addresses to which the
-/// client has sent.
+/// A router in front of a client. It passes no multicast, and only datagrams from addresses to
+/// which the client has sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nat {
     /// All receivers see the same port.

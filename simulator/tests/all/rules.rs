@@ -1,5 +1,5 @@
-//! Every rule of protocol.md §3 to §9 has a finder: a deliberate mistake that breaks the rule and is
-//! found, or a test. `rules.txt` is the table.
+//! Every rule of protocol.md §3 to §9 has a finder: a deliberate mistake that breaks the rule and
+//! is found, or a test. `rules.txt` is the table.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! Tests of a user's service: an order book that is correct, and copies of it with typical mistakes.
-//! A few runs must find each mistake, explain it, and become small.
+//! Tests of a user's service: an order book that is correct, and copies of it with typical
+//! mistakes. A few runs must find each mistake, explain it, and become small.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,8 @@ use simulator::swarm::Verdict;
 /// Number of runs in which each mistake must be found.
 const RUNS: u64 = 200;
 
-/// The mistake of a [`Book`]. It is a value, because each type of service compiles the simulator again.
+/// The mistake of a [`Book`]. It is a value, because each type of service compiles the simulator
+/// again.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 enum Mistake {
     #[default]

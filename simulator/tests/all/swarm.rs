@@ -74,11 +74,13 @@ const KEPT: &[u64] = &[
     533216048786,
     // An entry whose answer the leader had inherited left the log before the leader answered.
     389267515629,
-    // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long one.
+    // Short bodies inside an Append stayed in the unordered set while its first entry lacked a long
+    // one.
     171676150287,
     // A deaf leader ignored Hints about an unanswered request that only its own log still had.
     20593402625,
-    // The swarm waited for the uncommitted move of a node that was cut off from the leader for good.
+    // The swarm waited for the uncommitted move of a node that was cut off from the leader for
+    // good.
     18442242589703097758,
     // A leader with a slow disk stayed in office.
     735101292931,

@@ -294,8 +294,8 @@ impl Worker {
     /// Chooses the next operation. All clients use the same few keys.
     fn choose(&mut self, round: u64) -> Op {
         let number = self.shared.submitted.fetch_add(1, Ordering::Relaxed);
-        // The first generations are short, so that even a slow run has keys whose operations are all
-        // answered. Only those can be read again at the end.
+        // The first generations are short, so that even a slow run has keys whose operations are
+        // all answered. Only those can be read again at the end.
         let generation = number.min(200) / 25 + number / OPERATIONS_PER_GENERATION;
         let key = |rng: &mut SmallRng, counter| {
             let (name, count) = if counter { ("counter", COUNTERS) } else { ("register", REGISTERS) };

@@ -125,7 +125,8 @@ impl Lab {
         Ok(lab)
     }
 
-    /// Connects a namespace to the bridge. It also gets the IPv6 address fd77::N, where N is the last byte of `at`.
+    /// Connects a namespace to the bridge. It also gets the IPv6 address fd77::N, where N is the
+    /// last byte of `at`.
     fn plug(&self, name: &str, at: Ipv4Addr) -> io::Result<()> {
         let number = at.octets()[3];
         sh(&match self.network {

@@ -1,8 +1,8 @@
 //! Datagram loss between hosts, as nftables rules.
 //!
 //! Every rule drops datagrams that *arrive* at a host, selected by their sender. So both directions
-//! of a link are independent, and so are multicast and unicast. The third byte of an address is ignored,
-//! so a rule follows a host that moves.
+//! of a link are independent, and so are multicast and unicast. The third byte of an address is
+//! ignored, so a rule follows a host that moves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

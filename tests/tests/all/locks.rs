@@ -42,9 +42,9 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
     assert_eq!(count(), LOOPS * INCREMENTS);
 }
 
-/// Nodes lose and repeat datagrams, and are paused, killed and restarted, also all at once. Each command
-/// writes its token twice. With two holders at a time, a lower token would follow a higher one. A
-/// forgotten client would never finish.
+/// Nodes lose and repeat datagrams, and are paused, killed and restarted, also all at once. Each
+/// command writes its token twice. With two holders at a time, a lower token would follow a higher
+/// one. A forgotten client would never finish.
 #[test]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3).expect("this machine has free ports"));

@@ -1,5 +1,6 @@
-//! Genuine files of a node, changed in a few places. Their checksums are mostly made to fit, so that the
-//! changes reach the parsers. Nothing may panic. [`with_seeds`] says how to run this for hours.
+//! Genuine files of a node, changed in a few places. Their checksums are mostly made to fit, so
+//! that the changes reach the parsers. Nothing may panic. [`with_seeds`] says how to run this for
+//! hours.
 
 use std::fs;
 use std::io::Read;
@@ -22,8 +23,8 @@ use system_tests::{Scratch, Up};
 
 const N1: NodeId = NodeId(1);
 
-/// The files come from a real node, so a seed repeats the changes but not the bytes. The directories of a
-/// failed seed are kept.
+/// The files come from a real node, so a seed repeats the changes but not the bytes. The
+/// directories of a failed seed are kept.
 #[test]
 fn mutated_files_cause_no_panic() {
     let scratch = Scratch::new();

@@ -1,5 +1,5 @@
-//! Real processes with keys in the networks of clouds: names, moving hosts, IPv6, NAT and tunnels. Each test
-//! runs itself again in namespaces of its own, whose end also ends all its processes.
+//! Real processes with keys in the networks of clouds: names, moving hosts, IPv6, NAT and tunnels.
+//! Each test runs itself again in namespaces of its own, whose end also ends all its processes.
 
 use std::ffi::OsString;
 use std::fs;
@@ -49,7 +49,8 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
     load.finish();
 }
 
-/// Node 3 has no name while the others start. Later the gateway and the aggregator move while they run.
+/// Node 3 has no name while the others start. Later the gateway and the aggregator move while they
+/// run.
 #[test]
 fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     let Some(mut site) = Site::enter(Network::NoMulticast) else { return };
@@ -89,7 +90,8 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     load.finish();
 }
 
-/// The files of nodes 1 and 2 each lack the other one's name. Both move at once, so neither hears the other.
+/// The files of nodes 1 and 2 each lack the other one's name. Both move at once, so neither hears
+/// the other.
 #[test]
 fn members_find_each_other_by_the_names_in_the_membership() {
     let Some(mut site) = Site::enter(Network::Bridge) else { return };
@@ -135,8 +137,8 @@ fn a_cluster_has_both_families() {
     load.finish();
 }
 
-/// The clients know one name with the addresses of all nodes, and each node sees them at another port. The
-/// nodes advertise second addresses, which their routes would not choose as the source.
+/// The clients know one name with the addresses of all nodes, and each node sees them at another
+/// port. The nodes advertise second addresses, which their routes would not choose as the source.
 #[test]
 fn clients_behind_nat_discover_the_nodes() {
     let Some(mut site) = Site::enter(Network::Nat) else { return };
@@ -151,8 +153,9 @@ fn clients_behind_nat_discover_the_nodes() {
     load.finish();
 }
 
-/// Nodes answer from `requests`, so the NAT would drop each answer to a request for `group_requests`.
-/// After a leader transfer the client sends its reads to all nodes, and only the leader answers.
+/// Nodes answer from `requests`, so the NAT would drop each answer to a request for
+/// `group_requests`. After a leader transfer the client sends its reads to all nodes, and only the
+/// leader answers.
 #[test]
 fn clients_behind_nat_avoid_the_port_for_group_requests() {
     let Some(mut site) = Site::enter(Network::Nat) else { return };
@@ -207,7 +210,8 @@ struct Site {
 }
 
 impl Site {
-    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns `None`.
+    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns
+    /// `None`.
     fn enter(network: Network) -> Option<Self> {
         const INSIDE: &str = "HOVERCRAFT_TEST_IN_NAMESPACES";
         if std::env::var_os(INSIDE).is_some() {

@@ -14,7 +14,8 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> (Option<i32>, String) {
     (finished.code, finished.stdout.trim().to_owned())
 }
 
-/// The node had acknowledged a write that the copy lacks. With its vote, node 3 could lead without it.
+/// The node had acknowledged a write that the copy lacks. With its vote, node 3 could lead without
+/// it.
 #[test]
 fn an_old_copy_of_the_data_loses_no_acknowledged_write() {
     let ports = LocalPorts::free(3).expect("there are free ports");

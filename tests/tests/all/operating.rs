@@ -1,4 +1,5 @@
-//! Tools of operators with real processes: latencies, traces, `doctor`, the watchdog and the backup script.
+//! Tools of operators with real processes: latencies, traces, `doctor`, the watchdog and the backup
+//! script.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

@@ -1,5 +1,5 @@
-//! Attacks on a running cluster. The attackers are processes without its key, on the same machine, and
-//! clients with a key of their own. `docs/security.md` lists all attackers and their tests.
+//! Attacks on a running cluster. The attackers are processes without its key, on the same machine,
+//! and clients with a key of their own. `docs/security.md` lists all attackers and their tests.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -57,7 +57,8 @@ fn terms(up: &Up) -> Vec<u64> {
 }
 
 /// A process without the key sends everything that has effects in a cluster without keys. These are
-/// messages that remove nodes or ask for votes, commands of operators, and requests that claim a key.
+/// messages that remove nodes or ask for votes, commands of operators, and requests that claim a
+/// key.
 #[test]
 fn a_stranger_changes_nothing_and_gets_no_answer() {
     let up = Up::with_stable_leader(FanOut::Unicast);
@@ -145,8 +146,8 @@ fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
     assert_eq!(up.kv(&["get", "account"]).good(), "100");
 }
 
-/// Another user runs the ordinary program. Without the key file of the cluster, it creates a key of its
-/// own, which opens nothing.
+/// Another user runs the ordinary program. Without the key file of the cluster, it creates a key of
+/// its own, which opens nothing.
 #[test]
 fn the_program_of_another_user_has_no_access() {
     let up = Up::start(&["--fan-out", "unicast"]);
@@ -241,7 +242,8 @@ fn a_key_gives_only_its_rights() {
     });
 }
 
-/// The steps of `docs/operating.md`. Clients with old keys work until they are replaced by ones with new keys.
+/// The steps of `docs/operating.md`. Clients with old keys work until they are replaced by ones
+/// with new keys.
 #[test]
 fn keys_are_replaced_under_load() {
     let ports = LocalPorts::free(3).expect("there are free ports");
@@ -282,7 +284,8 @@ fn another_user_needs_the_token_for_metrics() {
     let (options, any) = (up.config().client_options(), "127.0.0.1:0".parse().unwrap());
     let token = options.keys.load().unwrap().and_then(|keys| keys.metrics_token()).unwrap();
     let server = MetricsServer::start(any, Subject::Node(NodeId(1)), options).expect("the server can be started");
-    // A socket belongs to the file system user of the thread that creates it. Only root can change that.
+    // A socket belongs to the file system user of the thread that creates it. Only root can change
+    // that.
     // SAFETY: the call has no preconditions, and concerns only this thread.
     let set_user = |user| unsafe { libc::setfsuid(user) } as u32;
     for (path, token, is_refused) in [("metrics", "wrong", true), ("metrics", &token, false), ("livez", "", false)] {

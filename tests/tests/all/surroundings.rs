@@ -1,5 +1,5 @@
-//! Nodes and commands in ordinary but unfriendly surroundings: nothing reads the log, a volume is not
-//! quite empty, the terminal is closed.
+//! Nodes and commands in ordinary but unfriendly surroundings: nothing reads the log, a volume is
+//! not quite empty, the terminal is closed.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -104,8 +104,8 @@ fn a_fresh_volume_and_a_bare_name_are_accepted() {
     assert!(cluster.directory().join("monday").is_dir());
 }
 
-/// A load balancer sees a node as ready only when it takes its full part, and idle connections do not
-/// keep others from asking.
+/// A load balancer sees a node as ready only when it takes its full part, and idle connections do
+/// not keep others from asking.
 #[test]
 fn readiness_is_reported_over_http() {
     let mut config = config();

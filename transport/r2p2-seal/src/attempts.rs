@@ -1,9 +1,9 @@
 //! Limits what recorded seals can cost a receiver.
 //!
-//! A recorded seal passes the gate, so it could cause the derivation of a key or a challenge again and
-//! again. A limit on all challenges would let a stranger use up those that members need. So the
-//! receiver notes what it has done for each salt, in a table of a fixed size. The real sender always has
-//! newer numbers than a recording.
+//! A recorded seal passes the gate, so it could cause the derivation of a key or a challenge again
+//! and again. A limit on all challenges would let a stranger use up those that members need. So the
+//! receiver notes what it has done for each salt, in a table of a fixed size. The real sender
+//! always has newer numbers than a recording.
 
 use std::hash::Hash;
 
@@ -51,8 +51,8 @@ impl Attempts {
         &mut self.slot(salt).1.key
     }
 
-    /// Notes a seal. `None` if it was noted before under the same `circumstances`, or if one with a much
-    /// higher number was.
+    /// Notes a seal. `None` if it was noted before under the same `circumstances`, or if one with a
+    /// much higher number was.
     pub(crate) fn note(&mut self, Sealed { seal, len, .. }: &Sealed, circumstances: impl Hash) -> Option<&mut Slot> {
         // Packets to a group arrive on another socket, and may overtake many others.
         let ((stream, slot), number) = (self.slot((seal.salt_id(), seal.receiver(), circumstances)), seal.number());

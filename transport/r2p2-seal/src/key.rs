@@ -26,7 +26,8 @@ impl Secret {
         &self.0
     }
 
-    /// Derives another secret. Its owner can find out neither this secret nor others derived from it.
+    /// Derives another secret. Its owner can find out neither this secret nor others derived from
+    /// it.
     #[must_use]
     pub fn derive(&self, label: &str) -> Self {
         Self(self.expand(&[b"secret ", label.as_bytes()]))
@@ -145,9 +146,9 @@ impl Purpose {
         kinds.iter().any(|covered| *covered as u8 == kind)
     }
 
-    /// Whether the sender of a packet of this type has to prove that the packet is not a recorded one.
-    /// The thread that sends answers and FEEDBACK receives nothing, so it could not. Their receivers
-    /// recognise old ones by their numbers.
+    /// Whether the sender of a packet of this type has to prove that the packet is not a recorded
+    /// one. The thread that sends answers and FEEDBACK receives nothing, so it could not. Their
+    /// receivers recognise old ones by their numbers.
     pub(crate) const fn demands_proof(self, kind: u8) -> bool {
         match self {
             Self::Members | Self::Aggregation | Self::Request | Self::Announcement => true,
@@ -160,8 +161,8 @@ impl Purpose {
 /// Length of an encoded [`KeyName`].
 pub(crate) const NAME_LEN: usize = 12;
 
-/// Everything about a key that is not secret. A changed name belongs to another key, so a client cannot
-/// change the rights or the expiry of its key.
+/// Everything about a key that is not secret. A changed name belongs to another key, so a client
+/// cannot change the rights or the expiry of its key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct KeyName {
     /// Number and rights of a client's key; `None` for keys of nodes and network roles.

@@ -50,8 +50,8 @@ pub(crate) struct Options {
     pub(crate) token: u64,
     /// The [`receiver`] for which the packet is, or 0 for all.
     pub(crate) receiver: u32,
-    /// Gives the header the greatest length, so that an answer of three times the length of the packet
-    /// has room for the members of a group.
+    /// Gives the header the greatest length, so that an answer of three times the length of the
+    /// packet has room for the members of a group.
     pub(crate) pad: bool,
 }
 
@@ -171,8 +171,8 @@ pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// Replaces the contents of `to` by the sealed form of `packet`. `None` if its header is invalid or would
-/// become too long. For `pad`, see [`Options::pad`].
+/// Replaces the contents of `to` by the sealed form of `packet`. `None` if its header is invalid or
+/// would become too long. For `pad`, see [`Options::pad`].
 pub(crate) fn seal(
     packet: &[u8],
     mut seal: Seal,
@@ -243,7 +243,8 @@ pub(crate) fn inspect(packet: &[u8]) -> Result<Option<Sealed>, Malformed> {
 }
 
 impl Sealed {
-    /// Whether an owner of the gate key has written this seal. This does not cover the rest of the packet.
+    /// Whether an owner of the gate key has written this seal. This does not cover the rest of the
+    /// packet.
     pub(crate) fn passes(&self, gate: GateKey) -> bool {
         self.seal.gate_tag(gate, self.len) == self.seal.field(GATE)
     }

@@ -24,9 +24,9 @@ const PACKETS_MAX: u32 = 1 << 23;
 pub struct Batch {
     /// The present time.
     pub now: WallTime,
-    /// A part of the nonces. Draw it last, when the packets and `now` are fixed, and from a source that
-    /// is not in the memory of the process. Two machines that are resumed from one snapshot then use
-    /// equal nonces only for equal packets.
+    /// A part of the nonces. Draw it last, when the packets and `now` are fixed, and from a source
+    /// that is not in the memory of the process. Two machines that are resumed from one snapshot
+    /// then use equal nonces only for equal packets.
     pub random: u64,
 }
 
@@ -34,12 +34,13 @@ pub struct Batch {
 #[derive(Debug)]
 struct Sequence {
     salt: Salt,
-    /// A random number plus the number of salts so far, so that no salt recurs, whatever the clock says.
+    /// A random number plus the number of salts so far, so that no salt recurs, whatever the clock
+    /// says.
     count: u64,
     since: WallTime,
     next: u32,
-    /// Whether no receiver's clock is known to be behind this one. Otherwise salts have the time 0, and
-    /// every receiver demands a proof.
+    /// Whether no receiver's clock is known to be behind this one. Otherwise salts have the time 0,
+    /// and every receiver demands a proof.
     trusts_clock: bool,
     buffer: BytesMut,
 }

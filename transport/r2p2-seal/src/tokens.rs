@@ -5,8 +5,8 @@ use r2p2::Address;
 use crate::key::{GateKey, Secret};
 use crate::salt::{SECOND, WallTime};
 
-/// Time for which a token is issued. It is valid in the periods before and after too, because nodes do
-/// not begin a period at the same instant.
+/// Time for which a token is issued. It is valid in the periods before and after too, because nodes
+/// do not begin a period at the same instant.
 const PERIOD: WallTime = 86_400 * SECOND;
 
 /// Issues and checks tokens.
@@ -31,7 +31,8 @@ impl Tokens {
         let mut bytes = [0; 6 + Address::LEN];
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
-        // A NAT may choose another port for each node. But on loopback only the port tells users apart.
+        // A NAT may choose another port for each node. But on loopback only the port tells users
+        // apart.
         let port = if address.ip().is_loopback() { address.port() } else { 0 };
         bytes[6..].copy_from_slice(&Address::new(address.ip(), port).to_bytes());
         let token = self.key.tag(&bytes).max(1);

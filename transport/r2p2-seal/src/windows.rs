@@ -10,10 +10,11 @@ use crate::packet::{SaltId, Sealed, Traffic};
 use crate::salt::{CLOCK_TOLERANCE, FORGET_AFTER, Salt, WallTime};
 use crate::window::Window;
 
-/// Maximum number of salts of requests. Each takes about 1.3 KiB. A key gets at most as many as are free.
+/// Maximum number of salts of requests. Each takes about 1.3 KiB. A key gets at most as many as are
+/// free.
 pub(crate) const CLIENT_SALTS_MAX: usize = if cfg!(test) { 256 } else { 65_536 };
-/// Maximum number of salts of each other purpose. Each takes 9 KiB. The limits are separate, so that
-/// neither clients nor an aggregator can keep members out.
+/// Maximum number of salts of each other purpose. Each takes 9 KiB. The limits are separate, so
+/// that neither clients nor an aggregator can keep members out.
 const OTHER_SALTS_MAX: usize = 4096;
 /// Maximum number of old salts of packets that need no proof. They may be recorded ones.
 const OLD_SALTS_MAX: usize = 64;
@@ -46,8 +47,9 @@ pub(crate) struct Windows {
     /// The same salts in the order of their acceptance, with its time.
     by_age: VecDeque<(WallTime, SaltId, Salt, Owner)>,
     counts: HashMap<Owner, usize, RandomState>,
-    /// Packets under salts up to this time may have been accepted and forgotten, perhaps by an earlier
-    /// process. It never decreases, so a clock that is set back makes no recorded packet new.
+    /// Packets under salts up to this time may have been accepted and forgotten, perhaps by an
+    /// earlier process. It never decreases, so a clock that is set back makes no recorded packet
+    /// new.
     horizon: WallTime,
     /// When a node has last proved an announcement whose salt shows a wrong clock.
     wrong_clock_at: Option<WallTime>,
@@ -83,8 +85,8 @@ impl Windows {
         salt.is_young(now) || self.wrong_clock_at.is_some_and(|at| now.abs_diff(at) <= FORGET_AFTER)
     }
 
-    /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns `false`
-    /// if there is no room.
+    /// Adds the salt of a packet. With `all_before`, earlier numbers count as seen too. Returns
+    /// `false` if there is no room.
     pub(crate) fn insert(
         &mut self,
         now: WallTime,

@@ -1,8 +1,8 @@
 //! One timer for many short waits.
 //!
-//! A wait with a timeout starts a timer of the kernel and cancels it. For a near deadline both steps program
-//! the hardware, which takes microseconds in a virtual machine. A busy thread therefore sets an alarm that
-//! rings at its deadline or earlier, and waits without a timeout.
+//! A wait with a timeout starts a timer of the kernel and cancels it. For a near deadline both
+//! steps program the hardware, which takes microseconds in a virtual machine. A busy thread
+//! therefore sets an alarm that rings at its deadline or earlier, and waits without a timeout.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use r2p2::Instant;
 
 /// Maximum time from one wait of a busy thread to the next.
 const BUSY_GAP: Duration = Duration::from_micros(300);
-/// Number of such waits that make a thread busy. An idle thread would wake for an outdated alarm after every
-/// operation.
+/// Number of such waits that make a thread busy. An idle thread would wake for an outdated alarm
+/// after every operation.
 const BUSY_WAITS: u32 = 8;
 
 /// Decides how each wait ends in time. It does no I/O.

@@ -196,8 +196,8 @@ impl ReceiveBatch {
         self.record(socket, from, start..self.used);
     }
 
-    /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It returns
-    /// the range that remains of a datagram, or `None` to remove it.
+    /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It
+    /// returns the range that remains of a datagram, or `None` to remove it.
     pub fn filter(&mut self, first: usize, mut open: impl FnMut(SocketId, Address, &mut [u8]) -> Option<Range<usize>>) {
         let (arena, mut number) = (&mut self.arena, 0);
         self.datagrams.retain_mut(|slot| {

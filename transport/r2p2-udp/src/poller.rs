@@ -71,7 +71,8 @@ impl Poller {
         Ok(self.wait_once(Some(Duration::ZERO))?.unwrap_or(false))
     }
 
-    /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether one is.
+    /// Waits from `now` until a descriptor is readable, at most until `deadline`. Returns whether
+    /// one is.
     pub(super) fn wait(&mut self, clock: Clock, mut now: Instant, deadline: Option<Instant>) -> io::Result<bool> {
         loop {
             let deadline = deadline.filter(|deadline| *deadline <= now || !self.rings_in_time(clock, now, *deadline));
@@ -90,7 +91,8 @@ impl Poller {
             Limit::NewAlarm => {
                 // A sandbox may forbid timers, or the process may have no descriptor left.
                 let is_set = self.set_timer(deadline.since(now)).is_ok();
-                // If the thread was interrupted, the timer is late. Further waits must not rely on it.
+                // If the thread was interrupted, the timer is late. Further waits must not rely on
+                // it.
                 if !is_set || clock.now().since(now) > LATENESS_MAX {
                     self.alarm.clear();
                 }

@@ -1,5 +1,5 @@
-//! Random bytes that do not come from the memory of this process. So they differ on two machines that
-//! are resumed from one snapshot.
+//! Random bytes that do not come from the memory of this process. So they differ on two machines
+//! that are resumed from one snapshot.
 
 /// Returns unpredictable bytes of the kernel.
 ///

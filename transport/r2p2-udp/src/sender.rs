@@ -38,8 +38,8 @@ impl Sender {
         result
     }
 
-    /// Sets the source of all datagrams of a socket that is bound to all addresses. It must be an address of
-    /// this host. With `None` the routes choose.
+    /// Sets the source of all datagrams of a socket that is bound to all addresses. It must be an
+    /// address of this host. With `None` the routes choose.
     ///
     /// # Panics
     /// If the socket does not belong to the datapath.

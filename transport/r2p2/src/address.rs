@@ -98,8 +98,8 @@ impl Address {
             }
     }
 
-    /// Folds the address into one word, for checksums and hash buckets. An IPv4 address and its port
-    /// are the lower 48 bits. Different IPv6 addresses can have the same word.
+    /// Folds the address into one word, for checksums and hash buckets. An IPv4 address and its
+    /// port are the lower 48 bits. Different IPv6 addresses can have the same word.
     #[inline]
     pub const fn word(&self) -> u64 {
         self.high.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (self.low ^ MAPPED << 32).rotate_left(16) ^ self.port as u64

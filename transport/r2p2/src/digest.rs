@@ -44,8 +44,8 @@ impl DigestKey {
 }
 
 impl Default for DigestKey {
-    /// The fixed, published key `"R2P2 digest key "`. A digest under this key detects accidents such as
-    /// mixed-up packets, but not attackers.
+    /// The fixed, published key `"R2P2 digest key "`. A digest under this key detects accidents
+    /// such as mixed-up packets, but not attackers.
     fn default() -> Self {
         Self(*b"R2P2 digest key ")
     }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 /// Ratio between what one key may hold and what it has to leave free.
 const HELD_PER_FREE: usize = 7;
 
-/// The amounts of a resource by the number of the client's key; 0 stands for all clients without one.
+/// The amounts of a resource by the number of the client's key; 0 stands for all clients without
+/// one.
 ///
 /// While only one key was seen, it can use everything, and the accounts cost one comparison.
 #[derive(Clone, Debug, Default)]
@@ -67,9 +68,9 @@ impl Shares {
 
     /// Returns whether `key` may take an amount if all keys together have `limit`.
     ///
-    /// Once a second key has asked, each may hold seven times what stays free. So a modest key always
-    /// finds room, and greedy ones end up with equal amounts. This is the dynamic threshold of Choudhury
-    /// and Hahne (1998).
+    /// Once a second key has asked, each may hold seven times what stays free. So a modest key
+    /// always finds room, and greedy ones end up with equal amounts. This is the dynamic threshold
+    /// of Choudhury and Hahne (1998).
     #[inline]
     pub fn admits(&mut self, key: u32, amount: usize, limit: usize) -> bool {
         self.is_contended |= self.first.is_some_and(|(first, _)| first != key);
@@ -77,8 +78,8 @@ impl Shares {
         !self.is_contended || self.held(key) <= free.saturating_mul(HELD_PER_FREE)
     }
 
-    /// Returns whether `key` holds at least the average of the keys that hold anything. That depends on
-    /// the amounts alone, not on their history.
+    /// Returns whether `key` holds at least the average of the keys that hold anything. That
+    /// depends on the amounts alone, not on their history.
     pub fn is_heavy(&self, key: u32) -> bool {
         let keys = self.others.len() + usize::from(self.first.is_some_and(|(_, held)| held > 0));
         self.held(key).saturating_mul(keys) >= self.total()

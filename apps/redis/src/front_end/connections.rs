@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::connection::Connection;
 
-/// A connection is taken out while it is served. Its place stays, so that no command changes the tree.
+/// A connection is taken out while it is served. Its place stays, so that no command changes the
+/// tree.
 #[derive(Debug, Default)]
 pub(super) struct Connections(BTreeMap<u64, Option<Box<Connection>>>);
 

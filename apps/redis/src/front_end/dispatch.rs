@@ -27,8 +27,8 @@ pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of r
 pub(super) const SYNTAX: &str = "ERR syntax error";
 
 impl FrontEnd {
-    /// Executes commands until the connection has to wait. It reads only once, to be fair to the others.
-    /// Returns whether there is more to do.
+    /// Executes commands until the connection has to wait. It reads only once, to be fair to the
+    /// others. Returns whether there is more to do.
     pub(super) fn serve(&mut self, connection: &mut Connection) -> bool {
         let mut has_read = false;
         while connection.phase == Phase::Idle && !connection.is_closing {
@@ -95,7 +95,8 @@ impl FrontEnd {
         if sets("busy-reply-threshold") || sets("lua-time-limit") {
             self.scripts.set_threshold(command.argument(3))
         } else if sets("appendonly") && command.has(3, "yes") {
-            // `OK` would promise a file. An error would end a whole run of Redis's tests, even with `--durable`.
+            // `OK` would promise a file. An error would end a whole run of Redis's tests, even with
+            // `--durable`.
             Ok(Step::Reply(b"+IGNORED the nodes store the data; see `durability`\r\n".into()))
         } else if self.options.memory_max.is_some()
             && command.has(2, "maxmemory-policy")

@@ -1,18 +1,21 @@
 //! Decides when a link sends the parts that wait.
 //!
-//! An entry wakes three threads on every node, which costs as much as dozens of commands. So parts wait
-//! for the requests in flight, and briefly for the next commands of the clients that these answer.
-//! Up to [`FEW_PARTS`] connections never wait. Many connections form two groups that take turns.
+//! An entry wakes three threads on every node, which costs as much as dozens of commands. So parts
+//! wait for the requests in flight, and briefly for the next commands of the clients that these
+//! answer. Up to [`FEW_PARTS`] connections never wait. Many connections form two groups that take
+//! turns.
 //!
-//! Writers do so too if the cluster answers sooner than they all send their next commands. The clients of
-//! one group then work while the cluster works for the other. With a distant cluster or a slow disk,
-//! this would halve the throughput. Reads stay together, so that they can be shared among the nodes.
+//! Writers do so too if the cluster answers sooner than they all send their next commands. The
+//! clients of one group then work while the cluster works for the other. With a distant cluster or
+//! a slow disk, this would halve the throughput. Reads stay together, so that they can be shared
+//! among the nodes.
 
 use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Time after a request at which the next one leaves in any case: for each active connection, and at most.
+/// Time after a request at which the next one leaves in any case: for each active connection, and
+/// at most.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// Time that clients get for each next command. One thread of a client may serve many connections.
@@ -28,8 +31,8 @@ const FEW_PARTS: usize = 4;
 /// So many commands or bytes are worth an entry.
 const ENOUGH_COMMANDS: usize = 64;
 const ENOUGH_BYTES: usize = 64 << 10;
-/// Share of the active connections that forms one of two groups. It is less than half, so that a group does
-/// not wait for its last clients.
+/// Share of the active connections that forms one of two groups. It is less than half, so that a
+/// group does not wait for its last clients.
 const GROUP_PERCENT: usize = 45;
 /// Number of parts after which the speeds of clients and cluster are compared.
 const SAMPLE_PARTS: usize = 256;
@@ -66,8 +69,9 @@ impl std::ops::SubAssign for Load {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// If they wait for clients: the time for which these should not wake the front end. As with the
-    /// interrupts of a network card, a wake-up for each command would cost more than the command.
+    /// If they wait for clients: the time for which these should not wake the front end. As with
+    /// the interrupts of a network card, a wake-up for each command would cost more than the
+    /// command.
     pub(super) pause: Option<Duration>,
 }
 
@@ -89,7 +93,8 @@ pub(super) struct GroupCommit {
     last_sent: Option<Instant>,
     /// Number of answered parts that no new part has followed.
     expected: usize,
-    /// Earliest and latest end of the wait for these. They are set when the replies have been written.
+    /// Earliest and latest end of the wait for these. They are set when the replies have been
+    /// written.
     expected_until: Option<(Instant, Instant)>,
     /// Whether a part has come in this turn.
     has_news: bool,
@@ -224,7 +229,8 @@ mod tests {
     #[test]
     fn writers_form_two_groups_only_while_the_cluster_is_faster_than_they_are() {
         let (mut group, mut now) = (sent(0), START);
-        // One thread serves 50 connections, and needs 15 µs for each. Returns the parts of the last request.
+        // One thread serves 50 connections, and needs 15 µs for each. Returns the parts of the last
+        // request.
         let mut run = |round_trip_us: u64, reads| {
             let (mut unserved, mut last) = (50 - group.waiting.parts - group.in_flight.parts, 0);
             for _ in 0..5000 {

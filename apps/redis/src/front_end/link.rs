@@ -20,7 +20,8 @@ use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 const SESSION_EXPIRY: Duration = Duration::from_secs(20);
-/// Time after which a request without an answer has an unknown outcome. A server may be silent for so long.
+/// Time after which a request without an answer has an unknown outcome. A server may be silent for
+/// so long.
 const GIVE_UP: Duration = Duration::from_secs(300);
 /// Limits on the commands and bytes in flight. The last part may exceed them.
 const COMMANDS_MAX: usize = 16_384;
@@ -82,7 +83,8 @@ impl Link {
             keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
             give_up: options.give_up.max(GIVE_UP),
-            // A read without an entry has the time of the last entry, and could return an expired key.
+            // A read without an entry has the time of the last entry, and could return an expired
+            // key.
             direct_reads: false,
             ..options.clone()
         };
@@ -171,8 +173,8 @@ impl Link {
         self.client.flush()
     }
 
-    /// Whether a keep-alive has yet to show that the session has outlived a pause. For a request the client
-    /// would open another one, which ends all waits and subscriptions.
+    /// Whether a keep-alive has yet to show that the session has outlived a pause. For a request
+    /// the client would open another one, which ends all waits and subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
         self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))

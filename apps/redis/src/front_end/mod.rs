@@ -1,7 +1,7 @@
 //! The front end: a Redis server on TCP that keeps no data.
 //!
-//! One thread serves all connections. A connection is read only while it has no command in flight or
-//! waiting, so overload becomes TCP backpressure. Its commands stay in its queue until they are
+//! One thread serves all connections. A connection is read only while it has no command in flight
+//! or waiting, so overload becomes TCP backpressure. Its commands stay in its queue until they are
 //! answered. The front end executes those that concern only the connection, and sends all others to
 //! the cluster through the link of the connection's user.
 
@@ -46,8 +46,8 @@ use transfers::{SOCKETS_MAX, Transfers};
 
 /// Maximum number of connections, as in Redis.
 const CONNECTIONS_MAX: usize = 10_000;
-/// Memory for the buffers of all connections in bytes. Beyond it the largest connection is closed, and
-/// those without `AUTH` come first.
+/// Memory for the buffers of all connections in bytes. Beyond it the largest connection is closed,
+/// and those without `AUTH` come first.
 const MEMORY_MAX: usize = 256 << 20;
 /// Interval at which a front end with a memory limit asks a server for its memory.
 const PROBE_EVERY: Duration = Duration::from_millis(50);
@@ -65,7 +65,8 @@ pub struct Options {
     pub listen: SocketAddr,
     /// How to reach the cluster.
     pub client: ClientOptions,
-    /// Names for `AUTH`, each with the key file for its requests. Without any, clients need no password.
+    /// Names for `AUTH`, each with the key file for its requests. Without any, clients need no
+    /// password.
     pub users: Vec<(String, PathBuf)>,
     /// Whether only this user and root on this machine are served.
     pub is_private: bool,

@@ -69,7 +69,8 @@ impl FrontEnd {
         sent.parts.iter().for_each(|&(id, replies)| self.done(id, replies, &output[..replies * reply.len()]));
     }
 
-    /// Closes the connections that may have missed a message. Their clients connect and subscribe again.
+    /// Closes the connections that may have missed a message. Their clients connect and subscribe
+    /// again.
     fn lose_messages(&mut self, link: usize) {
         tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
         self.links[link].pieces = None;

@@ -1,7 +1,8 @@
 //! Scripts in flight, for `BUSY` and `SCRIPT KILL`.
 //!
 //! No client can stop a script, because the replicas would stop at different points. They kill it
-//! themselves after a fixed amount of work. `SCRIPT KILL` waits for the end, and reports how it came.
+//! themselves after a fixed amount of work. `SCRIPT KILL` waits for the end, and reports how it
+//! came.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

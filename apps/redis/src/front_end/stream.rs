@@ -6,7 +6,8 @@ use bytes::{Buf as _, BytesMut};
 use mio::event::Event;
 use mio::net::TcpStream;
 
-/// A buffer that has never held more bytes than this is used again. Larger ones are freed when they are empty.
+/// A buffer that has never held more bytes than this is used again. Larger ones are freed when they
+/// are empty.
 pub(super) const KEPT_MAX: usize = 2048;
 
 #[derive(Debug)]
@@ -14,7 +15,8 @@ pub(super) struct Stream {
     pub(super) socket: TcpStream,
     pub(super) input: BytesMut,
     pub(super) output: BytesMut,
-    /// Whether each of these has exceeded [`KEPT_MAX`]. Its capacity omits the bytes that were consumed.
+    /// Whether each of these has exceeded [`KEPT_MAX`]. Its capacity omits the bytes that were
+    /// consumed.
     is_input_large: bool,
     is_output_large: bool,
     pub(super) is_readable: bool,

@@ -1,7 +1,9 @@
-//! Reads and writes many sockets with one system call. Entering the kernel costs a third of a short read.
+//! Reads and writes many sockets with one system call. Entering the kernel costs a third of a short
+//! read.
 //!
-//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, containers permit it. This is
-//! only a shortcut: a connection that is served later repeats whatever has failed or was left out.
+//! On a non-blocking socket, `io_submit` completes at once. Unlike `io_uring`, containers permit
+//! it. This is only a shortcut: a connection that is served later repeats whatever has failed or
+//! was left out.
 
 use std::io::{Error, ErrorKind};
 use std::os::fd::AsRawFd as _;
@@ -11,7 +13,8 @@ use bytes::Buf as _;
 use super::connections::Connections;
 use super::stream::KEPT_MAX;
 
-/// Bounds on the number of sockets in one call. Fewer are not worth the second call for the results.
+/// Bounds on the number of sockets in one call. Fewer are not worth the second call for the
+/// results.
 const SOCKETS_MIN: usize = 6;
 pub(super) const SOCKETS_MAX: usize = 64;
 /// Bytes of one read. With a power of two, all would compete for the same cache lines.
@@ -67,7 +70,8 @@ impl Transfers {
         )
     }
 
-    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct connections, or reads their next commands.
+    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct connections, or reads their
+    /// next commands.
     pub(super) fn run(&mut self, ids: impl Iterator<Item = u64>, connections: &mut Connections) {
         self.operations.clear();
         for id in ids.take(SOCKETS_MAX) {

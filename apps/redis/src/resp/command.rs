@@ -89,7 +89,8 @@ impl Command {
         read::header(&self.bytes).and_then(|(_, rest)| read::string(rest)).unwrap_or_default().1
     }
 
-    /// Whether the command only has keys and their new values. It returns `OK`, whatever the data and the time.
+    /// Whether the command only has keys and their new values. It returns `OK`, whatever the data
+    /// and the time.
     pub(crate) fn is_blind(&self) -> bool {
         match self.name {
             "set" => self.len() == 3,

@@ -15,7 +15,8 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
-    /// Takes the next complete command of at most `len_max` bytes, as an array of at least one string.
+    /// Takes the next complete command of at most `len_max` bytes, as an array of at least one
+    /// string.
     pub(crate) fn next(&mut self, input: &mut BytesMut, len_max: usize) -> Result<Option<Bytes>, String> {
         while let Some(&first) = input.first() {
             let command = if first == b'*' {

@@ -2,8 +2,8 @@
 
 use std::io::{self, BufRead};
 
-/// Parses a number as strictly as Redis does. A command that only this program accepts would make the
-/// server close its connection.
+/// Parses a number as strictly as Redis does. A command that only this program accepts would make
+/// the server close its connection.
 pub(crate) fn number(text: &[u8]) -> Option<i64> {
     let is_canonical = matches!(text, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     str::from_utf8(text).ok().filter(|_| is_canonical)?.parse().ok()
@@ -44,7 +44,8 @@ pub(crate) fn field<'a>(info: &'a [u8], name: &str) -> Option<&'a str> {
     str::from_utf8(info).ok()?.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// Appends one reply to a buffer. Discards it and returns false if it is longer than `len_max` bytes.
+/// Appends one reply to a buffer. Discards it and returns false if it is longer than `len_max`
+/// bytes.
 pub(crate) fn reply(from: &mut impl BufRead, reply: &mut Vec<u8>, len_max: usize) -> io::Result<bool> {
     let (before, mut fits, mut missing) = (reply.len(), true, 1_usize);
     let len_max = len_max.saturating_add(before);

@@ -2,7 +2,8 @@
 
 use std::io::Write as _;
 
-/// Bytes of keys and values that are worth waking the server. A later command waits for at most so many.
+/// Bytes of keys and values that are worth waking the server. A later command waits for at most so
+/// many.
 const LEN_MAX: usize = 12 << 10;
 
 /// Suppresses the reply to the next command. It has no effect while a journal is replayed.
@@ -21,7 +22,8 @@ impl Assignments {
         self.db == db && self.encoded.len() < LEN_MAX
     }
 
-    /// Adds so many encoded strings. Unless there [is room](Self::has_room), [`take`](Self::take) comes first.
+    /// Adds so many encoded strings. Unless there [is room](Self::has_room), [`take`](Self::take)
+    /// comes first.
     pub(super) fn push(&mut self, db: u8, strings: usize, encoded: &[u8]) {
         self.db = db;
         self.strings += strings;

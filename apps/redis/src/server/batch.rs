@@ -87,8 +87,8 @@ impl Batch {
         self
     }
 
-    /// Removes the first write or transaction whose reply did not fit, and all commands behind it. So no
-    /// batch is undone twice. Returns whether there was such a write.
+    /// Removes the first write or transaction whose reply did not fit, and all commands behind it.
+    /// So no batch is undone twice. Returns whether there was such a write.
     pub(super) fn refuse_unanswered(&mut self, replies: &Replies) -> bool {
         if !self.is_write || replies.dropped.is_empty() {
             return false;

@@ -9,8 +9,8 @@ use std::sync::OnceLock;
 
 pub(super) const NAME: &str = "dump.rdb";
 
-/// An RDB file in a directory of its own. The writer locks the directory, and the file appears when it
-/// is complete.
+/// An RDB file in a directory of its own. The writer locks the directory, and the file appears when
+/// it is complete.
 #[derive(Debug)]
 pub(crate) struct Dump {
     directory: PathBuf,

@@ -1,12 +1,12 @@
 //! A Redis server that survives the death of its process.
 //!
-//! [`Server`] executes batches in order, several at a time. It keeps a checkpoint and the writes since
-//! then. If the process dies, a new one loads the checkpoint and executes these writes again. The
-//! service notices only a delay, so its state and the session table still match the data. This needs no
-//! other node, and also works when all servers die at once.
+//! [`Server`] executes batches in order, several at a time. It keeps a checkpoint and the writes
+//! since then. If the process dies, a new one loads the checkpoint and executes these writes again.
+//! The service notices only a delay, so its state and the session table still match the data. This
+//! needs no other node, and also works when all servers die at once.
 //!
-//! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are equal on
-//! all replicas, so they all undo it.
+//! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are
+//! equal on all replicas, so they all undo it.
 
 mod assignments;
 mod batch;
@@ -85,7 +85,8 @@ impl Server {
         self.in_flight.is_empty()
     }
 
-    /// Queues a [blind write](Command::is_blind) for an idle server, which executes it before the next batch.
+    /// Queues a [blind write](Command::is_blind) for an idle server, which executes it before the
+    /// next batch.
     pub(crate) fn assign(&mut self, db: u8, command: &Command) {
         if !self.assignments.has_room(db) {
             self.flush_assignments();
@@ -108,8 +109,8 @@ impl Server {
         self.journal.push(commands);
     }
 
-    /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A write
-    /// whose reply does not fit has no effect.
+    /// Returns the replies to the oldest batch in flight, as far as they fit into `room` bytes. A
+    /// write whose reply does not fit has no effect.
     ///
     /// # Errors
     /// The batch has ended the process twice, or no new process starts. The batch has no effect.
@@ -162,8 +163,8 @@ impl Server {
         }
     }
 
-    /// Shortens the journal if a checkpoint is complete, and begins the next one if it is due. `setup`
-    /// returns the batch that completes the present data to the present state.
+    /// Shortens the journal if a checkpoint is complete, and begins the next one if it is due.
+    /// `setup` returns the batch that completes the present data to the present state.
     pub(crate) fn maintain(&mut self, setup: impl FnOnce() -> Batch) {
         let warn = |error| tracing::warn!(%error, "no checkpoint of the Redis server: its writes stay in memory");
         if let Some((next, contained)) = self.next.take_if(|(next, _)| next.dump.has_ended()) {

@@ -21,11 +21,12 @@ const MODULE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/module.so"));
 /// A reply of at most so many bytes is always kept.
 const SHORT: usize = 1024;
 
-/// Time after which a silent server counts as dead. No budget limits the functions that Lua has in C.
+/// Time after which a silent server counts as dead. No budget limits the functions that Lua has in
+/// C.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
-/// The server stores nothing, evicts nothing and has no port. `RESTORE` checks its payload, because a
-/// damaged value would end every replica.
+/// The server stores nothing, evicts nothing and has no port. `RESTORE` checks its payload, because
+/// a damaged value would end every replica.
 const CONFIGURATION: &str = "
     port 0
     unixsocket socket
@@ -185,7 +186,8 @@ impl Process {
         self.writer.flush()
     }
 
-    /// Executes batches without their replies. Each has ended in time before, so their sum has no limit.
+    /// Executes batches without their replies. Each has ended in time before, so their sum has no
+    /// limit.
     pub(super) fn replay<'a>(&mut self, batches: impl IntoIterator<Item = &'a Vec<u8>>) -> io::Result<()> {
         self.limit_silence(None)?;
         self.writer.write_all(b"CLIENT REPLY OFF\r\n")?;
@@ -200,7 +202,8 @@ impl Process {
         self.writer.get_ref().set_write_timeout(limit)
     }
 
-    /// Waits for input. A thread that waits in `read` would also be woken when the server takes the commands.
+    /// Waits for input. A thread that waits in `read` would also be woken when the server takes the
+    /// commands.
     fn await_replies(&self) -> io::Result<()> {
         let mut socket = libc::pollfd { fd: self.reader.get_ref().as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let millis = SILENCE_MAX.as_millis() as libc::c_int;
@@ -226,7 +229,8 @@ impl Process {
                 bytes.extend(write::error(write::TOO_LONG));
                 dropped.push(at);
             }
-            // Short replies are free. That of `HELLO` differs between replicas, and must decide nothing.
+            // Short replies are free. That of `HELLO` differs between replicas, and must decide
+            // nothing.
             room -= Some(bytes.len() - starts[at]).filter(|len| *len > SHORT).unwrap_or(0);
         }
         starts.push(bytes.len());

@@ -32,8 +32,8 @@ impl Changes {
         self.swapped[usize::from(db)] = index;
     }
 
-    /// Whether a command may have changed one of the keys. The caller finds expired and flushed keys
-    /// by their absence.
+    /// Whether a command may have changed one of the keys. The caller finds expired and flushed
+    /// keys by their absence.
     pub(super) fn affect(&self, watched: &[Watched]) -> bool {
         // If a key was watched twice, the first time counts.
         let since: BTreeMap<_, _> = watched.iter().rev().map(|it| (hash(it.db, &it.key), it.index)).collect();

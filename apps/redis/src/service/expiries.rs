@@ -1,7 +1,7 @@
 //! When keys expire, for keyspace notifications.
 //!
-//! Each server removes an expired key at another moment. A timer gives the notification one place in
-//! the log. The service keeps these times only while such notifications are switched on.
+//! Each server removes an expired key at another moment. A timer gives the notification one place
+//! in the log. The service keeps these times only while such notifications are switched on.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,12 +1,15 @@
-//! The service: a Redis server, and the state of clients that a server keeps with their connections.
+//! The service: a Redis server, and the state of clients that a server keeps with their
+//! connections.
 //!
 //! A request is *plain* if the service can write all its commands before it has seen a reply. Plain
-//! requests are one batch each, and many are in flight. Other requests take several round trips: they
-//! block, wake a client, check watched keys or change settings. Only those change the state that
-//! decides whether a request is plain. So all replicas decide alike, however far they look ahead.
+//! requests are one batch each, and many are in flight. Other requests take several round trips:
+//! they block, wake a client, check watched keys or change settings. Only those change the state
+//! that decides whether a request is plain. So all replicas decide alike, however far they look
+//! ahead.
 //!
-//! A plain request is *blind* if it only has `SET` without options and `MSET`. Its replies are known, so
-//! the service answers at once. The server gets the values later, but before any other command.
+//! A plain request is *blind* if it only has `SET` without options and `MSET`. Its replies are
+//! known, so the service answers at once. The server gets the values later, but before any other
+//! command.
 
 mod changes;
 mod expiries;
@@ -39,8 +42,8 @@ use turn::Turn;
 /// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
 const FORMAT: [u8; 8] = *b"redis/1\n";
 
-/// A blind request whose seed lacks these bits waits for the server all the same, and gets a digest. That
-/// finds a server that has ended or differs.
+/// A blind request whose seed lacks these bits waits for the server all the same, and gets a
+/// digest. That finds a server that has ended or differs.
 const BLIND_SAMPLE_MASK: u64 = 255;
 
 const MALFORMED: &str = "not executed: this service takes requests only from `hovercraft redis` of the same version";
@@ -67,7 +70,8 @@ impl Redis {
     /// # Errors
     /// Why no server runs, and what to install.
     pub fn start(&mut self, config: &ClusterConfig) -> Result<(), String> {
-        // While log and journal grow, glibc would extend the heap of a thread with a system call for each page.
+        // While log and journal grow, glibc would extend the heap of a thread with a system call
+        // for each page.
         #[cfg(target_env = "gnu")]
         // SAFETY: the call only changes a setting of the allocator, under its lock.
         unsafe {

@@ -1,10 +1,10 @@
-//! Finds out before a write whether its reply will fit. A write that removes data and cannot return it
-//! would lose that data.
+//! Finds out before a write whether its reply will fit. A write that removes data and cannot return
+//! it would lose that data.
 
 use crate::resp::{Command, read};
 
-/// Returns reads that predict the reply to a command that removes or replaces data: one for each key
-/// that it may use. A single element needs none, because an entry always keeps room for one.
+/// Returns reads that predict the reply to a command that removes or replaces data: one for each
+/// key that it may use. A single element needs none, because an entry always keeps room for one.
 pub(super) fn probes(command: &Command) -> Vec<Command> {
     let number = |at| read::number(command.argument(at)).filter(|number| *number > 0);
     let (keys, count, from_end) = match command.name {

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 
-/// Parameters that only choose encodings, notifications or diagnostics, or that tune a feature which is off.
-/// Others could make a replica evict keys, write files or open connections.
+/// Parameters that only choose encodings, notifications or diagnostics, or that tune a feature
+/// which is off. Others could make a replica evict keys, write files or open connections.
 const CHANGEABLE: &str = "
     aof-use-rdb-preamble appendfsync hash-max-listpack-entries hash-max-listpack-value hll-sparse-max-bytes
     latency-monitor-threshold list-compress-depth list-max-listpack-size maxmemory-policy notify-keyspace-events

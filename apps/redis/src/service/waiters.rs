@@ -29,8 +29,8 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// Takes a command that the server has accepted. Returns its timeout too, which is zero for none.
-    /// `None` if the command does not block.
+    /// Takes a command that the server has accepted. Returns its timeout too, which is zero for
+    /// none. `None` if the command does not block.
     pub(super) fn new(owner: Owner, mode: Mode, command: Command) -> Option<(Self, Duration)> {
         let arguments: Vec<_> = command.arguments().collect();
         let last = arguments.len() - 1;

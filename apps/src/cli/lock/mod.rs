@@ -37,8 +37,8 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 /// resource that the lock protects. A later holder has a greater token, so the resource can refuse
 /// smaller ones.
 ///
-/// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait for
-/// the longest lease before you use it again.
+/// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait
+/// for the longest lease before you use it again.
 ///
 /// Processes that COMMAND leaves in the background continue without the lock.
 #[derive(clap::Args, Debug)]
@@ -182,8 +182,8 @@ impl Holder {
         Ok(Self { client, claim, signals, has_reply: false })
     }
 
-    /// Waits for the lock, and runs the command. A signal that ends the wait has the same effect as one
-    /// that ends the command.
+    /// Waits for the lock, and runs the command. A signal that ends the wait has the same effect as
+    /// one that ends the command.
     fn run(&mut self, words: &[OsString], limits: &Limits) -> Result<ExitStatus, Stop> {
         let busy = || Stop { code: EXIT_BUSY, failure: Failure::new("the lock is not free: another process holds it") };
         let token = loop {

@@ -20,13 +20,14 @@ use super::ycsb::{self, LIBRARY, Load, Workload};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The share of the work that every node repeats, if 7 nodes do 4 times the work of one as in the paper.
+/// The share of the work that every node repeats, if 7 nodes do 4 times the work of one as in the
+/// paper.
 const PAPER_SERIAL_SHARE: f64 = 1.0 / 8.0;
 
 /// Compare clusters with plain Redis, and with Redis that has two replicas and `WAIT 1`.
 ///
-/// The workloads are SET and YCSB A to F. Costs are processor time per operation. A node includes its
-/// Redis server, and the sum includes the front end.
+/// The workloads are SET and YCSB A to F. Costs are processor time per operation. A node includes
+/// its Redis server, and the sum includes the front end.
 #[derive(clap::Args, Debug)]
 pub(super) struct Args {
     /// Sizes of the clusters.
@@ -144,7 +145,8 @@ impl System {
         Ok(line.ok_or(format!("{name} ended at its start"))?)
     }
 
-    /// Prints a row for each workload. Returns the rate and the cost at the busiest node for YCSB-E.
+    /// Prints a row for each workload. Returns the rate and the cost at the busiest node for
+    /// YCSB-E.
     fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
         let (waits, port) = (self.children.len() > 1, self.port.to_string());
         self.spawn(Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]), "ycsb")?;

@@ -13,9 +13,10 @@ use hovercraft_redis::{FrontEnd, Options, configure, password};
 
 /// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
 ///
-/// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and the
-/// failure of a node only delays them. Any number of front ends can run. `hovercraft up --app redis`
-/// starts one. Connections are not encrypted, so run a front end on the machine of its clients.
+/// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and
+/// the failure of a node only delays them. Any number of front ends can run.
+/// `hovercraft up --app redis` starts one. Connections are not encrypted, so run a front end on the
+/// machine of its clients.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -31,17 +32,20 @@ pub(super) struct Args {
     /// output names it.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
     listen: SocketAddr,
-    /// Require AUTH, and give this user the rights of a key from `hovercraft key client`. Can be repeated.
+    /// Require AUTH, and give this user the rights of a key from `hovercraft key client`. Can be
+    /// repeated.
     #[arg(long, value_name = "NAME=FILE", value_parser = parse_user)]
     user: Vec<(String, PathBuf)>,
-    /// Serve all users and machines without a password [default: only this user and root on this machine].
+    /// Serve all users and machines without a password [default: only this user and root on this
+    /// machine].
     #[arg(long, conflicts_with = "user")]
     any_user: bool,
-    /// Stop reading commands that would be answered later than this [default: `gateway.delay_target_us`, or
-    /// 50000].
+    /// Stop reading commands that would be answered later than this [default:
+    /// `gateway.delay_target_us`, or 50000].
     #[arg(long, value_name = "MICROSECONDS", value_parser = clap::value_parser!(u64).range(1..=3_600_000_000))]
     delay_target_us: Option<u64>,
-    /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is evicted.
+    /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is
+    /// evicted.
     #[arg(long, value_name = "BYTES")]
     max_memory: Option<u64>,
     #[command(flatten)]

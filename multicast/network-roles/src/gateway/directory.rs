@@ -6,7 +6,8 @@
 //! the later epoch was not confirmed for [`SILENCE`]: then the group has ended, and a new one uses
 //! its addresses. A report of another cluster counts like one with an earlier epoch.
 //!
-//! After the same silence a node at an unknown address is heard too, because all nodes may have moved.
+//! After the same silence a node at an unknown address is heard too, because all nodes may have
+//! moved.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

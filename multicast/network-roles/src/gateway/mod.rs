@@ -18,9 +18,10 @@
 //! packets of a multi-packet message are all admitted or all refused, in whatever order they
 //! arrive.
 //!
-//! A session update needs no credit either. Otherwise overload would end the sessions of idle clients.
-//! The leader keeps one update for each session, and orders up to 256 in one entry. Beyond 4096 updates
-//! in 100 ms, of which each client key has a share, they are treated like other requests.
+//! A session update needs no credit either. Otherwise overload would end the sessions of idle
+//! clients. The leader keeps one update for each session, and orders up to 256 in one entry. Beyond
+//! 4096 updates in 100 ms, of which each client key has a share, they are treated like other
+//! requests.
 //!
 //! # Limit
 //! The limit is [`GatewayConfig::in_flight_max`]. With [`GatewayConfig::delay_target`] it is also

@@ -1,7 +1,7 @@
 //! Notices nodes that the gateway's multicast does not reach (protocol.md §7.15).
 //!
-//! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of the
-//! gateway's packets have arrived by multicast.
+//! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of
+//! the gateway's packets have arrived by multicast.
 
 /// How multicast reaches one node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -10,7 +10,8 @@ pub(super) struct Reach {
     received: u64,
     /// Packets that the gateway had sent when that number last changed.
     sent: Option<u64>,
-    /// Whether further packets were sent before the last report. They must have arrived by the next.
+    /// Whether further packets were sent before the last report. They must have arrived by the
+    /// next.
     is_due: bool,
     pub(super) needs_copies: bool,
 }

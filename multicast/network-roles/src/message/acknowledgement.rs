@@ -20,16 +20,18 @@ pub struct AppendAck {
     /// Epoch of the latest membership in the sender's log, committed or not, if there is an arm id.
     /// The acknowledgement counts only for this membership. 0 without an arm id.
     pub epoch: u64,
-    /// With an arm id, proves to other members that the sender has acknowledged `matched`. The aggregator
-    /// repeats it, and cannot compute it. 0 without an arm id, and without keys.
+    /// With an arm id, proves to other members that the sender has acknowledged `matched`. The
+    /// aggregator repeats it, and cannot compute it. 0 without an arm id, and without keys.
     pub tag: u64,
-    /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm id.
+    /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm
+    /// id.
     pub clock: u64,
     /// Version of the node's service.
     pub version: u32,
     /// The message answers a Heartbeat. The leader may then repeat a lost probe.
     pub heartbeat: bool,
-    /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last answer.
+    /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
+    /// answer.
     pub of_copy: bool,
     /// Set if the Append did not match the follower's log.
     pub reject: Option<Reject>,

@@ -1,5 +1,5 @@
-//! The messages for which the aggregator's key counts (protocol.md §8). All others are under the key of
-//! the members, which the aggregator does not have.
+//! The messages for which the aggregator's key counts (protocol.md §8). All others are under the
+//! key of the members, which the aggregator does not have.
 
 use r2p2::wire::{Extensions, Header, MessageType, Packet};
 
@@ -17,8 +17,8 @@ pub fn is_for_aggregator(packet: &[u8]) -> bool {
 
 /// Returns whether a node accepts this packet although an aggregator may have written it.
 ///
-/// An Append needs the extension *digest*, which the node checks with a key of the nodes. It must have
-/// no other extension: with a session, the identity of a request would pass as its digest.
+/// An Append needs the extension *digest*, which the node checks with a key of the nodes. It must
+/// have no other extension: with a session, the identity of a request would pass as its digest.
 pub fn may_come_from_aggregator(packet: &[u8]) -> bool {
     whole_message(packet).is_some_and(|(extensions, body)| match body.get(1) {
         Some(&kind::APPEND) => {

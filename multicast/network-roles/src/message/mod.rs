@@ -66,8 +66,8 @@ pub struct Envelope {
     pub term: Term,
     /// Number of the last batch that the sender has stored; 0 if it stores nothing.
     pub stored: u64,
-    /// Random number that the sending process drew at its start. The boot id of a durable node stays
-    /// the same when it restarts, this number does not.
+    /// Random number that the sending process drew at its start. The boot id of a durable node
+    /// stays the same when it restarts, this number does not.
     pub process: u32,
 }
 

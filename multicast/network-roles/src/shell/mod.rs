@@ -42,8 +42,8 @@ pub struct RoleOptions {
     /// Whether the core sends packets with other sender addresses ([`Output::SendAs`]). This needs
     /// a raw socket and a privilege.
     pub send_as_clients: bool,
-    /// Opens and seals the packets of the role; `None` if nothing is authenticated. Its sockets are the
-    /// role's own socket and those of `joined`, in this order.
+    /// Opens and seals the packets of the role; `None` if nothing is authenticated. Its sockets are
+    /// the role's own socket and those of `joined`, in this order.
     pub guard: Option<GuardConfig>,
     /// Returns counters of the whole process for the status report, such as dropped log lines.
     pub process_counters: fn() -> Vec<(String, u64)>,
@@ -154,7 +154,8 @@ impl RunningRole {
         self.address
     }
 
-    /// Returns a channel with room for one new location. The role adopts it before it reads the next packets.
+    /// Returns a channel with room for one new location. The role adopts it before it reads the
+    /// next packets.
     pub fn relocator(&self) -> mpsc::SyncSender<Location> {
         self.relocator.clone()
     }

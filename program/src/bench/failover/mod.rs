@@ -33,8 +33,8 @@ use crate::processes::Events;
 ///
 /// Starts a cluster on this machine and puts a constant load on it. Each repetition kills, stops,
 /// pauses or shuts down the leader, or kills the aggregator. Before the next one, every node votes
-/// again and has caught up. If the service has a counter, all operations increment it, and its value
-/// shows whether an increment was lost or executed twice.
+/// again and has caught up. If the service has a counter, all operations increment it, and its
+/// value shows whether an increment was lost or executed twice.
 ///
 /// Linux frees the memory of a killed process on one of the cores that the other nodes need, which
 /// takes 0.1 ms per MiB. Nodes on separate machines would not notice. Therefore nodes keep their

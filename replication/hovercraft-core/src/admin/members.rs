@@ -8,8 +8,9 @@ use prost::Message as _;
 use crate::id::{ClusterId, MemberId, NodeId, Term};
 use crate::membership::{Member, Membership};
 
-/// Maximum length of a report with host names, in bytes. A client gets the report before it has proved its
-/// address, so the names must not make it more than three times as long as the padded question.
+/// Maximum length of a report with host names, in bytes. A client gets the report before it has
+/// proved its address, so the names must not make it more than three times as long as the padded
+/// question.
 const WITH_NAMES_MAX: usize = 700;
 
 /// The members of a group, according to the latest committed membership that the answering node

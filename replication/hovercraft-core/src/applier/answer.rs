@@ -31,7 +31,8 @@ impl Answer<'_> {
         Self { index, status: Some(status), body: &[] }
     }
 
-    /// Sends the answer to the client of `request`, with the cluster and the epoch of the membership.
+    /// Sends the answer to the client of `request`, with the cluster and the epoch of the
+    /// membership.
     ///
     /// A sessionless client gets the format of the C implementation, which cannot express a status.
     /// So it receives successful replies only. A DROP would tell it that its only copy was

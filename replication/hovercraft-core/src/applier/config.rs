@@ -8,8 +8,8 @@ use crate::settings::Settings;
 
 /// Configuration of an [`Applier`](super::Applier).
 ///
-/// Nothing in it determines replicated state, except that `settings` are in force until the log sets
-/// others. Without a log (mode `unreplicated`) they stay in force.
+/// Nothing in it determines replicated state, except that `settings` are in force until the log
+/// sets others. Without a log (mode `unreplicated`) they stay in force.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApplierConfig {
     /// This node. It answers the entries whose replier it is.
@@ -29,7 +29,8 @@ pub struct ApplierConfig {
     /// Epoch under which the applier numbers its feedback ([`r2p2::feedback`]). Each process needs
     /// a new one, different from that of the node core, which answers from the same address.
     pub feedback_epoch: u64,
-    /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything itself.
+    /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything
+    /// itself.
     pub workers: usize,
 }
 

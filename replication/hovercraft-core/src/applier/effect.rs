@@ -58,7 +58,8 @@ r2p2::counters! {
     reads_assigned_elsewhere,
     /// Requests handed to worker threads.
     requests_on_workers,
-    /// Long reads for which writes had to wait: the service gave no view, or there were too many views.
+    /// Long reads for which writes had to wait: the service gave no view, or there were too many
+    /// views.
     long_reads_without_view,
     /// Times that entries waited because a read had used its view for too long.
     waits_for_old_views,

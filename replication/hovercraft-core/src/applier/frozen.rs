@@ -4,10 +4,10 @@
 //!
 //! 1. Head: format version u16, applied index u64, whether there is a state hash u8, the state hash
 //!    u64.
-//! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2 is
-//!    [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the unacknowledged
-//!    messages. Kind 4 has the hash of all replies to writes u64, and the service version of the
-//!    program u32 with its complement. Kind 0 ends the sections, without a length.
+//! 2. Sections: kind u16, length u64, and as many bytes. Kind 1 is [`Settings::emit`], and kind 2
+//!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
+//!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
+//!    version of the program u32 with its complement. Kind 0 ends the sections, without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! The empty block marks the end of the service's part. So a service may read until the end, and a

@@ -78,8 +78,8 @@ pub struct Applier<S> {
     unacknowledged: Unacknowledged,
     /// The agreed time of day.
     clock: AgreedClock,
-    /// Sum of the hashes of all replies to writes since the first entry. It shows differences between
-    /// replicas whose service has no state hash.
+    /// Sum of the hashes of all replies to writes since the first entry. It shows differences
+    /// between replicas whose service has no state hash.
     replies_hash: u64,
     /// The newest hash that the driver has not taken.
     checkpoint: Option<Checkpoint>,
@@ -284,7 +284,8 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Hash of the service's state, the session table and the applied index, equal on all replicas
-    /// at equal indices. `None` if the service has no state hash, has panicked, or has scheduled work.
+    /// at equal indices. `None` if the service has no state hash, has panicked, or has scheduled
+    /// work.
     pub fn state_hash(&self) -> Option<u64> {
         if self.broken && self.halted.is_some() || !self.scheduler.is_settled() {
             return None;
@@ -369,7 +370,8 @@ impl<S: StateMachine> Applier<S> {
         }
         let skew =
             if mutated!(ExpiryByLocalClock) { Duration::from_nanos(self.me.0.into()) } else { Default::default() };
-        // The first entry of a term may have time 0, and a damaged message may name any earlier time.
+        // The first entry of a term may have time 0, and a damaged message may name any earlier
+        // time.
         let time = self.sessions.advance(entry.time + skew);
         if self.has_callbacks(time) {
             self.call_back(index, time, entry)?;

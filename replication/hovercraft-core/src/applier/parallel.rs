@@ -30,7 +30,8 @@ pub enum Step {
 }
 
 impl<S: StateMachine> Applier<S> {
-    /// Decides how to execute the first work of `upcoming`. Without any, it returns [`Route::Wait`].
+    /// Decides how to execute the first work of `upcoming`. Without any, it returns
+    /// [`Route::Wait`].
     #[inline]
     pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
         let Some(work) = upcoming.next() else { return Route::Wait };
@@ -43,8 +44,8 @@ impl<S: StateMachine> Applier<S> {
         scheduler.route(&mut lender, work, &mut upcoming)
     }
 
-    /// Accepts work for which [`route`](Self::route) has just returned this plan. The ticket comes back
-    /// once: in [`Step::Executed`] or in a job, unless `step` returns an error for it.
+    /// Accepts work for which [`route`](Self::route) has just returned this plan. The ticket comes
+    /// back once: in [`Step::Executed`] or in a job, unless `step` returns an error for it.
     pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
         self.scheduler.push(&self.sessions, (work, plan), self.answer_at)
     }
@@ -63,7 +64,8 @@ impl<S: StateMachine> Applier<S> {
     /// Starts, executes or retires one piece of scheduled work, if that is possible now.
     ///
     /// # Errors
-    /// As for [`handle`](Self::handle). It is the first panic in log order, with any number of workers.
+    /// As for [`handle`](Self::handle). It is the first panic in log order, with any number of
+    /// workers.
     pub fn step(&mut self, send: &mut dyn FnMut(Address, Bytes)) -> Result<Option<Step>, ApplyPanic> {
         if self.scheduler.is_settled() {
             return Ok(None);

@@ -1,11 +1,11 @@
 //! Requests in flight: a service may begin requests before their turn (protocol.md §5.7).
 //!
-//! The applier only looks ahead, and changes no replicated state for that. Admission, cached replies,
-//! messages and the applied index follow entry by entry, as for any other service. So they do not
-//! depend on how many entries a replica has seen at once.
+//! The applier only looks ahead, and changes no replicated state for that. Admission, cached
+//! replies, messages and the applied index follow entry by entry, as for any other service. So they
+//! do not depend on how many entries a replica has seen at once.
 //!
-//! A request that has begun cannot be taken back. The applier therefore stops at the first entry that
-//! it might refuse, or before which it has to call the service for another reason.
+//! A request that has begun cannot be taken back. The applier therefore stops at the first entry
+//! that it might refuse, or before which it has to call the service for another reason.
 
 use r2p2::wire::Session;
 
@@ -16,8 +16,8 @@ use crate::service::{Class, ClientId, StateMachine};
 use crate::session::excludes;
 
 impl<S: StateMachine> Applier<S> {
-    /// Lets the service [begin](StateMachine::begin) the requests at the front of `upcoming`, unless
-    /// earlier ones are still in flight. The caller then passes exactly this work to
+    /// Lets the service [begin](StateMachine::begin) the requests at the front of `upcoming`,
+    /// unless earlier ones are still in flight. The caller then passes exactly this work to
     /// [`handle`](Self::handle), in order.
     ///
     /// The call is optional, and costs nothing for a service without a pipeline.

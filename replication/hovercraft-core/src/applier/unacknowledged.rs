@@ -1,8 +1,8 @@
-//! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge them
-//! (protocol.md §5.10).
+//! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge
+//! them (protocol.md §5.10).
 //!
-//! The messages and their numbers are replicated state. *When* to repeat them is not: only the leader
-//! does so, by its own clock.
+//! The messages and their numbers are replicated state. *When* to repeat them is not: only the
+//! leader does so, by its own clock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -23,8 +23,8 @@ pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Memory that a message takes beside its body, in bytes.
 const MESSAGE_COST: usize = 128;
 
-/// Time until a message is repeated for the first time. An acknowledgement takes 10 ms and two round
-/// trips.
+/// Time until a message is repeated for the first time. An acknowledgement takes 10 ms and two
+/// round trips.
 const REPEAT_AFTER_MIN: Duration = Duration::from_millis(50);
 
 /// Maximum time between two repetitions.
@@ -182,7 +182,8 @@ impl Unacknowledged {
         let (at, _) = std::mem::take(&mut queue.repeat);
         let is_complete = queue.acknowledged + 1 == queue.next;
         self.repetition.due.remove(&(at, client));
-        // The client is alive, so the next messages are not repeated with the long waits of a silent one.
+        // The client is alive, so the next messages are not repeated with the long waits of a
+        // silent one.
         if is_complete {
             self.repetition.fresh.remove(&client);
         } else {
@@ -205,8 +206,8 @@ impl Unacknowledged {
         !self.repetition.fresh.is_empty() || !self.repetition.due.is_empty()
     }
 
-    /// Passes the messages to `send` that are to be repeated at `now`, at least those of one session, and
-    /// stops when `budget` is exceeded. With `all`, those of every session are.
+    /// Passes the messages to `send` that are to be repeated at `now`, at least those of one
+    /// session, and stops when `budget` is exceeded. With `all`, those of every session are.
     pub(super) fn repeat(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let wait = if all { Duration::ZERO } else { REPEAT_AFTER_MIN };
         for client in std::mem::take(&mut self.repetition.fresh) {
@@ -234,7 +235,8 @@ impl Unacknowledged {
             queue.repeat = (now + queue.repeat.1, (queue.repeat.1 * 2).min(REPEAT_AFTER_MAX));
             self.repetition.due.insert((queue.repeat.0, client));
             let queue = &self.queues[&client];
-            // If all messages were dropped, the last number tells the client that it has missed them.
+            // If all messages were dropped, the last number tells the client that it has missed
+            // them.
             let numbers = queue.first().min(queue.next - 1)..queue.next;
             for number in numbers.take(REPEATED_MAX) {
                 send(&self.outgoing(client, queue, number));

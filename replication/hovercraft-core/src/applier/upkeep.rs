@@ -15,8 +15,8 @@ use crate::id::{ClusterId, LogIndex};
 use crate::service::{AgreedClock, ClientId, Context, StateMachine};
 use crate::upkeep::Upkeep;
 
-/// Maximum number of messages that are repeated for one [`Work::Repeat`](super::Work::Repeat), beside
-/// the rest of those for the last client.
+/// Maximum number of messages that are repeated for one [`Work::Repeat`](super::Work::Repeat),
+/// beside the rest of those for the last client.
 const REPEATED_MAX: usize = 256;
 
 /// Work for the leader that follows from the applied state: entries to order, messages to repeat.
@@ -51,8 +51,8 @@ impl<S: StateMachine> Applier<S> {
         self.sessions.has_ended() || self.effects.timers.next().is_some_and(|at| at <= time + slack)
     }
 
-    /// Tells the service about the sessions that have ended, and then about the timers that are due.
-    /// All this comes before the entry at `index`, whose time is `time`.
+    /// Tells the service about the sessions that have ended, and then about the timers that are
+    /// due. All this comes before the entry at `index`, whose time is `time`.
     pub(super) fn call_back(&mut self, index: LogIndex, time: Instant, entry: &Entry) -> Result<(), ApplyPanic> {
         self.close_sessions(index, time, entry)?;
         let until = if mutated!(TimerTooEarly) { time + std::time::Duration::from_millis(5) } else { time };
@@ -145,7 +145,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(Effect::Upkeep)
     }
 
-    /// Puts the messages that an entry has caused into the outbox. The replier of the entry sends them.
+    /// Puts the messages that an entry has caused into the outbox. The replier of the entry sends
+    /// them.
     pub(super) fn post(&mut self, index: LogIndex, entry: &Entry, send: &mut dyn FnMut(Address, Bytes)) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
             let Some((address, owner)) = self.sessions.owner(client) else {
@@ -164,7 +165,8 @@ impl<S: StateMachine> Applier<S> {
         }
     }
 
-    /// Repeats unacknowledged messages: those that are due at `now`, or with `all` those of every client.
+    /// Repeats unacknowledged messages: those that are due at `now`, or with `all` those of every
+    /// client.
     pub(super) fn repeat(&mut self, now: Instant, all: bool, send: &mut dyn FnMut(Address, Bytes)) -> Effect {
         let (sessions, counters) = (&self.sessions, &mut self.counters);
         let (cluster, packet_max) = (self.settings.cluster, self.packet_max);

@@ -31,14 +31,15 @@ pub struct Committed {
 pub enum Work {
     /// Execute the next entry.
     Apply(Committed),
-    /// Do not execute the entry at this index, which comes next. The client gets an error reply. This
-    /// is how an operator gets a cluster past an entry on which the service panics (protocol.md §7.9).
+    /// Do not execute the entry at this index, which comes next. The client gets an error reply.
+    /// This is how an operator gets a cluster past an entry on which the service panics
+    /// (protocol.md §7.9).
     Skip(LogIndex),
     /// Skip only the timers and callbacks of the entry with this index, and execute its request
     /// (protocol.md §5.12).
     SkipCallbacks(LogIndex),
-    /// Return to the state before the first entry, after the service has panicked. A snapshot or the
-    /// whole log follows.
+    /// Return to the state before the first entry, after the service has panicked. A snapshot or
+    /// the whole log follows.
     Reset,
     /// Answer a retransmission of an executed write from its session's cache.
     Answer {
@@ -68,8 +69,8 @@ pub enum Work {
     Repeat {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to repeat those of every client at once, because a node that had to send some may
-        /// have failed.
+        /// Whether to repeat those of every client at once, because a node that had to send some
+        /// may have failed.
         all: bool,
     },
     /// Execute and answer a read that has no log entry of its own, on the present state.

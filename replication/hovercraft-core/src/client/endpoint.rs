@@ -103,8 +103,8 @@ impl Endpoint {
         self.core.submit_admin(now, node, body)
     }
 
-    /// Handles the addresses that a name server states now for the nodes. The client asks them for the
-    /// members when no node answers.
+    /// Handles the addresses that a name server states now for the nodes. The client asks them for
+    /// the members when no node answers.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {
         if self.directory.set_seeds(seeds) {
             self.search.resume();
@@ -116,7 +116,8 @@ impl Endpoint {
         self.directory.seeds()
     }
 
-    /// The members that have a host name, as `name:port`. Their addresses are for [`Self::set_seeds`].
+    /// The members that have a host name, as `name:port`. Their addresses are for
+    /// [`Self::set_seeds`].
     pub fn member_names(&self) -> &[String] {
         self.directory.names()
     }

@@ -113,8 +113,8 @@ impl Search {
         if !self.asked.is_empty() {
             return self.asked.values().copied().min();
         }
-        // A node that has answered since the last question can answer this one too. The pause is for
-        // the nodes that did not.
+        // A node that has answered since the last question can answer this one too. The pause is
+        // for the nodes that did not.
         let alive = newer.filter(|newest| self.asked_at.is_none_or(|asked| newest.at > asked));
         if let (Some(_), Some(asked)) = (alive, self.asked_at) {
             self.pause = PAUSE_MIN;
@@ -122,8 +122,8 @@ impl Search {
         }
         if now >= self.not_before {
             if is_silent {
-                // The directory does not have the node that has named a newer epoch. It may be the only
-                // one that is still there.
+                // The directory does not have the node that has named a newer epoch. It may be the
+                // only one that is still there.
                 if let Some(newest) = newer {
                     self.ask(now, core, newest.node);
                 }

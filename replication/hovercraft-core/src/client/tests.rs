@@ -94,8 +94,8 @@ fn other_nodes_are_asked_if_the_first_does_not_answer() {
     assert_eq!(world.endpoint.outstanding(), 0);
 }
 
-/// A client that knows only nodes which have left must not lose the group when it has just heard one
-/// that is there.
+/// A client that knows only nodes which have left must not lose the group when it has just heard
+/// one that is there.
 #[test]
 fn a_node_that_answers_is_asked_without_a_pause() {
     let mut world = World::new(&[1, 2, 3], 1);

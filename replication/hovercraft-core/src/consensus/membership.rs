@@ -42,7 +42,8 @@ impl Consensus {
         let before = std::mem::replace(&mut self.membership, next);
         if self.is_leader() {
             let change = change(&before, &self.membership);
-            // The crate does not know addresses, and takes an empty change as the end of a joint one.
+            // The crate does not know addresses, and takes an empty change as the end of a joint
+            // one.
             let concerns_votes = before.is_joint() || !change.changes.is_empty();
             // Without the second half the joint membership stays in force.
             if concerns_votes && !(mutated!(JointHalfIgnored) && before.is_joint()) {

@@ -43,7 +43,8 @@ pub struct Membership {
     pub members: BTreeMap<MemberId, Member>,
     /// Last incarnation of each removed node. If the node joins again, it gets a later one.
     pub removed: BTreeMap<NodeId, Incarnation>,
-    /// Host names of the members that have one. Each stands for the IP address in [`Addresses::peers`].
+    /// Host names of the members that have one. Each stands for the IP address in
+    /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
 }
 

@@ -105,8 +105,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Sets or removes the host names of members. `None` if that changes nothing, or if a change is in
-    /// progress.
+    /// Sets or removes the host names of members. `None` if that changes nothing, or if a change is
+    /// in progress.
     pub fn with_names<'a>(&self, names: impl Iterator<Item = (MemberId, Option<&'a HostName>)>) -> Option<Self> {
         self.is_settled().ok()?;
         let mut next = None;

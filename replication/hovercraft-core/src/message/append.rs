@@ -38,8 +38,8 @@ pub struct AppendEntries(pub Vec<AppendEntry>);
 pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
-    /// The body of the request in mode `raft`, and of a membership or settings in every mode. In the
-    /// other modes the clients send the requests' bodies to all nodes.
+    /// The body of the request in mode `raft`, and of a membership or settings in every mode. In
+    /// the other modes the clients send the requests' bodies to all nodes.
     pub body: Option<Bytes>,
 }
 

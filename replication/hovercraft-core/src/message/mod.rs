@@ -60,10 +60,11 @@ pub enum Message {
     MembersQuery(MembersQuery),
     /// The latest committed membership that the sender knows.
     Members(Membership),
-    /// The receiver's messages are refused, because its identity, its boot id or its data is not the
-    /// expected one (§7.5).
+    /// The receiver's messages are refused, because its identity, its boot id or its data is not
+    /// the expected one (§7.5).
     Refused(Refused),
-    /// A member talks from an unknown address. It proves itself there by returning the number (§7.14).
+    /// A member talks from an unknown address. It proves itself there by returning the number
+    /// (§7.14).
     Locate(u64),
     /// Answer to a Locate.
     Located(Located),
@@ -184,8 +185,8 @@ pub struct MembersQuery {
     pub loaded: u64,
 }
 
-/// Hash of the replicated state after an entry (§7.13). The sender has no hash yet if the index is 0.
-/// Its envelope then still tells the others how much the sender has stored.
+/// Hash of the replicated state after an entry (§7.13). The sender has no hash yet if the index
+/// is 0. Its envelope then still tells the others how much the sender has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StateHash {
     /// Index of the entry.

@@ -1,5 +1,5 @@
-//! Tags on the acknowledgements that pass through the aggregator (protocol.md §8). Only nodes can compute
-//! them, so a captured aggregator cannot invent a majority.
+//! Tags on the acknowledgements that pass through the aggregator (protocol.md §8). Only nodes can
+//! compute them, so a captured aggregator cannot invent a majority.
 
 use r2p2::digest_of;
 
@@ -11,8 +11,8 @@ use crate::message::{AggCommit, Figures};
 const ACKNOWLEDGEMENT: u64 = 2;
 
 impl Node {
-    /// The tag with which a member acknowledges `matched` in this node's term and membership. `None`
-    /// without keys, and if this node has never heard the member.
+    /// The tag with which a member acknowledges `matched` in this node's term and membership.
+    /// `None` without keys, and if this node has never heard the member.
     pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex) -> Option<u64> {
         if !self.config.has_keys() {
             return None;
@@ -31,7 +31,8 @@ impl Node {
         self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched) == Some(figures.tag)
     }
 
-    /// As a follower: whether a majority has provably stored the announced index, in the present term.
+    /// As a follower: whether a majority has provably stored the announced index, in the present
+    /// term.
     pub(super) fn is_proved(&self, said: &AggCommit) -> bool {
         if self.trusts_aggregator() || said.commit <= self.consensus.commit() {
             return true;

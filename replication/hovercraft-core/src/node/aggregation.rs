@@ -79,7 +79,7 @@ pub(super) struct Aggregation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lateness {
     InTime,
-    /// Its time has passed, but it may be in a socket of this node: the node itself may not have run.
+    /// Its time has passed, but it may wait in a socket because this node has not run.
     Due,
     /// It was not in the sockets either.
     Missed,
@@ -175,8 +175,8 @@ impl Aggregation {
         self.rtt.timeout().max(self.leniency)
     }
 
-    /// Judges the awaited AggCommit. The driver has just read all datagrams that were there when the
-    /// last timeout was due, so a second call after the deadline proves that it is not among them.
+    /// Judges the awaited AggCommit. The driver has just read all datagrams that were there when
+    /// the last timeout was due, so a second call after the deadline proves that it is missing.
     pub(super) fn check_deadline(&mut self, now: Instant) {
         self.lateness = match self.lateness {
             _ if self.deadline().is_none_or(|at| now < at) => Lateness::InTime,
@@ -185,7 +185,7 @@ impl Aggregation {
         };
     }
 
-    /// Notes that an AggCommit was missed, and returns the time until the aggregator is armed again.
+    /// Notes that an AggCommit was missed, and returns the time until the next arming.
     fn missed(&mut self, now: Instant, timing: &Timing) -> Duration {
         let patience = self.patience();
         self.rtt.timed_out(patience);
@@ -453,7 +453,8 @@ impl Node {
                 self.count_folded_ack(now, member.id, member.matched, member.applied);
             }
         }
-        // An aggregator that announces more than it proves counts as late, so the leader does without it.
+        // An aggregator that announces more than it proves counts as late, so the leader does
+        // without it.
         if let Some(leading) = self.leading.as_mut().filter(|_| self.config.has_keys()) {
             leading.aggregation.announce(now, commit.commit.min(self.consensus.commit()), &timing);
         }

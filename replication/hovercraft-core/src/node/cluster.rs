@@ -26,8 +26,8 @@ const CLUSTER: MemberId = MemberId::from_raft(0);
 pub(super) struct Belonging {
     /// Id of the cluster, as far as it is known.
     id: ClusterId,
-    /// The cluster whose requests the node takes. Before the first settings are committed, it is the
-    /// one that they name.
+    /// The cluster whose requests the node takes. Before the first settings are committed, it is
+    /// the one that they name.
     serves: ClusterId,
     /// Other groups and clusters that were reported.
     neighbours: BTreeSet<(GroupId, ClusterId)>,
@@ -48,7 +48,8 @@ impl Node {
 
     /// Continues in the cluster to which this node belonged before a restart, or which it was told.
     pub(super) fn resume_cluster(&mut self, stored: Option<ClusterId>) {
-        // A joining node was told the cluster, and a restored one knows the origin from its snapshot.
+        // A joining node was told the cluster, and a restored one knows the origin from its
+        // snapshot.
         let log = self.consensus.log();
         let told = self.config.settings.cluster;
         let known = if told == ClusterId::UNKNOWN { log.settings_at(log.first() - 1).cluster } else { told };

@@ -119,7 +119,8 @@ r2p2::counters! {
     agg_commits_ignored_other_epoch,
     /// Numbers of a member in an AggCommit that go beyond the leader's log, ignored.
     agg_commit_indexes_ignored_beyond_log,
-    /// Indexes in AggCommits that their tags did not prove. A few overtake the Append that proves them.
+    /// Indexes in AggCommits that their tags did not prove. A few overtake the Append that proves
+    /// them.
     agg_commit_indexes_ignored_unproved,
     /// Times that a leader told the aggregator its persisted index without an Append.
     persisted_indexes_sent,
@@ -204,8 +205,8 @@ r2p2::counters! {
     peer_messages_ignored_process_ended,
     /// Requests for votes left unanswered because this node was to be elected first.
     votes_withheld,
-    /// Requests for votes left unanswered because this node had just started, and not all members had
-    /// confirmed that they know of no later data of it.
+    /// Requests for votes left unanswered because this node had just started, and not all members
+    /// had confirmed that they know of no later data of it.
     votes_unconfirmed,
     /// Answers that this leader has given in place of a failed replier.
     replies_taken_over,

@@ -3,9 +3,9 @@
 //! The log decides after which entries the applier hashes its state, so all replicas do that at the
 //! same indices. Each node sends its newest hash to the others, and judges only itself.
 //!
-//! A node whose hash differs from that of a quorum has *diverged*. No byte of its state leaves it from
-//! then on: no answer, no message to a client, no snapshot. Its log is still right, so it votes and
-//! acknowledges as before. The snapshot of another member ends this.
+//! A node whose hash differs from that of a quorum has *diverged*. No byte of its state leaves it
+//! from then on: no answer, no message to a client, no snapshot. Its log is still right, so it
+//! votes and acknowledges as before. The snapshot of another member ends this.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 /// Time for which a node waits for further hashes before it reports that none has a quorum.
 const DISPUTE_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Minimum time between two repairs. A replica that diverges again and again must not keep the others
-/// busy with snapshots.
+/// Minimum time between two repairs. A replica that diverges again and again must not keep the
+/// others busy with snapshots.
 const REPAIR_PAUSE: Duration = Duration::from_secs(10);
 
 /// The comparison of this replica with the others.
@@ -182,13 +182,15 @@ impl Node {
         self.counters.states_diverged += 1;
         let divergence = &mut self.divergence;
         (divergence.diverged_at, divergence.dispute, divergence.disputed_at) = (Some(index), None, None);
-        // A restart loads the newest snapshot, so the fresh one must be newer than all of this node.
+        // A restart loads the newest snapshot, so the fresh one must be newer than all of this
+        // node.
         let executed = self.execution.dispatched.max(self.execution.applied);
         divergence.trusted_from = executed.max(self.snapshots.newest_begun() + 1);
         self.outbox.withhold_work(!mutated!(DivergedAnswers));
     }
 
-    /// Fetches a snapshot, and continues from it. The log stays, because its entries were acknowledged.
+    /// Fetches a snapshot, and continues from it. The log stays, because its entries were
+    /// acknowledged.
     fn repair_state(&mut self, now: Instant) {
         match self.snapshots().last() {
             Some(info) if info.index <= self.consensus.applicable() => {

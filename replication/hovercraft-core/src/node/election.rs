@@ -191,8 +191,8 @@ impl Node {
         let is_too_long = patience.tick() && patience.silent() >= Timing::ELECTION_TICKS as u32;
         leading.is_cut_off = is_too_long;
         // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
-        // followers that do not run cannot elect another leader, and will answer the heartbeats that
-        // wait in their sockets.
+        // followers that do not run cannot elect another leader, and will answer the heartbeats
+        // that wait in their sockets.
         if patience.silent() < TICKS_MAX && !mutated!(FollowersNotExcused) {
             self.consensus.excuse_followers();
         }

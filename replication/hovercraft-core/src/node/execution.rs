@@ -24,8 +24,8 @@ pub(super) struct Execution {
     pub(super) halted: Option<LogIndex>,
     /// Whether a replica may have answered the request of that entry before a timer has panicked.
     pub(super) may_be_answered: bool,
-    /// The entry on which the service had panicked before its state was restored, and whether its request
-    /// was spared.
+    /// The entry on which the service had panicked before its state was restored, and whether its
+    /// request was spared.
     pub(super) revived: Option<(LogIndex, bool)>,
     /// Entries that the applier was told to skip.
     pub(super) skipped: BTreeSet<LogIndex>,
@@ -82,11 +82,11 @@ impl Node {
         }
     }
 
-    /// Handles the applier's report that the service has panicked on an entry, or that its state was
-    /// restored since then.
+    /// Handles the applier's report that the service has panicked on an entry, or that its state
+    /// was restored since then.
     ///
-    /// The node goes on to vote and to store entries. Otherwise no leader could order that the entry
-    /// is skipped, because the service panics on every replica (protocol.md §7.9).
+    /// The node goes on to vote and to store entries. Otherwise no leader could order that the
+    /// entry is skipped, because the service panics on every replica (protocol.md §7.9).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         let index = halt.map(|halt| halt.index);
         self.execution.may_be_answered = halt.is_some_and(|halt| halt.is_in_timer && self.config.has_partitions);
@@ -107,8 +107,8 @@ impl Node {
         (at, self.consensus.log().settings_at(self.consensus.commit()).spared.contains(&at))
     }
 
-    /// Whether the applier executes entries. If the service has panicked on an entry that is skipped
-    /// now, its state is restored first.
+    /// Whether the applier executes entries. If the service has panicked on an entry that is
+    /// skipped now, its state is restored first.
     fn may_execute(&mut self) -> bool {
         let log = self.consensus.log();
         // If the log begins after the entry, a snapshot from behind it has replaced the state.
@@ -134,8 +134,8 @@ impl Node {
         true
     }
 
-    /// Whether this node has executed no entry that the settings at `index` begin to skip. If it has,
-    /// it stops, because its state differs from that of the others.
+    /// Whether this node has executed no entry that the settings at `index` begin to skip. If it
+    /// has, it stops, because its state differs from that of the others.
     fn agrees_with_skips(&mut self, index: LogIndex) -> bool {
         let log = self.consensus.log();
         let before = log.settings_at(index - 1);

@@ -84,7 +84,8 @@ fn send_to_all(addresses: &[Address], packet: &Bytes, outbox: &mut Outbox) {
 }
 
 impl Node {
-    /// Handles the addresses that a name server states now for the aggregator, and for gateway and router.
+    /// Handles the addresses that a name server states now for the aggregator, and for gateway and
+    /// router.
     pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
         self.config.aggregator = aggregator;
         if self.forwarders.addresses != forwarders {

@@ -9,8 +9,8 @@ const LAST: usize = 23 * STEPS;
 
 /// A distribution of durations.
 ///
-/// All nodes and versions use the same buckets, so histograms can be added and subtracted. Those from
-/// the network may contain any numbers.
+/// All nodes and versions use the same buckets, so histograms can be added and subtracted. Those
+/// from the network may contain any numbers.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Histogram {
     /// The part of the system, a dot, and what is measured.

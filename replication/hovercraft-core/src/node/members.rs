@@ -126,8 +126,8 @@ impl Node {
         true
     }
 
-    /// Refuses the process that has sent a message. `stored` is the number of the last batch that the
-    /// member had stored.
+    /// Refuses the process that has sent a message. `stored` is the number of the last batch that
+    /// the member had stored.
     fn refuse(&mut self, sender: &Envelope, reason: Refusal, stored: u64) {
         let Envelope { from, boot_id, process, .. } = *sender;
         self.send(from.node(), 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
@@ -196,8 +196,8 @@ impl Node {
     /// knows to be committed.
     ///
     /// A stranger may belong to another cluster, as long as this node does not know its own. It is
-    /// believed then only if it names this node with its address, and never if it says that this node
-    /// was removed.
+    /// believed then only if it names this node with its address, and never if it says that this
+    /// node was removed.
     pub(super) fn handle_members(&mut self, by: NodeId, told: &Membership, is_stranger: bool) {
         let me = self.config.me;
         if is_stranger && !self.cluster().is_complete() {
@@ -233,8 +233,8 @@ impl Node {
     /// Periodically asks the members that this node has never heard, so that both remember each
     /// other's boot id. Followers have nothing else to say to each other. Otherwise a member that
     /// restarts without its memory would be believed by those that have never heard its first
-    /// process (protocol.md §7.5). A process with data also asks each member that has not answered it
-    /// yet, because the member may know of later data.
+    /// process (protocol.md §7.5). A process with data also asks each member that has not answered
+    /// it yet, because the member may know of later data.
     pub(super) fn introduce_itself(&mut self, now: Instant) {
         if mutated!(FollowersUnheard) || !self.inquiries.is_introduction_due(now, self.config.timing.election_min()) {
             return;
@@ -248,8 +248,8 @@ impl Node {
         }
     }
 
-    /// Answers a member's question for the membership, unless the member continues from an old copy of
-    /// its data.
+    /// Answers a member's question for the membership, unless the member continues from an old copy
+    /// of its data.
     pub(super) fn handle_members_query(&mut self, asker: &Envelope, query: MembersQuery) {
         if let Some(stored) = self.roster.stored_before(asker.from, query.loaded) {
             self.counters.peer_messages_ignored_old_copy += 1;

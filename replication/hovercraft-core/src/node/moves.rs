@@ -1,14 +1,14 @@
 //! Follows members to new addresses (protocol.md §7.14).
 //!
-//! A member is its identity, not its address. It has moved if its process talks from an address that
-//! the membership does not state. Anyone can repeat a datagram from an address of his own. So this
-//! node sends a number to the new address, and believes it only after the member has returned the
-//! number from there. The leader then writes the new addresses into the log, from where clients and
-//! later members learn them.
+//! A member is its identity, not its address. It has moved if its process talks from an address
+//! that the membership does not state. Anyone can repeat a datagram from an address of his own. So
+//! this node sends a number to the new address, and believes it only after the member has returned
+//! the number from there. The leader then writes the new addresses into the log, from where clients
+//! and later members learn them.
 //!
-//! The other direction needs a hint: a member that neither talks nor hears may be found at the address
-//! that the configuration or a name server states now ([`Node::handle_address`]). The log has the
-//! host names too, because a configuration lacks the members that have joined later.
+//! The other direction needs a hint: a member that neither talks nor hears may be found at the
+//! address that the configuration or a name server states now ([`Node::handle_address`]). The log
+//! has the host names too, because a configuration lacks the members that have joined later.
 
 use std::collections::BTreeMap;
 use std::hash::Hasher;
@@ -34,11 +34,12 @@ pub(super) struct Moves {
 }
 
 impl Node {
-    /// Handles what the configuration or a name server states now about a node. To be called at the start
-    /// for each configured node, and whenever an address changes. A name may have several addresses.
+    /// Handles what the configuration or a name server states now about a node. To be called at the
+    /// start for each configured node, and whenever an address changes. A name may have several
+    /// addresses.
     ///
-    /// For this node itself, the group adopts the first ones. Those of other nodes are only hints, which
-    /// this node tries while they are silent.
+    /// For this node itself, the group adopts the first ones. Those of other nodes are only hints,
+    /// which this node tries while they are silent.
     pub fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         if node == self.config.me.node() {
             self.config.addresses = addresses.first().copied().or(self.config.addresses);
@@ -47,8 +48,9 @@ impl Node {
         }
     }
 
-    /// Sets the host name of this node, which the group writes into its membership. The driver should look
-    /// up the [names](crate::Membership::names) of the other members for [`Self::handle_address`].
+    /// Sets the host name of this node, which the group writes into its membership. The driver
+    /// should look up the [names](crate::Membership::names) of the other members for
+    /// [`Self::handle_address`].
     pub fn set_host_name(&mut self, name: Option<HostName>) {
         self.moves.own_name = name;
     }
@@ -99,8 +101,8 @@ impl Node {
         self.config.addresses.or_else(|| Some(self.membership().get(self.config.me)?.addresses))
     }
 
-    /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it cannot
-    /// be one that has moved.
+    /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it
+    /// cannot be one that has moved.
     pub(super) fn locate(&mut self, from: Address, envelope: &Envelope) -> bool {
         let sender = envelope.from;
         // Nodes of other clusters have the same ids, and may not know their cluster yet.
@@ -157,7 +159,8 @@ impl Node {
         }
         let Envelope { boot_id, process, .. } = *envelope;
         if self.roster.boot_id(member).is_some_and(|known| known != boot_id) {
-            // A new container has the member's name, but not its state. It has to join again (§7.5).
+            // A new container has the member's name, but not its state. It has to join again
+            // (§7.5).
             self.counters.peer_messages_ignored_other_process += 1;
             let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
             return self.outbox.send(Destination::Peer { node: member.node(), at: from }, 0, &refused);
@@ -193,7 +196,8 @@ impl Node {
             }
             return;
         }
-        // Members that have swapped addresses need one entry. A conflict must not hold up the others.
+        // Members that have swapped addresses need one entry. A conflict must not hold up the
+        // others.
         let single = || moves.iter().find_map(|one| membership.with_addresses(&[*one]).ok());
         match membership.with_addresses(&moves).or_else(|error| single().ok_or(error)) {
             Ok(next) => _ = self.propose_membership(now, &next),

@@ -1,14 +1,14 @@
 //! Detects nodes that continue from an old copy of their data (protocol.md §7.5).
 //!
-//! Such a node has forgotten votes and entries that it had promised to keep. All members remember the
-//! number of the last batch that each of them has stored (`roster`). They refuse a process that begins
-//! with less. Two batches with the same number may differ, so the number with which the process has
-//! begun counts, and not the number that it has reached.
+//! Such a node has forgotten votes and entries that it had promised to keep. All members remember
+//! the number of the last batch that each of them has stored (`roster`). They refuse a process that
+//! begins with less. Two batches with the same number may differ, so the number with which the
+//! process has begun counts, and not the number that it has reached.
 //!
-//! A refused process takes no part in elections and stores nothing more. If the others have a leader,
-//! the process stops, and its driver lets the node join as a new member. Otherwise no majority may be
-//! left whose data is complete. Then the node waits for the decision of an operator, because its data
-//! may be the newest that exists.
+//! A refused process takes no part in elections and stores nothing more. If the others have a
+//! leader, the process stops, and its driver lets the node join as a new member. Otherwise no
+//! majority may be left whose data is complete. Then the node waits for the decision of an
+//! operator, because its data may be the newest that exists.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -48,8 +48,8 @@ struct Outdated {
 }
 
 impl OldCopies {
-    /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the proof
-    /// that an earlier process has received.
+    /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the
+    /// proof that an earlier process has received.
     pub(super) fn new(now: Instant, loaded: u64, known: Option<OldCopy>) -> Self {
         let outdated = known.map(|proof| Outdated { proof, since: now, is_reported: false });
         Self { started: now, loaded, confirmed_by: BTreeSet::new(), outdated, exchange_at: now, told: loaded }
@@ -62,8 +62,8 @@ impl OldCopies {
 }
 
 impl Node {
-    /// The proof that this node continues from an old copy of its data, if there is one. The driver keeps
-    /// it for the next process ([`NodeConfig::old_copy`](crate::NodeConfig::old_copy)).
+    /// The proof that this node continues from an old copy of its data, if there is one. The driver
+    /// keeps it for the next process ([`NodeConfig::old_copy`](crate::NodeConfig::old_copy)).
     pub fn old_copy(&self) -> Option<OldCopy> {
         self.old_copies.outdated.map(|outdated| outdated.proof)
     }
@@ -75,9 +75,9 @@ impl Node {
 
     /// Whether the node may handle a message of a member.
     ///
-    /// A restarted node answers no request for its vote until all members have confirmed its data, or
-    /// until an election timeout has passed. Nothing waits for that vote longer than it would for an
-    /// election.
+    /// A restarted node answers no request for its vote until all members have confirmed its data,
+    /// or until an election timeout has passed. Nothing waits for that vote longer than it would
+    /// for an election.
     pub(super) fn may_handle(&mut self, now: Instant, envelope: &Envelope, message: &Message) -> bool {
         match message {
             Message::Members(_) => _ = self.old_copies.confirmed_by.insert(envelope.from),

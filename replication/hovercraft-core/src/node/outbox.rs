@@ -96,8 +96,8 @@ impl Outbox {
         }
     }
 
-    /// Sets whether work for the applier is dropped, because its state has diverged. Clients then get
-    /// their answers from another node, after a retransmission.
+    /// Sets whether work for the applier is dropped, because its state has diverged. Clients then
+    /// get their answers from another node, after a retransmission.
     pub(super) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
     }

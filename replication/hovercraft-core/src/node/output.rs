@@ -72,8 +72,8 @@ pub struct AdminRequest {
     pub from: Address,
     /// The sender's request id.
     pub rid: u16,
-    /// The key with which the sender has proved itself. Without one, the network is trusted, and the
-    /// sender may do everything.
+    /// The key with which the sender has proved itself. Without one, the network is trusted, and
+    /// the sender may do everything.
     pub key: Option<ClientKey>,
     /// A number that the answer repeats, so that the sender can tell it from a recorded one.
     pub nonce: Option<u64>,

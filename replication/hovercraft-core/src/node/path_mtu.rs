@@ -1,8 +1,8 @@
 //! Finds the longest datagram that reaches all other nodes (protocol.md §7.17).
 //!
-//! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends padded
-//! probes and believes only the answers. It uses one length for all members, because one Append goes to
-//! all of them.
+//! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends
+//! padded probes and believes only the answers. It uses one length for all members, because one
+//! Append goes to all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use super::output::Destination;
 use crate::id::NodeId;
 use crate::message::{ENVELOPE_LEN, Message};
 
-/// UDP payloads that are probed below the limit of the interface: for Ethernet, VXLAN, WireGuard, the
-/// least MTU of IPv6, and narrower paths.
+/// UDP payloads that are probed below the limit of the interface: for Ethernet, VXLAN, WireGuard,
+/// the least MTU of IPv6, and narrower paths.
 const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
 /// Time between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -36,8 +36,9 @@ pub(super) struct PathMtu {
 }
 
 impl Node {
-    /// Sets the longest UDP payload that this machine can send to all members without IP fragments, and
-    /// the bytes that the driver adds to each packet. From the first call on, the node probes the paths.
+    /// Sets the longest UDP payload that this machine can send to all members without IP fragments,
+    /// and the bytes that the driver adds to each packet. From the first call on, the node probes
+    /// the paths.
     pub fn set_packet_limit(&mut self, limit: usize, seal_len: usize) {
         let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
         let proved =
@@ -47,10 +48,12 @@ impl Node {
         self.use_packet_max(proved);
     }
 
-    /// Adopts the result of the last rounds, and begins the next one, if that is due. Returns whether it was.
+    /// Adopts the result of the last rounds, and begins the next one, if that is due. Returns
+    /// whether it was.
     ///
     /// The driver calls this after timeouts, when it has sent all other outputs. The kernel joins a
-    /// datagram with a following one that is no longer, and virtual devices pass those whatever their MTU.
+    /// datagram with a following one that is no longer, and virtual devices pass those whatever
+    /// their MTU.
     pub fn probe_paths(&mut self, now: Instant) -> bool {
         let paths = &mut self.path_mtu;
         if paths.lengths.is_empty() || now < paths.next || self.is_stopped {

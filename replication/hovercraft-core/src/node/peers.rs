@@ -118,7 +118,8 @@ impl Node {
             return;
         }
         if envelope.from.node() == NodeId::NONE {
-            // The message of an aggregator, from another address. It must not count as that of a node.
+            // The message of an aggregator, from another address. It must not count as that of a
+            // node.
             self.counters.peer_messages_ignored_unknown_sender += 1;
             return;
         }

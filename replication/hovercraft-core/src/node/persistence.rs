@@ -115,8 +115,8 @@ impl Persistence {
         }
     }
 
-    /// Notes news about the storage of other members. If no batch has taken the last ones since, the
-    /// next batch is written for them alone.
+    /// Notes news about the storage of other members. If no batch has taken the last ones since,
+    /// the next batch is written for them alone.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
         if self.durable {
             self.peers_overdue = !self.peers.is_empty();

@@ -175,7 +175,8 @@ impl Node {
     /// Takes a read that was sent to this node alone.
     pub(super) fn take_read(&mut self, now: Instant, request: RequestHead, body: Bytes) {
         self.reads.executed(self.execution.applied);
-        // Only a later entry frees the bytes of executed reads, and in an idle group only a read causes one.
+        // Only a later entry frees the bytes of executed reads, and in an idle group only a read
+        // causes one.
         let is_idle = self.reads.is_idle(self.execution.applied);
         let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
         if self.reads.add(Read { request, body, at: now }, bytes_max) {

@@ -18,8 +18,8 @@ use crate::service::Class;
 pub(super) fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
-    // Clients compute the digests of long requests with the published key. Only nodes know that of the
-    // identities.
+    // Clients compute the digests of long requests with the published key. Only nodes know that of
+    // the identities.
     server.digest_key = r2p2::DigestKey::default();
     server.anonymous = config.sessionless_clients;
     server.forwarders = config.forwarders.iter().copied().collect();
@@ -46,8 +46,8 @@ impl Node {
         }
         while let Some(request) = self.server.poll_too_long() {
             self.counters.requests_refused_too_long += 1;
-            // Of all nodes that have received the request only the leader answers. But it may be deaf to
-            // clients, so the receiver of a copy for a single node answers too.
+            // Of all nodes that have received the request only the leader answers. But it may be
+            // deaf to clients, so the receiver of a copy for a single node answers too.
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
             let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
             if self.leading.is_some() || self.config.mode == Mode::Unreplicated || answers_alone {
@@ -178,8 +178,8 @@ impl Node {
         true
     }
 
-    /// Answers a request that is executed already, although this node does not lead. Returns whether
-    /// it did.
+    /// Answers a request that is executed already, although this node does not lead. Returns
+    /// whether it did.
     ///
     /// A client sends copies to single nodes only after two timeouts. The leader may be deaf to
     /// clients, so that it would never react.

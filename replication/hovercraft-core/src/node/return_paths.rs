@@ -1,8 +1,8 @@
 //! Answers clients where this node has heard them (protocol.md §7.16).
 //!
 //! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
-//! another port, and passes only that node's answers to it. So a replier prefers the source of its own
-//! copy of the request. This never touches replicated state.
+//! another port, and passes only that node's answers to it. So a replier prefers the source of its
+//! own copy of the request. This never touches replicated state.
 //!
 //! A copy from a gateway states the port that the gateway has seen. To show the right port, the
 //! client also sends each node a probe that names the same operation. The node pairs probe and
@@ -18,10 +18,11 @@ use crate::entry::RequestHead;
 use crate::id::LogIndex;
 use crate::redirects::Redirect;
 
-/// Number of the latest requests for a session that are remembered. An earlier one costs a client behind
-/// a symmetric NAT one retransmission.
+/// Number of the latest requests for a session that are remembered. An earlier one costs a client
+/// behind a symmetric NAT one retransmission.
 const OPENINGS_MAX: usize = 256;
-/// Number of slots in which probes and forwarded requests wait for each other. A client sends both at once.
+/// Number of slots in which probes and forwarded requests wait for each other. A client sends both
+/// at once.
 const SIGHTINGS: u64 = 1021;
 
 /// A probe, or a request from a gateway.
@@ -80,7 +81,8 @@ impl ReturnPaths {
         is_deaf.then_some(Redirect { key: head.key, named: head.client, port: head.client.port() })
     }
 
-    /// Notes a request for a session. Its identity covers the port, so it may differ from the leader's.
+    /// Notes a request for a session. Its identity covers the port, so it may differ from the
+    /// leader's.
     pub(super) fn note_opening(&mut self, head: RequestHead) {
         if self.openings.len() == OPENINGS_MAX {
             self.openings.pop_front();

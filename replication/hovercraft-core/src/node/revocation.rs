@@ -1,7 +1,8 @@
 //! Revocation of client keys (protocol.md §3.5).
 //!
-//! The settings list the revoked keys. A node refuses their requests as soon as the entry is in its log,
-//! and a leader orders none behind it. Every replica ends their sessions when it executes the entry.
+//! The settings list the revoked keys. A node refuses their requests as soon as the entry is in its
+//! log, and a leader orders none behind it. Every replica ends their sessions when it executes the
+//! entry.
 
 use r2p2::Instant;
 

@@ -61,7 +61,8 @@ struct Relocated {
 struct Heard {
     /// Boot id in its first message.
     boot_id: u64,
-    /// Random number of its present process; `None` if no process was heard since this node's start.
+    /// Random number of its present process; `None` if no process was heard since this node's
+    /// start.
     process: Option<u32>,
     /// Number of the last batch that it is known to have stored.
     stored: u64,
@@ -89,8 +90,8 @@ pub(super) enum Process {
 
 impl Roster {
     /// A roster without members until the first [`update`](Self::update). `told` is the membership
-    /// with which the node was configured; `boot_ids` and `storage` are what it remembers of the other
-    /// members from before a restart.
+    /// with which the node was configured; `boot_ids` and `storage` are what it remembers of the
+    /// other members from before a restart.
     pub(super) fn new(
         me: MemberId,
         told: Membership,
@@ -177,8 +178,8 @@ impl Roster {
         self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
     }
 
-    /// Returns the address to which a member has moved, and whether it has answered there since the last
-    /// call.
+    /// Returns the address to which a member has moved, and whether it has answered there since the
+    /// last call.
     pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
         self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
     }
@@ -209,8 +210,9 @@ impl Roster {
     /// Compares the sender of a message with what this node remembers of that member. The first
     /// process is remembered, and so is the progress of its storage.
     ///
-    /// A restarted process has everything that an earlier one has stored. If it states less, its data
-    /// is an old copy. Messages of one process may arrive in another order than they were sent.
+    /// A restarted process has everything that an earlier one has stored. If it states less, its
+    /// data is an old copy. Messages of one process may arrive in another order than they were
+    /// sent.
     pub(super) fn identify(&mut self, sender: &Envelope) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
         let heard = match self.heard.entry(sender.from) {
@@ -300,7 +302,8 @@ impl Roster {
         listened.sort_by_key(|membership| membership.epoch);
         let members = listened.iter().flat_map(|membership| &membership.members);
         let mut addresses: BTreeMap<_, _> = members.map(|(id, member)| (id.node(), member.addresses.peers)).collect();
-        // The membership decides again once it states another address than the one that a member has left.
+        // The membership decides again once it states another address than the one that a member
+        // has left.
         self.relocated.retain(|id, moved| {
             let holder = listened.iter().rev().find_map(|membership| membership.of_node(id.node()));
             let is_stated = |member: &Member| (member.addresses, member.addresses.peers) == (moved.addresses, moved.at);

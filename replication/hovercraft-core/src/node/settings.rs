@@ -84,8 +84,8 @@ impl Node {
     /// Decides that no node executes an entry on which the service panics.
     ///
     /// # Errors
-    /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if there
-    /// is no such request. See also [`CommandError`].
+    /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
+    /// there is no such request. See also [`CommandError`].
     pub fn skip_entry(&mut self, now: Instant, index: LogIndex) -> Result<(), CommandError> {
         self.must_lead()?;
         let has_request_panicked = self.execution.halted == Some(index) && !self.execution.may_be_answered;
@@ -134,8 +134,8 @@ impl Node {
         }
     }
 
-    /// Whether this node can execute its log again without the entry at `index`. A durable node can do
-    /// so at least after a restart.
+    /// Whether this node can execute its log again without the entry at `index`. A durable node can
+    /// do so at least after a restart.
     fn can_restore_before(&self, index: LogIndex) -> bool {
         let (first, at) = (self.consensus.log().first(), self.execution.halted.unwrap_or(index));
         self.config.durable || first == 1 || self.snapshots().any(|info| info.index < at && info.index + 1 >= first)
@@ -179,8 +179,8 @@ impl Node {
         Settings { reply_max: limits.reply_max, request_max: limits.request_max, ..self.config.settings.clone() }
     }
 
-    /// Accepts requests up to the length in the latest settings. All nodes need the same limit, or some
-    /// would lack the bodies of entries.
+    /// Accepts requests up to the length in the latest settings. All nodes need the same limit, or
+    /// some would lack the bodies of entries.
     pub(super) fn follow_request_max(&mut self) {
         let settings = self.settings();
         let request_max = settings.request_max;

@@ -2,8 +2,8 @@
 //!
 //! - Log time continues from the last heartbeat when a node begins to lead.
 //! - The agreed time of day is the median of the members' clocks.
-//! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep entry.
-//!   The same entry has the updates of all sessions that have come in the meantime.
+//! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
+//!   entry. The same entry has the updates of all sessions that have come in the meantime.
 //! - The leader repeats messages that clients have not acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +28,8 @@ use crate::upkeep::{SessionUpdate, UPDATES_MAX, Upkeep};
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);
 
-/// Time after which session updates get an entry although no replier has room. It bounds how fast such
-/// entries fill the window.
+/// Time after which session updates get an entry although no replier has room. It bounds how fast
+/// such entries fill the window.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Maximum number of session updates that wait for an entry. Their clients repeat the others.
@@ -71,7 +71,8 @@ pub(super) struct Timekeeper {
     correction: Option<UnixTime>,
     /// Session updates that wait for an entry, by session and key.
     updates: BTreeMap<(u64, u32), SessionUpdate>,
-    /// The order in which they get entries. A client that floods the leader must not let other sessions expire.
+    /// The order in which they get entries. A client that floods the leader must not let other
+    /// sessions expire.
     turns: FairQueue<(u64, u32)>,
     shares: Shares,
     /// When the first of them came.
@@ -80,8 +81,8 @@ pub(super) struct Timekeeper {
     wake: Option<Instant>,
     /// When to look for messages to repeat.
     repeat_at: Instant,
-    /// Index of the last entry whose messages a failed node may have had to send. When it is executed,
-    /// the leader repeats all unacknowledged messages.
+    /// Index of the last entry whose messages a failed node may have had to send. When it is
+    /// executed, the leader repeats all unacknowledged messages.
     repeat_all_after: Option<LogIndex>,
 }
 
@@ -114,7 +115,8 @@ impl Timekeeper {
         (self.updated_at, self.wake) = (None, None);
     }
 
-    /// Notes that a node has failed, which may have had to send messages for the entries up to `last`.
+    /// Notes that a node has failed, which may have had to send messages for the entries up to
+    /// `last`.
     pub(super) fn note_failure(&mut self, last: LogIndex) {
         self.repeat_all_after = Some(last);
     }
@@ -147,7 +149,8 @@ impl Timekeeper {
         }
         let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
         let (acknowledged, closes) = (waiting.acknowledged.max(update.acknowledged), waiting.closes || update.closes);
-        // Copies that followers pass on come later. Behind NAT, this node may not reach their source (§7.16).
+        // Copies that followers pass on come later. Behind NAT, this node may not reach their
+        // source (§7.16).
         let address = if waiting.rid == update.rid { waiting.address } else { update.address };
         *waiting = SessionUpdate { acknowledged, closes, address, ..update };
         self.updated_at.get_or_insert(now);
@@ -185,8 +188,8 @@ impl Node {
         self.timekeeper.zero = UnixTime::EPOCH + time.since(UnixTime::from_nanos(now.as_nanos()));
     }
 
-    /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver passes it
-    /// together with the applied index.
+    /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
+    /// passes it together with the applied index.
     pub fn handle_agenda(&mut self, agenda: Agenda) {
         if self.timekeeper.agenda != agenda {
             self.timekeeper.agenda = agenda;
@@ -288,8 +291,8 @@ impl Node {
             && self.heard_quorum(now, self.config.timing.election_min())
     }
 
-    /// Proposes an upkeep entry. With `is_answered` its replier has to answer clients, or to send them
-    /// messages.
+    /// Proposes an upkeep entry. With `is_answered` its replier has to answer clients, or to send
+    /// them messages.
     fn propose_upkeep(&mut self, now: Instant, is_answered: bool) {
         let me = self.config.me.node();
         let (last, applied) = (self.consensus.log().last(), self.execution.applied);
@@ -303,7 +306,8 @@ impl Node {
         if let Some(replier) = replier.filter(|_| is_answered) {
             leading.repliers.announce(replier, last + 1);
         }
-        // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the pause.
+        // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the
+        // pause.
         let is_overdue = self.timekeeper.updated_at.is_some_and(|at| now.since(at) >= OVERDUE_AFTER)
             && !mutated!(UpdatesWaitForReplier);
         // Without a replier the next tick tries again.
@@ -356,8 +360,8 @@ fn is_near(agreed: Option<UnixTime>, clock: UnixTime) -> bool {
     agreed.is_some_and(|agreed| clock.since(agreed).max(agreed.since(clock)) <= CLOCK_ERROR_MAX)
 }
 
-/// Parses the body of a session update: the number of the last message that the application has taken,
-/// and whether the session ends.
+/// Parses the body of a session update: the number of the last message that the application has
+/// taken, and whether the session ends.
 fn parse_update(body: &[u8]) -> Option<(u64, bool)> {
     let (acknowledged, rest) = body.split_first_chunk()?;
     let acknowledged = u64::from_be_bytes(*acknowledged);

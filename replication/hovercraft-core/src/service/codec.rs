@@ -1,5 +1,6 @@
-//! The encoding of typed requests, replies, events and states: [postcard](https://postcard.jamesmunns.com),
-//! a compact binary format with a stable specification.
+//! The encoding of typed requests, replies, events and states:
+//! [postcard](https://postcard.jamesmunns.com), a compact binary format with a stable
+//! specification.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,8 +11,8 @@ use super::Reply;
 /// Longest idempotency key in bytes.
 pub const KEY_LEN_MAX: usize = 255;
 
-/// A value that clients and services exchange. Every type with serde's `Serialize` and `Deserialize` is
-/// one.
+/// A value that clients and services exchange. Every type with serde's `Serialize` and
+/// `Deserialize` is one.
 pub trait Message: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Serialize + DeserializeOwned + 'static> Message for T {}

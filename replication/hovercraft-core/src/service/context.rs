@@ -90,16 +90,16 @@ impl QueryContext {
     /// Log time: when the leader ordered the request, in nanoseconds since the group was founded.
     ///
     /// It is measured by the monotonic clocks of the group's leaders and has no relation to the
-    /// time of day. It never decreases along the log, and it advances while the group is idle or has
-    /// no leader (protocol.md §3.3). Use it for durations, such as leases.
+    /// time of day. It never decreases along the log, and it advances while the group is idle or
+    /// has no leader (protocol.md §3.3). Use it for durations, such as leases.
     pub const fn now(&self) -> Instant {
         self.now
     }
 
     /// Time of day on which the members have agreed. It never decreases along the log.
     ///
-    /// It differs from the median of the members' clocks by 0.2 s at most, unless these were set back
-    /// (protocol.md §3.5). Use it for dates. For durations, [`now`](Self::now) is more exact.
+    /// It differs from the median of the members' clocks by 0.2 s at most, unless these were set
+    /// back (protocol.md §3.5). Use it for dates. For durations, [`now`](Self::now) is more exact.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now)
     }
@@ -129,13 +129,13 @@ impl QueryContext {
 /// Everything that a write, a timer or a session callback may know and do beside changing the state
 /// and replying. All values are the same on every node.
 ///
-/// `E` is the type of messages to clients ([`Service::Event`](super::Service::Event)). It offers all
-/// that a [`QueryContext`] does.
+/// `E` is the type of messages to clients ([`Service::Event`](super::Service::Event)). It offers
+/// all that a [`QueryContext`] does.
 ///
 /// # Side effects
-/// Every node executes every write, and executes the newest ones again after a restart. So a service
-/// must not open connections, write files or send mail. It [sends](Self::send) a message to a client
-/// instead. That client receives the message once, and carries out the side effect.
+/// Every node executes every write, and executes the newest ones again after a restart. So a
+/// service must not open connections, write files or send mail. It [sends](Self::send) a message to
+/// a client instead. That client receives the message once, and carries out the side effect.
 #[derive(Debug)]
 pub struct Context<'a, E = ()> {
     at: QueryContext,
@@ -176,8 +176,8 @@ impl<'a, E> Context<'a, E> {
     /// Sets a timer: every node calls the service's `timer` with this id when log time has reached
     /// `at`, never earlier. If a timer with this id is pending, it gets the new time.
     ///
-    /// A timer whose time has passed fires once, before the next log entry. That is never within the
-    /// present call or among the timers that fire now.
+    /// A timer whose time has passed fires once, before the next log entry. That is never within
+    /// the present call or among the timers that fire now.
     ///
     /// # Errors
     /// [`TooManyTimers`] if [`TIMERS_MAX`](super::TIMERS_MAX) other timers are pending.
@@ -190,7 +190,8 @@ impl<'a, E> Context<'a, E> {
         self.effects.timers.cancel(id)
     }
 
-    /// Sends a message to a client, in bytes as they are. For a [`StateMachine`](super::StateMachine).
+    /// Sends a message to a client, in bytes as they are. For a
+    /// [`StateMachine`](super::StateMachine).
     ///
     /// The client receives the messages of its session once and in order, or learns how many it has
     /// missed. It misses the oldest ones if it has too many unacknowledged messages, and a message
@@ -199,7 +200,8 @@ impl<'a, E> Context<'a, E> {
         self.effects.messages.push((client, message.into()));
     }
 
-    /// Sends a message to a client. See [`send_bytes`](Self::send_bytes) for what the client receives.
+    /// Sends a message to a client. See [`send_bytes`](Self::send_bytes) for what the client
+    /// receives.
     pub fn send(&mut self, client: ClientId, event: &E)
     where
         E: Serialize,

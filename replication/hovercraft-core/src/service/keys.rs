@@ -1,8 +1,8 @@
 //! Idempotency keys: a write that several clients send with the same key is executed once.
 //!
-//! A session recognises the retransmissions of one client. If that client ends without a reply, another
-//! one may repeat the request, and only a key tells the group that the two are the same. The keys and
-//! the replies to their writes are part of the replicated state.
+//! A session recognises the retransmissions of one client. If that client ends without a reply,
+//! another one may repeat the request, and only a key tells the group that the two are the same.
+//! The keys and the replies to their writes are part of the replicated state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,16 +20,18 @@ pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of remembered keys. One more makes the group forget the oldest one.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered keys and replies in bytes. The group forgets the oldest ones first.
+/// Maximum size of all remembered keys and replies in bytes. The group forgets the oldest ones
+/// first.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
 /// Error of the service if a key comes with another request than before.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request";
 
-/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request of a
-/// [`Service`](super::Service).
+/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
+/// of a [`Service`](super::Service).
 ///
-/// The result is the encoding of a pair: the request is followed by the key. A read ignores its key.
+/// The result is the encoding of a pair: the request is followed by the key. A read ignores its
+/// key.
 pub fn with_key(request: &[u8], key: &str) -> Bytes {
     [request, &encode(&key)].concat().into()
 }

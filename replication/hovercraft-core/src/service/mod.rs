@@ -1,9 +1,9 @@
 //! The interface between the replicated log and the user's code.
 //!
 //! Users implement [`Service`], whose requests and replies are values. The log executes a
-//! [`StateMachine`], whose requests and replies are bytes. [`Typed`] makes one out of every service.
-//! A program that needs its own encoding implements [`StateMachine`] itself. Functions that start a
-//! service accept both ([`IntoStateMachine`]).
+//! [`StateMachine`], whose requests and replies are bytes. [`Typed`] makes one out of every
+//! service. A program that needs its own encoding implements [`StateMachine`] itself. Functions
+//! that start a service accept both ([`IntoStateMachine`]).
 
 mod codec;
 mod context;
@@ -32,8 +32,8 @@ pub use timers::{TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Typed, Valuewise};
 pub use wall_clock::{AgreedClock, UnixTime};
 
-/// A deterministic state machine whose requests and replies are bytes. Every node of a group runs one
-/// copy of it.
+/// A deterministic state machine whose requests and replies are bytes. Every node of a group runs
+/// one copy of it.
 ///
 /// The group puts all requests of its clients into one log. Every node executes the writes of that
 /// log in order, each on its own copy, and one node answers the client. A read is executed on one
@@ -57,7 +57,8 @@ pub use wall_clock::{AgreedClock, UnixTime};
 /// One thread at a time uses the service, but that may be a different thread later. While a call
 /// runs, the node executes no other request. On a node with a single thread heartbeats and
 /// elections wait for it too. The other nodes may suspect a leader after 60 ms of silence, so every
-/// call should return well before that. A [`ParallelMachine`] executes long requests on worker threads.
+/// call should return well before that. A [`ParallelMachine`] executes long requests on worker
+/// threads.
 ///
 /// # Requests
 /// Clients choose the bytes of a request. Any bytes can arrive, including an empty request, up to
@@ -68,8 +69,9 @@ pub trait StateMachine: Send + 'static {
     /// Raise it whenever the same request in the same state would lead to another state or another
     /// reply. The nodes of a group can then be upgraded one by one:
     ///
-    /// 1. Upgraded nodes keep the old behaviour, because [`Context::version`](QueryContext::version) still names the old
-    ///    version. The code for that version must therefore stay in the program.
+    /// 1. Upgraded nodes keep the old behaviour, because
+    ///    [`Context::version`](QueryContext::version) still names the old version. The code for
+    ///    that version must therefore stay in the program.
     /// 2. When all members run the new program, the leader writes the new version into the log.
     ///    Every node changes its behaviour at this log entry.
     ///
@@ -108,9 +110,9 @@ pub trait StateMachine: Send + 'static {
     /// The reply must be the same on every node, since any of them may have to send it.
     ///
     /// # Panics
-    /// The log of the node names the entry and the request. The panic would occur on every node, so no
-    /// node executes anything behind that entry. The group continues with a corrected program, or when
-    /// an operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
+    /// The log of the node names the entry and the request. The panic would occur on every node, so
+    /// no node executes anything behind that entry. The group continues with a corrected program,
+    /// or when an operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 
     /// Executes a read: writes the reply and changes nothing.
@@ -123,16 +125,16 @@ pub trait StateMachine: Send + 'static {
     /// A panic becomes an error reply with the panic's message, and the node continues.
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
 
-    /// Begins a request that completes later, and returns whether it has done so. A service that talks
-    /// to another process can thus send a batch before it waits for the first reply.
+    /// Begins a request that completes later, and returns whether it has done so. A service that
+    /// talks to another process can thus send a batch before it waits for the first reply.
     ///
-    /// The node completes all requests that have begun, in order: it calls [`apply`](Self::apply) or
-    /// [`query`](Self::query) with the same request and context. No other request, callback or snapshot
-    /// comes in between. After a panic, the node restores the state instead.
+    /// The node completes all requests that have begun, in order: it calls [`apply`](Self::apply)
+    /// or [`query`](Self::query) with the same request and context. No other request, callback or
+    /// snapshot comes in between. After a panic, the node restores the state instead.
     ///
     /// Replicas begin different requests early, and some none. That must change neither replies nor
-    /// state, nor the [`state_hash`](Self::state_hash) between two requests. Return false for a request
-    /// that may set a timer, because the timer could be due before the next request.
+    /// state, nor the [`state_hash`](Self::state_hash) between two requests. Return false for a
+    /// request that may set a timer, because the timer could be due before the next request.
     ///
     /// # Panics
     /// A panic counts as false, so it must leave the state unchanged.
@@ -147,8 +149,8 @@ pub trait StateMachine: Send + 'static {
     /// context has the index and the time of that entry, and no client.
     ///
     /// # Panics
-    /// As for [`apply`](Self::apply). If the operator skips the entry, the timers that are due with it
-    /// are dropped.
+    /// As for [`apply`](Self::apply). If the operator skips the entry, the timers that are due with
+    /// it are dropped.
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         let _ = (id, context);
     }
@@ -165,8 +167,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a hash of the whole state, equal on all nodes that executed the same writes.
     ///
-    /// Replicas compare it four times per second (protocol.md §7.13), so it should be cheap: update it
-    /// with each write. A node that restores a snapshot and gets another hash stops.
+    /// Replicas compare it four times per second (protocol.md §7.13), so it should be cheap: update
+    /// it with each write. A node that restores a snapshot and gets another hash stops.
     ///
     /// With the default, `None`, replicas compare only their replies to writes.
     fn state_hash(&self) -> Option<u64> {
@@ -215,8 +217,8 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Returns the partitions of a [`Parallel`] service. A wrapper that passes all calls on unchanged
-    /// passes this one on too.
+    /// Returns the partitions of a [`Parallel`] service. A wrapper that passes all calls on
+    /// unchanged passes this one on too.
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }

@@ -33,8 +33,8 @@ impl Reply {
 
     /// Replaces the reply by an error message for the client, cut to the maximum length.
     ///
-    /// The client gets it as an error of the service and not as a reply. A write counts as executed,
-    /// and every node must return the same error.
+    /// The client gets it as an error of the service and not as a reply. A write counts as
+    /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
         self.clear();
         let len = self.remaining().min(message.len());

@@ -19,8 +19,8 @@ pub struct TooManyTimers;
 
 /// Pending timers, each with an id that the service has chosen.
 ///
-/// Timers fire in the order of their times, and of their ids if the times are equal. So the order is
-/// the same on all replicas.
+/// Timers fire in the order of their times, and of their ids if the times are equal. So the order
+/// is the same on all replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Timers {
     by_time: BTreeSet<(Instant, u64)>,

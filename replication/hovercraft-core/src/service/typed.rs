@@ -28,9 +28,9 @@ use super::{Class, ClientId, Context, Partitions, QueryContext, Reply, SessionEn
 /// - the environment: files, sockets, environment variables, thread ids or addresses in memory.
 ///
 /// # Limits
-/// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max` (64 KiB
-/// each by default). Each call should return within a few milliseconds: the node executes no other
-/// request meanwhile, unless the service is a [`ParallelService`](super::ParallelService).
+/// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max`
+/// (64 KiB each by default). Each call should return within a few milliseconds: the node executes
+/// no other request meanwhile, unless the service is a [`ParallelService`](super::ParallelService).
 /// A state of many megabytes should implement [`StateMachine`] instead, whose
 /// [`view`](StateMachine::view) is written while the service continues.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
@@ -51,17 +51,17 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Executes a write: changes the state and returns the reply.
     ///
-    /// Every node calls this in log order, once for each write, and again for the newest writes after
-    /// a restart. State and reply must be the same on every node.
+    /// Every node calls this in log order, once for each write, and again for the newest writes
+    /// after a restart. State and reply must be the same on every node.
     ///
     /// # Panics
     /// A panic would occur on every node, so the group stops before this request. It continues with
     /// a corrected program, or when an operator skips the entry (`cluster skip`).
     fn apply(&mut self, request: Self::Request, context: &mut Context<'_, Self::Event>) -> Self::Reply;
 
-    /// Executes a read: returns the reply and changes nothing. Only the node that answers the client
-    /// calls this. The state contains every write that was acknowledged before the client sent the
-    /// read.
+    /// Executes a read: returns the reply and changes nothing. Only the node that answers the
+    /// client calls this. The state contains every write that was acknowledged before the client
+    /// sent the read.
     ///
     /// # Panics
     /// A panic becomes an error for this client, and the node continues.
@@ -97,8 +97,9 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
 ///
-/// A client whose request cannot be decoded gets an error of the service, and the state does not change.
-/// A write with an [idempotency key](super::with_key) is executed once, whichever clients send it.
+/// A client whose request cannot be decoded gets an error of the service, and the state does not
+/// change. A write with an [idempotency key](super::with_key) is executed once, whichever clients
+/// send it.
 #[derive(Clone, Debug, Default)]
 pub struct Typed<S>(pub S, KeyTable);
 

@@ -66,8 +66,8 @@ impl fmt::Debug for UnixTime {
 
 /// The agreed time of day as a function of log time.
 ///
-/// It runs like log time, and log entries correct it. If an entry sets it back, it stands still until
-/// log time has caught up.
+/// It runs like log time, and log entries correct it. If an entry sets it back, it stands still
+/// until log time has caught up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AgreedClock {
     /// Time of day at log time 0.

@@ -9,7 +9,8 @@ impl SessionTable {
     /// Caches the reply to the write that was admitted at `index`. If there is no room, client keys
     /// that use a large share of the cache lose their oldest replies.
     ///
-    /// Returns the hash of the reply and its index if it was cached, so that it is hashed only once.
+    /// Returns the hash of the reply and its index if it was cached, so that it is hashed only
+    /// once.
     ///
     /// # Panics
     /// If the write was not admitted last, or if its reply was already recorded.

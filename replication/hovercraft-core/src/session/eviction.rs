@@ -1,4 +1,5 @@
-//! Which sessions and replies a table gives up, so that no client key displaces another (protocol.md §3.5).
+//! Which sessions and replies a table gives up, so that no client key displaces another
+//! (protocol.md §3.5).
 
 use super::{Key, SessionTable};
 use crate::service::SessionEnd;
@@ -7,9 +8,9 @@ use crate::service::SessionEnd;
 const LOOKED_AT_MAX: usize = 64;
 
 impl SessionTable {
-    /// The session that ends when `owner` opens one and there are too many: of the owners with the most
-    /// sessions, the least recently used one. So no client can end the sessions of others by opening its
-    /// own.
+    /// The session that ends when `owner` opens one and there are too many: of the owners with the
+    /// most sessions, the least recently used one. So no client can end the sessions of others by
+    /// opening its own.
     pub(super) fn dispensable(&self, owner: u32) -> Option<Key> {
         let (most, oldest) = self.owners.most()?;
         if self.owners.count(owner) >= most {
@@ -23,8 +24,9 @@ impl SessionTable {
         self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
     }
 
-    /// The reply that is evicted for one of `owner`: the oldest of a key with at least the average amount.
-    /// `None` if there is none among the oldest and `owner` is such a key. Its new reply is not cached then.
+    /// The reply that is evicted for one of `owner`: the oldest of a key with at least the average
+    /// amount. `None` if there is none among the oldest and `owner` is such a key. Its new reply is
+    /// not cached then.
     pub(super) fn dispensable_reply(&self, owner: u32) -> Option<Key> {
         let heavy = self.replies.iter().take(LOOKED_AT_MAX).find_map(|cached| {
             let session = self.sessions.get(self.by_client[&cached.client]);

@@ -1,12 +1,12 @@
 //! How sessions end: by their client, or because the client is silent.
 //!
 //! Most sessions have the expiry time of the cluster. Their order of expiry is the order of their
-//! last use, in which the table keeps them anyway. Sessions whose client has chosen a shorter time are
-//! also in a set with *lower bounds* on their ends. A request of such a session does not change the
-//! set, so it costs nothing. When a bound has passed, the real end replaces it.
+//! last use, in which the table keeps them anyway. Sessions whose client has chosen a shorter time
+//! are also in a set with *lower bounds* on their ends. A request of such a session does not change
+//! the set, so it costs nothing. When a bound has passed, the real end replaces it.
 //!
-//! The bounds depend on when a replica last looked, and never decide anything. All that have expired
-//! by some time end together, ordered by their real ends.
+//! The bounds depend on when a replica last looked, and never decide anything. All that have
+//! expired by some time end together, ordered by their real ends.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -108,8 +108,8 @@ impl SessionTable {
         own.into_iter().chain(oldest).min()
     }
 
-    /// Marks a session as used by the entry at `index`, which has no operation of it. Returns whether
-    /// the session is open.
+    /// Marks a session as used by the entry at `index`, which has no operation of it. Returns
+    /// whether the session is open.
     pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: Address) -> bool {
         let Some(key) = self.find(client, owner) else { return false };
         if !mutated!(KeepAliveIgnored) {

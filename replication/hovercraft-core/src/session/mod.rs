@@ -178,8 +178,8 @@ impl SessionTable {
 
     /// Ends the sessions that have expired.
     fn expire(&mut self) {
-        // Log time never decreases, so the least recently used session is the first to expire, except
-        // for those with an expiry time of their own.
+        // Log time never decreases, so the least recently used session is the first to expire,
+        // except for those with an expiry time of their own.
         while let Some(key) = self.sessions.front() {
             let is_in_use = self.time.since(self.sessions.get(key).used_time) < self.limits.session_expiry;
             if is_in_use || mutated!(SessionsNeverExpire) {

@@ -5,9 +5,9 @@
 //!
 //! 1. Head: format version u16, log time.
 //! 2. Sessions: their number; each session, least recently used first: client id, key of its owner
-//!    u32, address of the client (16 bytes as in an entry) and port u16, time of opening, last index,
-//!    last time, expiry of its own in ns, first unacknowledged seq, number of executed seqs, the
-//!    executed seqs. An expiry that the client has not chosen is 0.
+//!    u32, address of the client (16 bytes as in an entry) and port u16, time of opening, last
+//!    index, last time, expiry of its own in ns, first unacknowledged seq, number of executed seqs,
+//!    the executed seqs. An expiry that the client has not chosen is 0.
 //! 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length of
 //!    the body, the body.
 //! 4. Tail: [`SessionTable::hash`].
@@ -83,8 +83,8 @@ impl SessionTable {
         to
     }
 
-    /// Decodes a table from the bytes of [`SessionTable::snapshot`]. Any bytes are safe. `limits` are
-    /// those that were in force when the snapshot was taken.
+    /// Decodes a table from the bytes of [`SessionTable::snapshot`]. Any bytes are safe. `limits`
+    /// are those that were in force when the snapshot was taken.
     ///
     /// # Errors
     /// See [`SnapshotError`].

@@ -1,8 +1,8 @@
 //! A client for asynchronous programs, in which any number of tasks share one socket.
 //!
-//! One task, the driver, receives replies and sends requests and retransmissions. A caller queues its
-//! request, wakes the driver and waits for the completion. So requests of several tasks leave in one
-//! system call.
+//! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
+//! its request, wakes the driver and waits for the completion. So requests of several tasks leave
+//! in one system call.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -38,10 +38,10 @@ const EVENTS_MAX: usize = 1024;
 /// turn.
 ///
 /// # Dropped futures
-/// A future does nothing until it is polled. If it is dropped before it has completed, for example by
-/// a timeout or in `select!`, the client gives the operation up and stops its retransmissions. The
-/// group may have executed it or not, as after [`Outcome::Unknown`]. It may still execute a copy that
-/// is on its way, but not after it has executed a later operation of this client.
+/// A future does nothing until it is polled. If it is dropped before it has completed, for example
+/// by a timeout or in `select!`, the client gives the operation up and stops its retransmissions.
+/// The group may have executed it or not, as after [`Outcome::Unknown`]. It may still execute a
+/// copy that is on its way, but not after it has executed a later operation of this client.
 ///
 /// So do not drop the future of a write whose outcome matters. Await it in a task of its own
 /// (`tokio::spawn(client.write(&request))`), which continues if its caller is cancelled.
@@ -89,20 +89,21 @@ impl<S: Interface> AsyncClient<S> {
         self.run(Kind::Write, request)
     }
 
-    /// Sends a request that only reads, and returns the outcome. The service alone decides whether a
-    /// request is a read, see [`Client::read`](super::Client::read).
+    /// Sends a request that only reads, and returns the outcome. The service alone decides whether
+    /// a request is a read, see [`Client::read`](super::Client::read).
     pub fn read(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
         self.run(Kind::Read, request)
     }
 
-    /// Returns a stream of the messages that the service sends to this client. Each subscription gets
-    /// every event.
+    /// Returns a stream of the messages that the service sends to this client. Each subscription
+    /// gets every event.
     ///
-    /// Messages that arrive while there is no subscription wait for the first one, as far as the group
-    /// keeps them. A subscription that takes its events too slowly learns how many it has missed.
+    /// Messages that arrive while there is no subscription wait for the first one, as far as the
+    /// group keeps them. A subscription that takes its events too slowly learns how many it has
+    /// missed.
     ///
-    /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only waits for
-    /// events. Otherwise the group ends the session after a time without operations.
+    /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only
+    /// waits for events. Otherwise the group ends the session after a time without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
         state.subscriptions += 1;
@@ -113,9 +114,9 @@ impl<S: Interface> AsyncClient<S> {
         Subscription { driver: Arc::clone(&self.driver), id, interface: PhantomData }
     }
 
-    /// Ends the session, so that the service knows at once that this client is gone. Completes when the
-    /// group has confirmed it, after [`ClientOptions::give_up`] at the latest. The next operation opens
-    /// another session.
+    /// Ends the session, so that the service knows at once that this client is gone. Completes when
+    /// the group has confirmed it, after [`ClientOptions::give_up`] at the latest. The next
+    /// operation opens another session.
     pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
@@ -149,8 +150,8 @@ pub struct Subscription<S = Bytes> {
 }
 
 impl<S: Interface> Subscription<S> {
-    /// Returns the next event, or `None` when the runtime of the client has ended. A dropped future loses
-    /// no event.
+    /// Returns the next event, or `None` when the runtime of the client has ended. A dropped future
+    /// loses no event.
     pub async fn next(&mut self) -> Option<Event<S::Event>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

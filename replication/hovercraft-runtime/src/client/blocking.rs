@@ -10,8 +10,8 @@ use r2p2::client::{ClientCounters, Completion, Event, Kind, Outcome, SubmitError
 
 use super::{ClientOptions, ConnectError, PipelinedClient};
 
-/// A client of the service `S` that runs one operation at a time. Each call returns when its operation has ended,
-/// after [`ClientOptions::give_up`] at the latest.
+/// A client of the service `S` that runs one operation at a time. Each call returns when its
+/// operation has ended, after [`ClientOptions::give_up`] at the latest.
 ///
 /// The client follows changes of leader and members by itself. If the leader fails, the client
 /// retransmits the operation until the new leader has it executed. The group executes it only once.

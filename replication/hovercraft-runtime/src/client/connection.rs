@@ -105,7 +105,8 @@ impl Connection {
     }
 
     /// Waits for at most `patience` until an operation is complete, and returns all complete
-    /// operations. The wait also ends after a call of the waker, and after a signal handler has run.
+    /// operations. The wait also ends after a call of the waker, and after a signal handler has
+    /// run.
     pub(super) fn wait(&mut self, patience: Duration) -> io::Result<Vec<Completion>> {
         let end = self.clock.now() + patience;
         loop {
@@ -119,8 +120,8 @@ impl Connection {
         }
     }
 
-    /// Waits for at most `patience` until the service has sent a message. The wait also ends after a
-    /// call of the waker.
+    /// Waits for at most `patience` until the service has sent a message. The wait also ends after
+    /// a call of the waker.
     pub(super) fn next_event(&mut self, patience: Duration) -> io::Result<Option<Event>> {
         let end = self.clock.now() + patience;
         let mut is_woken = false;
@@ -208,7 +209,8 @@ impl Connection {
     /// Receives and sends once. Returns whether more datagrams may be waiting.
     fn turn(&mut self) -> io::Result<bool> {
         self.received.clear();
-        // The request leaves one system call earlier. The next turn reads whatever else has arrived.
+        // The request leaves one system call earlier. The next turn reads whatever else has
+        // arrived.
         let budget = if self.expects_nothing && self.clock.now() < self.timeout { 0 } else { RECEIVE_BUDGET };
         let taken = self.datapath.receive(SOCKET, budget, &mut self.received)?;
         let more = taken >= RECEIVE_BUDGET;

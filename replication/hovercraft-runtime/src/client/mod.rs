@@ -1,6 +1,6 @@
-//! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many. With
-//! the feature `tokio`, the tasks of an asynchronous program share an `AsyncClient`. [`status`] reads
-//! the status of a node.
+//! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many.
+//! With the feature `tokio`, the tasks of an asynchronous program share an `AsyncClient`.
+//! [`status`] reads the status of a node.
 //!
 //! The clients wrap two cores that perform no I/O. [`r2p2::client`] handles sessions,
 //! retransmission and the matching of replies. [`Endpoint`] keeps track of the members, so that all
@@ -95,9 +95,9 @@ pub struct ClientOptions {
     pub request_max: usize,
     /// Longest reply, in bytes.
     pub reply_max: usize,
-    /// Time without any request after which the group ends the client's session (100 ms to 120 s). The
-    /// client keeps the session alive while the caller waits in one of its methods. `None` for the
-    /// expiry time of the group, without keep-alives.
+    /// Time without any request after which the group ends the client's session (100 ms to 120 s).
+    /// The client keeps the session alive while the caller waits in one of its methods. `None` for
+    /// the expiry time of the group, without keep-alives.
     pub session_expiry: Option<Duration>,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
@@ -131,8 +131,8 @@ impl ClientOptions {
         Endpoint::new(self.core(), self.contacts(), seed)
     }
 
-    /// Returns a socket that can send to the group and to each node. Unless they are all on loopback, it is
-    /// bound to no single address, so that the client can move.
+    /// Returns a socket that can send to the group and to each node. Unless they are all on
+    /// loopback, it is bound to no single address, so that the client can move.
     ///
     /// # Errors
     /// Why there is none, and what to do about it.
@@ -218,7 +218,8 @@ fn complete<S: Interface>(completion: Completion) -> Completion<S::Reply> {
     Completion { ticket, outcome: decode_reply::<S>(outcome), entry_index, from, attempts, submitted }
 }
 
-/// Decodes a reply. If that fails, the operation was executed nevertheless, and the outcome says so.
+/// Decodes a reply. If that fails, the operation was executed nevertheless, and the outcome says
+/// so.
 fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
     outcome.and_then(|reply| match S::decode_reply(reply) {
         Ok(reply) => Outcome::Ok(reply),

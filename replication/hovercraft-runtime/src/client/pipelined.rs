@@ -87,8 +87,8 @@ impl<S: Interface> PipelinedClient<S> {
         Ok(self.connection.wait(patience)?.into_iter().map(complete::<S>).collect())
     }
 
-    /// Waits for at most `patience` until the service has sent a message, and returns it. Completions
-    /// that arrive meanwhile are returned by the next [`wait`](Self::wait).
+    /// Waits for at most `patience` until the service has sent a message, and returns it.
+    /// Completions that arrive meanwhile are returned by the next [`wait`](Self::wait).
     ///
     /// The wait also ends without an event after a call of [`PipelinedClient::waker`].
     ///
@@ -98,9 +98,9 @@ impl<S: Interface> PipelinedClient<S> {
         Ok(self.connection.next_event(patience)?.map(decode_event::<S>))
     }
 
-    /// Ends the session, so that the service knows at once that this client is gone. Waits for at most
-    /// `patience` until the group has confirmed it, and drops the events that arrive meanwhile. The next
-    /// operation opens another session.
+    /// Ends the session, so that the service knows at once that this client is gone. Waits for at
+    /// most `patience` until the group has confirmed it, and drops the events that arrive
+    /// meanwhile. The next operation opens another session.
     ///
     /// # Errors
     /// If the socket has failed.
@@ -108,8 +108,8 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.close(patience)
     }
 
-    /// The session certainly exists until this time on the clock of [`now`](Self::now), even if the client
-    /// reaches no node any more. `None` without a session or without
+    /// The session certainly exists until this time on the clock of [`now`](Self::now), even if the
+    /// client reaches no node any more. `None` without a session or without
     /// [`session_expiry`](ClientOptions::session_expiry).
     pub fn session_until(&self) -> Option<Instant> {
         self.connection.core().session_until()
@@ -137,8 +137,8 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.poll_event().map(decode_event::<S>)
     }
 
-    /// The socket, for a program with an event loop of its own. Call [`poll`](Self::poll) when it is
-    /// readable, and after [`poll_after`](Self::poll_after).
+    /// The socket, for a program with an event loop of its own. Call [`poll`](Self::poll) when it
+    /// is readable, and after [`poll_after`](Self::poll_after).
     pub fn socket(&self) -> std::os::fd::BorrowedFd<'_> {
         self.connection.socket()
     }

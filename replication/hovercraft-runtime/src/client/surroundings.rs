@@ -1,7 +1,7 @@
 //! Follows host names and the interface for a client.
 //!
-//! A client has no thread of its own. So nothing happens here until requests time out or multicast fails.
-//! A name server can take seconds, so each look-up gets a short-lived thread.
+//! A client has no thread of its own. So nothing happens here until requests time out or multicast
+//! fails. A name server can take seconds, so each look-up gets a short-lived thread.
 
 use std::io;
 use std::net::UdpSocket;
@@ -41,7 +41,8 @@ impl Surroundings {
         Ok(Self { names, fixed, attachment, look_up: None, timeouts: 0, next: Instant::ZERO })
     }
 
-    /// Tells the core about new addresses. Returns that of the gateway or router, if it was looked up.
+    /// Tells the core about new addresses. Returns that of the gateway or router, if it was looked
+    /// up.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
         let has_timed_out = core.counters().timeouts != self.timeouts;
         if now >= self.next && (has_timed_out || !core.core().unreached().is_empty()) {

@@ -80,8 +80,8 @@ impl ClusterConfig {
         peers || group || aggregator
     }
 
-    /// Largest datagram between clients and nodes, in bytes of UDP payload. The first request of a client
-    /// cannot wait for a probe, so between machines it is what every tunnel carries.
+    /// Largest datagram between clients and nodes, in bytes of UDP payload. The first request of a
+    /// client cannot wait for a probe, so between machines it is what every tunnel carries.
     pub(super) fn client_packet_max(&self) -> usize {
         let ceiling = if self.leaves_this_machine() { BASE_PACKET_MAX } else { HEADER_LEN + PAYLOAD_MAX };
         let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());

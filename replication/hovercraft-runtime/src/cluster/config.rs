@@ -44,8 +44,8 @@ pub struct ClusterConfig {
     pub request_group: Address,
     /// Multicast address to which nodes send messages for all nodes, with `fan_out = "auto"`.
     pub peer_group: Address,
-    /// File with the keys of the cluster, or on the machine of a client with the key of that client.
-    /// Default: a file that the first process of this user creates, see
+    /// File with the keys of the cluster, or on the machine of a client with the key of that
+    /// client. Default: a file that the first process of this user creates, see
     /// [`ClusterConfig::key_source`]. All addresses must be on this machine then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_file: Option<PathBuf>,
@@ -63,8 +63,8 @@ pub struct ClusterConfig {
     pub data_dir: Option<PathBuf>,
     /// Whether a node executes requests on its network thread or on a second thread.
     pub threads: Threads,
-    /// Maximum number of threads for the long requests of a service with partitions, 0 to 1024. `None`
-    /// chooses by the number of cores.
+    /// Maximum number of threads for the long requests of a service with partitions, 0 to 1024.
+    /// `None` chooses by the number of cores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub workers: Option<usize>,
     /// Time for which an idle thread polls for work before it blocks, in microseconds. The thread
@@ -80,8 +80,9 @@ pub struct ClusterConfig {
     /// With three nodes, a follower commits an entry that it and the leader have persisted, without
     /// waiting for a commit notice (protocol.md §5.6).
     pub early_commit: bool,
-    /// Serves clients that do not name the cluster in their requests, such as those of the published C
-    /// implementation. Other clusters must not use the multicast addresses of this one then.
+    /// Serves clients that do not name the cluster in their requests, such as those of the
+    /// published C implementation. Other clusters must not use the multicast addresses of this one
+    /// then.
     pub sessionless_clients: bool,
     /// Seed that makes election timeouts and the seeds in [`Context`](hovercraft_core::Context)
     /// reproducible.
@@ -122,8 +123,8 @@ pub struct ClusterConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FanOut {
-    /// IP multicast: the network copies the datagram. Nodes and clients send copies to those that it does
-    /// not reach (protocol.md §7.15).
+    /// IP multicast: the network copies the datagram. Nodes and clients send copies to those that
+    /// it does not reach (protocol.md §7.15).
     #[default]
     Auto,
     /// The sender sends one copy to each node, for networks without multicast.
@@ -245,8 +246,8 @@ impl ClusterConfig {
         })
     }
 
-    /// Where the processes of this configuration find their key: the file `key_file`, or `key` in the
-    /// data directory of a durable cluster, or `key` in the runtime directory.
+    /// Where the processes of this configuration find their key: the file `key_file`, or `key` in
+    /// the data directory of a durable cluster, or `key` in the runtime directory.
     pub fn key_source(&self) -> KeySource {
         if self.insecure {
             return KeySource::Insecure;

@@ -1,8 +1,8 @@
 //! Nodes that the file states by one name: a headless service, or SRV records.
 //!
-//! A client needs only some addresses, and asks there for the members. Nodes must agree on the ids and
-//! the number of the first members. Otherwise two of them that see different records would found two
-//! clusters. So they need `initial_nodes`, and SRV targets with their ids in the names.
+//! A client needs only some addresses, and asks there for the members. Nodes must agree on the ids
+//! and the number of the first members. Otherwise two of them that see different records would
+//! found two clusters. So they need `initial_nodes`, and SRV targets with their ids in the names.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -48,8 +48,8 @@ impl ClusterConfig {
     }
 }
 
-/// Gives each target the id with which its first label ends. Initial nodes without a record get the name
-/// that the others suggest.
+/// Gives each target the id with which its first label ends. Initial nodes without a record get the
+/// name that the others suggest.
 fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, String> {
     let mut named = BTreeMap::new();
     let mut pattern = ("", "");

@@ -27,8 +27,8 @@ impl ClusterConfig {
         Self::parse(&text).map_err(in_file)
     }
 
-    /// Reads and validates a file, as [`load`](Self::load). Waits until the name of `node` has a usable
-    /// address, because name servers follow a new container with a delay.
+    /// Reads and validates a file, as [`load`](Self::load). Waits until the name of `node` has a
+    /// usable address, because name servers follow a new container with a delay.
     ///
     /// # Errors
     /// As for [`load`](Self::load), after `patience` if the reason is a host name.
@@ -107,7 +107,8 @@ impl ClusterConfig {
         config.discover().map_err(ConfigError::LookUp)?;
         config.match_groups_to_nodes();
         let valid = config.validate();
-        // A placeholder looks like another machine, which would hide a misspelt name behind a missing key.
+        // A placeholder looks like another machine, which would hide a misspelt name behind a
+        // missing key.
         let is_lost = matches!(valid, Err(ConfigError::NoKey { .. }))
             || config.nodes.iter().all(|entry| host::is_placeholder(entry.requests));
         if let Some(name) = config.unknown_names().next().filter(|_| is_lost) {

@@ -22,7 +22,8 @@ pub struct GatewaySection {
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
-    /// Address at which the gateway opens its socket, if that is not `address`. With port 0, the port is the same.
+    /// Address at which the gateway opens its socket, if that is not `address`. With port 0, the
+    /// port is the same.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
     pub listen: Option<Address>,
     /// Address at which the gateway serves its metrics over HTTP, under `/metrics`.
@@ -71,7 +72,8 @@ pub struct RouterSection {
     /// address that a request from there names.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
-    /// Address at which the router opens its socket, if that is not `address`. With port 0, the port is the same.
+    /// Address at which the router opens its socket, if that is not `address`. With port 0, the
+    /// port is the same.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
     pub listen: Option<Address>,
     /// Address at which the router serves its metrics over HTTP, under `/metrics`.

@@ -31,16 +31,16 @@ pub struct NodeEntry {
     /// (`hovercraft node --new`), so the configuration file has no such key.
     #[serde(skip)]
     pub new: bool,
-    /// Address at which the node opens the socket for `requests`, if others reach it at another one. The
-    /// other ports keep their distance to it. With port 0, all ports are those that others use. `0.0.0.0`
-    /// means all IPv4 addresses of the machine, and `::` all of both families.
+    /// Address at which the node opens the socket for `requests`, if others reach it at another
+    /// one. The other ports keep their distance to it. With port 0, all ports are those that others
+    /// use. `0.0.0.0` means all IPv4 addresses of the machine, and `::` all of both families.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<Address>,
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
     pub requests: Address,
-    /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`. Without
-    /// it, they arrive at `requests`.
+    /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
+    /// Without it, they arrive at `requests`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group_requests: Option<Address>,
     /// Address at which the node receives messages of other nodes, and from which it sends to them.
@@ -50,7 +50,8 @@ pub struct NodeEntry {
     pub metrics: Option<Address>,
 }
 
-/// A node as the file states it. `advertise` is short for `requests`, with `peers` at the next port.
+/// A node as the file states it. `advertise` is short for `requests`, with `peers` at the next
+/// port.
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Written {

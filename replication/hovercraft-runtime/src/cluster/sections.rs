@@ -257,7 +257,8 @@ pub struct AggregatorSection {
     /// Address at which the aggregator receives, and from which it sends.
     #[serde(deserialize_with = "host::one")]
     pub address: Address,
-    /// Address at which the aggregator opens its socket, if that is not `address`. With port 0, the port is the same.
+    /// Address at which the aggregator opens its socket, if that is not `address`. With port 0, the
+    /// port is the same.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
     pub listen: Option<Address>,
     /// Address at which the aggregator serves its metrics over HTTP, under `/metrics`.

@@ -6,8 +6,8 @@ use super::sync::{AtomicU64, Condvar, Mutex, Ordering};
 
 /// Jobs that wait for a worker, and finished jobs. A free worker takes the oldest waiting job.
 ///
-/// One queue for all workers keeps a job from waiting behind a long one while a worker is free. Its owner
-/// limits the number of jobs. No lock is held while a job runs.
+/// One queue for all workers keeps a job from waiting behind a long one while a worker is free. Its
+/// owner limits the number of jobs. No lock is held while a job runs.
 #[derive(Debug)]
 pub struct JobQueue<T> {
     waiting: Mutex<Waiting<T>>,

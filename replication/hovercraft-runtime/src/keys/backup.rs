@@ -1,5 +1,5 @@
-//! Signatures of backups. A backup contains the whole state of a cluster, so a forged one would replace
-//! it.
+//! Signatures of backups. A backup contains the whole state of a cluster, so a forged one would
+//! replace it.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -31,7 +31,8 @@ pub enum BackupSignatureError {
     /// Another user could change the backup between its check and its use.
     #[error("another user owns {} or can write to it; use a directory of your own, or correct it with chown and chmod", .0.display())]
     Exposed(PathBuf),
-    /// The backup is not the one that the cluster has written. The message does not say what differs.
+    /// The backup is not the one that the cluster has written. The message does not say what
+    /// differs.
     #[error(
         "{} is not signed with this key; name the key file that the cluster had at the time of the backup with --key, \
          or use --trust if nobody else could write to the directory",
@@ -49,8 +50,8 @@ impl Keys {
         !self.members.is_empty()
     }
 
-    /// Signs a snapshot that this process has just written into the directory of a backup. Does nothing
-    /// if this key cannot sign.
+    /// Signs a snapshot that this process has just written into the directory of a backup. Does
+    /// nothing if this key cannot sign.
     ///
     /// # Errors
     /// If a file cannot be read or written, or if another user could have replaced it.
@@ -74,7 +75,8 @@ impl Keys {
     /// Checks the signatures of a backup, before anything in it is interpreted.
     ///
     /// # Errors
-    /// If a snapshot is not signed with this key, or if another user could change it after the check.
+    /// If a snapshot is not signed with this key, or if another user could change it after the
+    /// check.
     pub fn verify_backup(&self, directory: &Path) -> Result<(), BackupSignatureError> {
         check_backup_path(directory)?;
         for path in snapshots(directory)? {
@@ -89,8 +91,8 @@ impl Keys {
     }
 }
 
-/// Checks that a part of a backup, and the link to it if there is one, belong to this user or to root. A
-/// path that does not exist passes.
+/// Checks that a part of a backup, and the link to it if there is one, belong to this user or to
+/// root. A path that does not exist passes.
 ///
 /// # Errors
 /// If another user owns it, or if all users can write to it.

@@ -187,7 +187,8 @@ impl KeyFile {
         let file = fs::File::open(path).map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
-        // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
+        // Kubernetes and systemd hand secrets over as read-only files of root that a group may
+        // read.
         let is_handed_over = (mode, owner) == (0o440, 0);
         if mode & 0o077 != 0 && !is_handed_over || ![0, own_uid()].contains(&owner) {
             return Err(KeyError::Exposed { path: path.to_owned(), mode, owner });

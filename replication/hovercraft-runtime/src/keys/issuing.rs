@@ -20,8 +20,8 @@ pub fn create_cluster(path: &Path) -> Result<(), KeyError> {
     KeyFile { archive, members: first(), clients: first(), ..KeyFile::new(Owner::Cluster) }.write(path)
 }
 
-/// A step of the replacement of keys. Between two steps, all nodes have to be restarted with the new
-/// file, one after the other.
+/// A step of the replacement of keys. Between two steps, all nodes have to be restarted with the
+/// new file, one after the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Rotation {
     /// Adds new secrets, which are accepted and not used.
@@ -62,8 +62,8 @@ pub fn rotate(path: &Path, step: Rotation) -> Result<(), KeyError> {
     file.replace(path)
 }
 
-/// Creates a key file for a client from that of the cluster, and returns its number. `rights` are those
-/// of [`ClientKey`](r2p2::wire::ClientKey).
+/// Creates a key file for a client from that of the cluster, and returns its number. `rights` are
+/// those of [`ClientKey`](r2p2::wire::ClientKey).
 ///
 /// # Errors
 /// If one of the files cannot be used.

@@ -9,7 +9,8 @@
 //! | `clients` | requests and answers | nodes |
 //! | `archive` | the identity of requests in the log, and address tokens. It never changes | nodes |
 //!
-//! Clients, gateways and aggregators get files of their own, from which the secrets cannot be computed.
+//! Clients, gateways and aggregators get files of their own, from which the secrets cannot be
+//! computed.
 
 mod backup;
 mod file;
@@ -213,7 +214,8 @@ impl Keys {
         })
     }
 
-    /// Configuration of the guard of a client. `frontend` is the gateway or router to which it sends.
+    /// Configuration of the guard of a client. `frontend` is the gateway or router to which it
+    /// sends.
     ///
     /// # Errors
     /// If the key file is that of a gateway.
@@ -300,8 +302,8 @@ impl Keys {
         self.members.iter().map(|(_, secret)| secret.derive("backups"))
     }
 
-    /// Numbers of the keys of the client `name`, one for each accepted epoch. Empty unless this is the key
-    /// file of the cluster.
+    /// Numbers of the keys of the client `name`, one for each accepted epoch. Empty unless this is
+    /// the key file of the cluster.
     pub fn numbers_of(&self, name: &str) -> Vec<u32> {
         let number = |(epoch, secret): &(u8, Secret)| {
             let [a, b, c, d, ..] = secret.tag(&[b"number", name.as_bytes()]);
@@ -331,7 +333,8 @@ fn new_guard() -> GuardConfig {
     GuardConfig::new(Secret::new(entropy::secret()), wall_time())
 }
 
-/// A guard that sends the status of a network role under `key`, to addresses that have proved themselves.
+/// A guard that sends the status of a network role under `key`, to addresses that have proved
+/// themselves.
 fn new_role(key: Key) -> GuardConfig {
     GuardConfig { answers: Some(key), addresses: Some(Secret::new(entropy::secret())), ..new_guard() }
 }

@@ -102,8 +102,8 @@ fn keys_are_replaced_in_three_steps() {
     fs::remove_dir_all(&directory).unwrap();
 }
 
-/// Nodes take each step one by one, so neighbouring steps must understand each other. 16 replacements
-/// use all epochs.
+/// Nodes take each step one by one, so neighbouring steps must understand each other. 16
+/// replacements use all epochs.
 #[test]
 fn only_neighbouring_steps_of_a_replacement_understand_each_other() {
     let directory = directory();

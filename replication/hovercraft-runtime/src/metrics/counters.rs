@@ -139,7 +139,8 @@ r2p2::counters! {
     is_voter,
     /// Voters in the last committed membership.
     voters,
-    /// Index of the entry on which the service has panicked, or 0. The node executes nothing after it.
+    /// Index of the entry on which the service has panicked, or 0. The node executes nothing after
+    /// it.
     halted_index,
     /// Index of the first entry in the log.
     log_first_index,

@@ -25,8 +25,8 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// Parses what a connection has sent so far. `None` if the request is not complete. If there is a
-    /// `token`, a request for the metrics has to carry it (`Authorization: Bearer`).
+    /// Parses what a connection has sent so far. `None` if the request is not complete. If there is
+    /// a `token`, a request for the metrics has to carry it (`Authorization: Bearer`).
     pub(super) fn parse(received: &[u8], token: Option<&str>) -> Option<Self> {
         let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
         let mut request = httparse::Request::new(&mut fields);

@@ -11,8 +11,8 @@
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
 //! any operator can see.
 //!
-//! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it exempts
-//! this user and root, who can read the key file anyway.
+//! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
+//! exempts this user and root, who can read the key file anyway.
 //!
 //! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
 //! has the labels `group` and `node` or `role`. If the process does not answer, the server responds

@@ -1,7 +1,7 @@
 //! Names, types, labels and help texts of all metrics.
 //!
-//! Status reports contain only names and values. Everything else about a metric is derived here from
-//! the declarations of the counters, so that it cannot contradict them. `docs/metrics.md` is
+//! Status reports contain only names and values. Everything else about a metric is derived here
+//! from the declarations of the counters, so that it cannot contradict them. `docs/metrics.md` is
 //! generated from the same table.
 
 use std::collections::BTreeMap;

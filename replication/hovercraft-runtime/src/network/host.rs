@@ -1,7 +1,8 @@
-//! Addresses in the configuration: `10.0.0.1:7400`, `[fd00::1]:7400`, or with a host name, `node-1:7400`.
+//! Addresses in the configuration: `10.0.0.1:7400`, `[fd00::1]:7400`, or with a host name,
+//! `node-1:7400`.
 //!
-//! A name server forgets the name of a container that is down, and the others must still start. So such
-//! a name gets a [placeholder], and the node counts as one that has moved when it appears.
+//! A name server forgets the name of a container that is down, and the others must still start. So
+//! such a name gets a [placeholder], and the node counts as one that has moved when it appears.
 
 use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
 
@@ -21,8 +22,8 @@ pub fn look_up(text: &str) -> Result<Address, String> {
     Ok(look_up_all(text)?[0])
 }
 
-/// Returns at least one address. The order does not depend on that of the name server: addresses that
-/// others can reach come first, then those of IPv4, then those of this machine.
+/// Returns at least one address. The order does not depend on that of the name server: addresses
+/// that others can reach come first, then those of IPv4, then those of this machine.
 pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
-/// Handle of the thread. Dropping it ends the thread and waits for that, so that its sockets are closed.
+/// Handle of the thread. Dropping it ends the thread and waits for that, so that its sockets are
+/// closed.
 #[derive(Debug)]
 pub(crate) struct Periodic {
     stop: Option<Sender<()>>,

@@ -26,7 +26,8 @@ pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
     let failed = || format!("cannot look up SRV records of `{name}`; check the name with `dig SRV {name}`");
     let text = CString::new(name).map_err(|_| failed())?;
     let mut answer = vec![0; u16::MAX.into()];
-    // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to `answer`.
+    // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to
+    // `answer`.
     let len =
         unsafe { res_search(text.as_ptr(), CLASS_INTERNET, TYPE_SRV.into(), answer.as_mut_ptr(), u16::MAX.into()) };
     answer.truncate(usize::try_from(len).unwrap_or(0));
@@ -53,7 +54,8 @@ fn targets(message: &[u8]) -> Option<Vec<String>> {
     Some(all)
 }
 
-/// Reads a name, whose end may point to another one in the message. Returns it and the bytes after it.
+/// Reads a name, whose end may point to another one in the message. Returns it and the bytes after
+/// it.
 fn name<'a>(message: &'a [u8], mut at: &'a [u8]) -> Option<(String, &'a [u8])> {
     let (mut labels, mut after) = (Vec::new(), None);
     for _ in 0..STEPS_MAX {

@@ -21,7 +21,8 @@ pub(super) trait AnyService {
 
     fn has_partitions(&mut self) -> bool;
 
-    /// Starts the execution of this service's requests. Fails if the apply thread cannot be started.
+    /// Starts the execution of this service's requests. Fails if the apply thread cannot be
+    /// started.
     fn execute(self: Box<Self>, config: ApplierConfig, parts: ExecutionParts) -> io::Result<Box<dyn Execution>>;
 }
 

@@ -1,8 +1,8 @@
 //! The archive thread: it writes snapshots, reads them for other nodes and stores received ones
 //! (protocol.md §7.4).
 //!
-//! It does one job at a time. The node core limits the number of waiting jobs, because it has only a
-//! limited number of chunks in flight.
+//! It does one job at a time. The node core limits the number of waiting jobs, because it has only
+//! a limited number of chunks in flight.
 //!
 //! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
 //! and a node that receives a snapshot would fall behind again meanwhile.

@@ -1,8 +1,8 @@
 //! Notices an address at which nothing arrives although it should.
 //!
 //! A wrong interface, a firewall or a switch can keep datagrams from one address of a node, and the
-//! protocol still works: other nodes send what is missing. That costs time for every request, and no
-//! counter says why.
+//! protocol still works: other nodes send what is missing. That costs time for every request, and
+//! no counter says why.
 
 use std::time::Duration;
 
@@ -50,7 +50,8 @@ impl Arrivals {
         self.next = now + INTERVAL;
         let received = |socket: SocketId| sockets.udp().counters(socket).received_datagrams;
         let address = |socket| sockets.udp().local_address(socket);
-        // Without multicast, clients on other machines send everything to `requests` (protocol.md §7.16).
+        // Without multicast, clients on other machines send everything to `requests` (protocol.md
+        // §7.16).
         let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };
         if address(GROUP_REQUESTS).port() != 0 && self.requests.is_silent(now, requests, node.bodies_fetched) {
             tracing::warn!(

@@ -6,9 +6,9 @@
 //! not safe, it accepts nothing beyond its window.
 //!
 //! Without syncs, waking the other thread costs both threads more than writing does. While the
-//! store can write without blocking ([`Storage::write_nonblocking`]), the network thread therefore owns
-//! it and writes directly. When the store can no longer do that, it returns to the disk thread. The
-//! order of batches is preserved because there is only one store.
+//! store can write without blocking ([`Storage::write_nonblocking`]), the network thread therefore
+//! owns it and writes directly. When the store can no longer do that, it returns to the disk
+//! thread. The order of batches is preserved because there is only one store.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -244,7 +244,8 @@ impl Driver {
             self.execution.advance(&mut self.answers)?;
             self.transmit()?;
 
-            // Requests also wait during a long operation, and if the process is stopped in this turn.
+            // Requests also wait during a long operation, and if the process is stopped in this
+            // turn.
             let turn_began = now;
             let now = self.clock.now();
             self.execution.answered(now);
@@ -276,8 +277,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the node core if the datagrams of clients may have waited in their sockets, because this
-    /// thread did not run: the process was stopped, or the machine is overloaded.
+    /// Tells the node core if the datagrams of clients may have waited in their sockets, because
+    /// this thread did not run: the process was stopped, or the machine is overloaded.
     fn note_delay(&mut self, now: Instant, has_read_everything: bool) {
         let has_paused = now.since(self.awake_at) >= DELAY_MIN;
         self.is_delayed |= has_paused;
@@ -393,8 +394,8 @@ impl Driver {
         }
     }
 
-    /// Reports the applied index and the agenda to the node core. The index is read first, so that the
-    /// agenda is not older.
+    /// Reports the applied index and the agenda to the node core. The index is read first, so that
+    /// the agenda is not older.
     fn report_applied(&mut self, now: Instant) {
         let applied = self.execution.applied();
         self.node.handle_agenda(self.execution.agenda());

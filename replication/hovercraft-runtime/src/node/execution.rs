@@ -29,12 +29,12 @@ pub(super) trait Execution: Send {
     /// Notes that the network thread has sent these replies.
     fn answered(&mut self, now: Instant);
 
-    /// Highest log index up to which every entry has been executed and its reply sent. Only a read on a
-    /// view may still run.
+    /// Highest log index up to which every entry has been executed and its reply sent. Only a read
+    /// on a view may still run.
     fn applied(&self) -> LogIndex;
 
-    /// Work for the leader that follows from the applied state. It is at least as new as [`Execution::applied`] was before
-    /// this call.
+    /// Work for the leader that follows from the applied state. It is at least as new as
+    /// [`Execution::applied`] was before this call.
     fn agenda(&self) -> Agenda;
 
     /// Returns a new hash of the state, once.

@@ -61,8 +61,8 @@ pub(super) struct Startup {
     pub(super) markers: Option<BootMarkers>,
 }
 
-/// Determines the node's identity, and opens or creates its storage. With `secrets`, other nodes have
-/// to prove that they belong to the cluster.
+/// Determines the node's identity, and opens or creates its storage. With `secrets`, other nodes
+/// have to prove that they belong to the cluster.
 pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Secret]) -> Result<Startup, StartError> {
     let group = GroupId(config.group);
     let node = entry.node();
@@ -209,9 +209,9 @@ fn reason(config: &ClusterConfig, node: NodeId, last: Option<Incarnation>) -> St
     }
 }
 
-/// If the data in `path` is marked as an old copy, lets the group add the node as its next incarnation,
-/// and returns a new storage for it. If the group has no leader, the node starts with the old copy, and
-/// the second value says why it takes no part in elections.
+/// If the data in `path` is marked as an old copy, lets the group add the node as its next
+/// incarnation, and returns a new storage for it. If the group has no leader, the node starts with
+/// the old copy, and the second value says why it takes no part in elections.
 fn replace_old_copy(
     config: &ClusterConfig,
     entry: &NodeEntry,

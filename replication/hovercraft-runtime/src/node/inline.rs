@@ -20,8 +20,8 @@ use crate::telemetry::Recorder;
 /// Time after which execution pauses so that the thread can serve the network. A single operation
 /// may take longer.
 const TURN_MIN: Duration = Duration::from_micros(50);
-/// If work was left over, execution gets as much time as the network has had since, up to this limit.
-/// Otherwise a node that catches up would receive entries faster than it executes them.
+/// If work was left over, execution gets as much time as the network has had since, up to this
+/// limit. Otherwise a node that catches up would receive entries faster than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests between two turns of the network loop.

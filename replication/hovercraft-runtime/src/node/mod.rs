@@ -40,10 +40,10 @@
 //! # Files
 //! A node with memory durability creates a boot marker in [`ClusterConfig::runtime_dir`]. If a
 //! marker of an earlier process is there, the node asks the group to add it as its next incarnation
-//! (protocol.md §7.5). It keeps the newest membership beside the marker. An unreplicated node has no
-//! group, so it needs no marker. Any other node keeps its data in [`ClusterConfig::node_dir`] and
-//! continues from there. If that data is an old copy, the node marks it, joins as its next incarnation
-//! and keeps the copy aside.
+//! (protocol.md §7.5). It keeps the newest membership beside the marker. An unreplicated node has
+//! no group, so it needs no marker. Any other node keeps its data in [`ClusterConfig::node_dir`]
+//! and continues from there. If that data is an old copy, the node marks it, joins as its next
+//! incarnation and keeps the copy aside.
 
 mod any_service;
 mod archive;

@@ -1,8 +1,9 @@
 //! The mark on data that is an old copy (protocol.md §7.5).
 //!
-//! The other members have proved that the node had stored more than its data contains. The mark keeps
-//! this knowledge over a restart: the members that know of the later data may not run by then. It goes
-//! when the node has joined as a new member, or when an operator has let it continue from the copy.
+//! The other members have proved that the node had stored more than its data contains. The mark
+//! keeps this knowledge over a restart: the members that know of the later data may not run by
+//! then. It goes when the node has joined as a new member, or when an operator has let it continue
+//! from the copy.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -31,8 +32,8 @@ impl Mark {
         Self { directory, is_set: old_copy.is_some() }
     }
 
-    /// Sets or removes the mark if the node core has learnt that its data is old, or if an operator has
-    /// accepted that.
+    /// Sets or removes the mark if the node core has learnt that its data is old, or if an operator
+    /// has accepted that.
     pub(super) fn follow(&mut self, node: &Node) {
         let old_copy = node.old_copy();
         let Some(directory) = self.directory.as_deref().filter(|_| old_copy.is_some() != self.is_set) else { return };

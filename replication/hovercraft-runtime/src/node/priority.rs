@@ -22,8 +22,8 @@ pub(super) fn run_soon(realtime: bool) {
     set_attributes(libc::SCHED_OTHER, 0, TIME_SLICE);
 }
 
-/// Makes the calling thread give way to the threads that answer short requests. It does not interrupt
-/// them when it wakes, and they interrupt it.
+/// Makes the calling thread give way to the threads that answer short requests. It does not
+/// interrupt them when it wakes, and they interrupt it.
 pub(super) fn run_in_background() {
     set_attributes(libc::SCHED_BATCH, BACKGROUND_NICENESS, BACKGROUND_TIME_SLICE);
 }

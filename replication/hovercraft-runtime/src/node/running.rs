@@ -51,7 +51,8 @@ impl RunningNode {
         self.standing.role_changes()
     }
 
-    /// Whether this node has executed everything that was committed up to a second ago. Use it for readiness checks. `hovercraft cluster wait` waits for the same.
+    /// Whether this node has executed everything that was committed up to a second ago. Use it for
+    /// readiness checks. `hovercraft cluster wait` waits for the same.
     pub fn caught_up(&self) -> bool {
         self.standing.caught_up()
     }
@@ -111,8 +112,8 @@ pub struct Pulse {
 }
 
 impl Pulse {
-    /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node does so
-    /// before the next call.
+    /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node
+    /// does so before the next call.
     pub fn has_beaten(&mut self) -> bool {
         let before = std::mem::replace(&mut self.turns, self.standing.turns());
         self.stopper.waker.wake();

@@ -74,7 +74,8 @@ pub(super) fn open(
     let requests = bind("requests", entry.local(entry.requests))?;
     let group_requests = match (config.fan_out, entry.group_requests) {
         (FanOut::Unicast, Some(address)) => bind("group_requests", entry.local(address))?,
-        // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of the others.
+        // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of
+        // the others.
         (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(system)?.into(),
         (FanOut::Auto, _) => request_group.join(entry.requests).map_err(in_field("request_group"))?,
     };
@@ -154,7 +155,8 @@ impl Sockets {
         self.datapath.inner().udp()
     }
 
-    /// Tells the guard where others reach this node: at `advertised`, and with a wildcard at all `ips`.
+    /// Tells the guard where others reach this node: at `advertised`, and with a wildcard at all
+    /// `ips`.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops answers from another address than the one to which its client has sent.
         let is_wildcard = self.udp().local_address(REQUESTS).ip().is_unspecified();
@@ -171,7 +173,8 @@ impl Sockets {
             let ips = if local.ip().is_unspecified() { ips } else { &bound };
             let stated =
                 advertised.iter().filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
-            // Every host has the loopback addresses, so a packet for them could be replayed to another node.
+            // Every host has the loopback addresses, so a packet for them could be replayed to
+            // another node.
             let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
             let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
             // The guard takes the first one for the source.
@@ -214,8 +217,8 @@ impl Sockets {
         socket.0 < self.udp().socket_count()
     }
 
-    /// Returns a second sender of answers for the apply thread. It uses the same socket, has the same
-    /// faults, and a guard of its own.
+    /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
+    /// same faults, and a guard of its own.
     pub(super) fn answers(&self, config: &ClusterConfig, entry: &NodeEntry, guard: Option<GuardConfig>) -> Answers {
         let only = SendOnly(self.udp().sender());
         let network = match self.datapath.inner() {

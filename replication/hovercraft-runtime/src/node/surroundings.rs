@@ -1,7 +1,7 @@
 //! Follows host names, interfaces and routes for a node, and tells its core and its guard.
 //!
-//! One thread looks up names. Another one watches this machine, because a name server can take seconds.
-//! A cluster on loopback without names has neither.
+//! One thread looks up names. Another one watches this machine, because a name server can take
+//! seconds. A cluster on loopback without names has neither.
 
 use std::io;
 use std::net::IpAddr;

@@ -28,8 +28,8 @@ const FIELDS_LEN: usize = 15;
 const ACCOUNT_MAX: u64 = 1 << 16;
 /// Time to establish a connection, and then time to read from it.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for which a signed account is valid. Accounts are compared twice, so an old copy alone has no
-/// effect. The clocks of the machines may differ by as much.
+/// Time for which a signed account is valid. Accounts are compared twice, so an old copy alone has
+/// no effect. The clocks of the machines may differ by as much.
 const SIGNED_FOR: Duration = Duration::from_secs(60);
 /// Time for which members must be unreachable before `--new` starts a cluster without them. A node
 /// that begins to run is unreachable for a moment.

@@ -18,8 +18,8 @@ use crate::telemetry::{Recorder, Timeline};
 
 /// Default for the maximum number of workers on a machine with so many cores.
 ///
-/// A single core gets one too, because the kernel interrupts it for short requests. From four cores on,
-/// two are left to the network thread and the apply thread.
+/// A single core gets one too, because the kernel interrupts it for short requests. From four cores
+/// on, two are left to the network thread and the apply thread.
 pub(super) fn default_count(cores: usize) -> usize {
     cores.saturating_sub(2).max(2).min(cores)
 }
@@ -101,8 +101,8 @@ impl Workers {
         None
     }
 
-    /// Takes a step with the scheduled work, or completes jobs. After false, the caller may sleep until
-    /// the pool wakes it.
+    /// Takes a step with the scheduled work, or completes jobs. After false, the caller may sleep
+    /// until the pool wakes it.
     pub(super) fn advance<S: StateMachine>(
         &mut self,
         applier: &mut Applier<S>,

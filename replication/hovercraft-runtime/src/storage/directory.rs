@@ -77,8 +77,8 @@ pub(crate) fn names_in(path: &Path) -> Result<Vec<String>, StorageError> {
 
 /// Creates a directory and all missing directories above it.
 ///
-/// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one that
-/// contains it. Otherwise a node could forget everything that it has promised.
+/// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one
+/// that contains it. Otherwise a node could forget everything that it has promised.
 pub(crate) fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
     if path.is_dir() {
         return Ok(());

@@ -92,8 +92,8 @@ pub struct DiskStorage {
     prepared: Option<JoinHandle<io::Result<File>>>,
     /// Thread that removes segments.
     removing: Option<JoinHandle<Result<(), StorageError>>>,
-    /// Number of the next batch in the journal. It differs from the numbers of the node core, because
-    /// the store writes batches of its own.
+    /// Number of the next batch in the journal. It differs from the numbers of the node core,
+    /// because the store writes batches of its own.
     next: u64,
     /// Number of the last batch of the node core.
     batch: u64,

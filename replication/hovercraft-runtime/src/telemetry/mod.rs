@@ -10,9 +10,10 @@
 //! | executed | executed the request |
 //! | answered | handed the reply to the kernel |
 //!
-//! Each operation has one replier, so the histograms of all nodes add up to those of the cluster. The
-//! times are those that the threads read from the clock anyway: once per turn of the network thread,
-//! and once per execution. A stage that begins and ends in the same turn thus takes no time.
+//! Each operation has one replier, so the histograms of all nodes add up to those of the cluster.
+//! The times are those that the threads read from the clock anyway: once per turn of the network
+//! thread, and once per execution. A stage that begins and ends in the same turn thus takes no
+//! time.
 //!
 //! The network thread notes the first three times, and they travel with the work to the executing
 //! thread. That thread owns the histograms, so the threads share nothing.

@@ -32,7 +32,8 @@ pub(crate) struct Timeline {
 /// Notes times on the network thread.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
-    /// Last index of the log after each growth, and its time, for entries that wait for their execution.
+    /// Last index of the log after each growth, and its time, for entries that wait for their
+    /// execution.
     ends: VecDeque<(LogIndex, Instant)>,
     trace_one_in: u64,
 }
@@ -78,7 +79,8 @@ impl Stopwatch {
         }
     }
 
-    /// Time at which an entry came into the log, unless that was in this turn. Forgets earlier entries.
+    /// Time at which an entry came into the log, unless that was in this turn. Forgets earlier
+    /// entries.
     #[inline]
     fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
         while self.ends.front()?.0 < index {

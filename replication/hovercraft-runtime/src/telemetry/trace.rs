@@ -1,8 +1,8 @@
 //! Spans of sampled operations.
 //!
 //! Packets carry no trace context. The client and all nodes learn the index of an operation's entry
-//! anyway, and each derives the sampling decision and the ids from it. The index is known only late, so
-//! a span is created after its end, and states its times in fields.
+//! anyway, and each derives the sampling decision and the ids from it. The index is known only
+//! late, so a span is created after its end, and states its times in fields.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,9 @@ use tracing::field::Empty;
 
 /// Target of the `tracing` spans of sampled operations.
 ///
-/// Each has the fields `name`, `trace_id`, `span_id`, `parent_id` (0 for the client), `start_unix_ns`,
-/// `duration_ns` and `index`. A node adds `node` and `replier`, and the client `attempts`.
+/// Each has the fields `name`, `trace_id`, `span_id`, `parent_id` (0 for the client),
+/// `start_unix_ns`, `duration_ns` and `index`. A node adds `node` and `replier`, and the client
+/// `attempts`.
 pub const TRACE_TARGET: &str = "hovercraft::trace";
 
 /// Id of the client's span, which is the parent of those of the nodes.

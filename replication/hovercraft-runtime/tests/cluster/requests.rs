@@ -121,7 +121,8 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         let sum = |name: &str| statuses.iter().map(|status| counter(status, name)).sum::<u64>();
         assert!(sum("faults.received_datagrams_lost.group_requests") > 0);
         assert!(sum("faults.received_datagrams_duplicated.peers") > 0);
-        // In a burst, retransmissions may arrive before the Append. Single writes make nodes fetch bodies.
+        // In a burst, retransmissions may arrive before the Append. Single writes make nodes fetch
+        // bodies.
         let mut client = cluster.client();
         cluster.until(|| {
             (0..20).for_each(|_| assert_eq!(number(client.write(b"add a 0")), 500));

@@ -28,8 +28,8 @@ impl ParallelMachine for Ledger {
     }
 }
 
-/// The simulator and the tests of the applier check which requests overtake. Here a periodic barrier may
-/// come at any time, so only the results are certain.
+/// The simulator and the tests of the applier check which requests overtake. Here a periodic
+/// barrier may come at any time, so only the results are certain.
 #[test]
 fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
     for threads in [Threads::One, Threads::Two] {
@@ -68,7 +68,8 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         assert!(matches!(finish(&mut pipelined, 1)[0], Outcome::ServiceError(_)));
         assert_eq!(number(client.write(b"add a 1")), 201);
 
-        // The timer fires with one of the additions or with an upkeep entry. No addition is lost with it.
+        // The timer fires with one of the additions or with an upkeep entry. No addition is lost
+        // with it.
         pipelined.submit(Kind::Write, b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {

@@ -121,8 +121,8 @@ pub(crate) fn a_follower_that_is_behind_sends_no_hints_for_old_requests() {
 /// §7.1 [its hints move the log on, so that each snapshot is too old]
 ///
 /// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
-/// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again and
-///    again.
+/// 2. The follower waits for a snapshot. Its hints would make the leader order the requests again
+///    and again.
 #[test]
 pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
     let setup = Scenario::cluster(3).with(|config| {
@@ -169,7 +169,8 @@ fn outdated_hints_do_not_delay_a_deaf_leader() {
 /// §7.1 [each Hint moves the whole body]
 ///
 /// 1. A follower learns of a write through a snapshot, so its log does not have the entry.
-/// 2. Much later it receives a copy of that write. The leader fetches it and answers from its cache.
+/// 2. Much later it receives a copy of that write. The leader fetches it and answers from its
+///    cache.
 #[test]
 pub(crate) fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     let setup = Scenario::cluster(3).with(|config| {

@@ -1,4 +1,5 @@
-//! Clusters that share addresses, and nodes with different configurations (protocol.md §3.4, §7.12).
+//! Clusters that share addresses, and nodes with different configurations (protocol.md §3.4,
+//! §7.12).
 
 use std::time::Duration;
 

@@ -168,7 +168,8 @@ impl StateMachine for Hashed {
 
     fn state_hash(&self) -> Option<u64> {
         let mut hasher = DefaultHasher::new();
-        // The simulator compares after each entry, so the ends of the lists that only grow are enough.
+        // The simulator compares after each entry, so the ends of the lists that only grow are
+        // enough.
         fn end<T>(list: &[T]) -> (usize, &[T]) {
             (list.len(), &list[list.len().saturating_sub(4)..])
         }

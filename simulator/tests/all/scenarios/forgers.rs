@@ -38,8 +38,8 @@ fn forge(packet: &Bytes, change: impl FnOnce(&mut Envelope, &mut Message)) -> By
     [&packet[..header_len], &message.emit(&envelope)[..]].concat().into()
 }
 
-/// Returns what a guard passes on if a forger flips those bits of the ciphertext in which `forged` differs. With a
-/// stream cipher alone, that would be `forged`.
+/// Returns what a guard passes on if a forger flips those bits of the ciphertext in which `forged`
+/// differs. With a stream cipher alone, that would be `forged`.
 fn through_guards([sender, receiver]: &mut [Guard; 2], genuine: &Bytes, forged: &[u8]) -> Option<Bytes> {
     let (batch, at) = (Batch { now: 1 << 50, random: 0 }, peer_address(1));
     let mut sealed = sender.seal(batch, 0, at, genuine, true)?.to_vec();
@@ -138,8 +138,8 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     assert_eq!(s.commit(late), s.commit(leader));
 }
 
-/// Two of five nodes have an entry. The aggregator invents the third acknowledgement from all that it has
-/// seen, and changes the Append that it passes on.
+/// Two of five nodes have an entry. The aggregator invents the third acknowledgement from all that
+/// it has seen, and changes the Append that it passes on.
 #[test]
 pub(crate) fn a_captured_aggregator_commits_nothing() {
     let mut s = aggregated(true);

@@ -1,5 +1,5 @@
-//! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a sealed
-//! packet puts the number and the rights of the key into its header. Here the test does so.
+//! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a
+//! sealed packet puts the number and the rights of the key into its header. Here the test does so.
 
 use std::time::Duration;
 

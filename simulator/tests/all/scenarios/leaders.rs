@@ -199,8 +199,8 @@ pub(crate) fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
 }
 
-/// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority must
-/// elect another leader.
+/// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority
+/// must elect another leader.
 #[test]
 pub(crate) fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
     for seed in 1..=5 {

@@ -11,8 +11,8 @@ use simulator::registers::Request::{Add, Get};
 use simulator::world::peer_address;
 use simulator::{Flight, Registers, Scenario, World};
 
-/// §7.14: each node gets another address in turn, while clients send requests. No request fails, and
-/// the log states the new addresses.
+/// §7.14: each node gets another address in turn, while clients send requests. No request fails,
+/// and the log states the new addresses.
 #[test]
 pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     for is_durable in [false, true] {
@@ -35,8 +35,8 @@ pub(crate) fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     }
 }
 
-/// §7.14: all nodes have other addresses after a restart. Each node knows those of the others from its
-/// configuration alone.
+/// §7.14: all nodes have other addresses after a restart. Each node knows those of the others from
+/// its configuration alone.
 #[test]
 pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
     let mut s = Scenario::cluster(3).with(|config| config.node.durable = true).registers();
@@ -60,8 +60,8 @@ pub(crate) fn a_restarted_group_finds_itself_at_new_addresses() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
 }
 
-/// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends everything
-/// for that member to the stranger]
+/// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends
+/// everything for that member to the stranger]
 #[test]
 pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
     let mut s = Scenario::cluster(3).registers();
@@ -87,8 +87,8 @@ pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
     assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
 }
 
-/// §7.14: all nodes move at once while they run, in a network without multicast. Only the name server
-/// knows where they are, and the gateway does not ask it.
+/// §7.14: all nodes move at once while they run, in a network without multicast. Only the name
+/// server knows where they are, and the gateway does not ask it.
 #[test]
 fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
     let mut s = Scenario::cluster(3)

@@ -52,7 +52,8 @@ fn work(s: &mut Scenario<Registers>, seconds: u32) {
     }
 }
 
-/// §7.15: multicast fails for one follower. Within a second, that follower alone gets copies of requests.
+/// §7.15: multicast fails for one follower. Within a second, that follower alone gets copies of
+/// requests.
 #[test]
 fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
     for (sender, gateway) in [(Party::Client(0), None), (Party::Gateway, Some(GatewayConfig::default()))] {

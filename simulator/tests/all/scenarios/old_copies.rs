@@ -41,7 +41,8 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     assert_eq!(s.client(0).value(Get(1)), 2);
 }
 
-/// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3 lead.
+/// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
+/// lead.
 #[test]
 pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
     let mut s = cluster();
@@ -109,8 +110,8 @@ fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
     s.until("the old copy is given up", |world| world.stopped(forgets).is_some());
 }
 
-/// With durability `os`, a power failure takes the end of every log. If no majority is beyond doubt,
-/// the operator lets the newest node continue alone.
+/// With durability `os`, a power failure takes the end of every log. If no majority is beyond
+/// doubt, the operator lets the newest node continue alone.
 #[test]
 fn after_a_power_failure_an_operator_decides() {
     let mut s = cluster();

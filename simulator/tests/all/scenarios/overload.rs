@@ -15,8 +15,8 @@ const MS: Duration = Duration::from_millis(1);
 ///
 /// 1. The group executes 10 000 requests. Their copies for one follower are late, so it fetches the
 ///    bodies.
-/// 2. The copies arrive while that follower is paused. When it reads them, its log has forgotten the
-///    requests.
+/// 2. The copies arrive while that follower is paused. When it reads them, its log has forgotten
+///    the requests.
 /// 3. It must send no hints for them. Otherwise the leader would order them again, and take itself
 ///    for deaf.
 #[test]
@@ -61,8 +61,8 @@ pub(crate) fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
 }
 
-/// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then waits
-/// for a processor for up to `wait`. Returns the number of terms.
+/// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
+/// waits for a processor for up to `wait`. Returns the number of terms.
 fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
     let mut s: Scenario<Registers> =
         Scenario::cluster(3).seed(seed).with(|config| config.node.timing.tick = 5 * MS).registers();

@@ -8,7 +8,8 @@ use simulator::registers::Request::{Add, Get};
 use simulator::world::Nat;
 use simulator::{Party, Scenario};
 
-/// §7.16: no request of a client behind NAT times out, from the first one on and whichever node answers.
+/// §7.16: no request of a client behind NAT times out, from the first one on and whichever node
+/// answers.
 #[test]
 pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
     for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true), (Nat::Symmetric, true)] {
@@ -34,7 +35,8 @@ pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
     }
 }
 
-/// §7.16: the NAT forgets its mappings, and the first answer is lost. The client cannot go around the gateway.
+/// §7.16: the NAT forgets its mappings, and the first answer is lost. The client cannot go around
+/// the gateway.
 #[test]
 fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
     let mut s = Scenario::cluster(3)
@@ -67,7 +69,8 @@ fn a_client_that_moves_keeps_its_session() {
     assert_eq!(s.clients().next().and_then(|client| client.core().session()), session);
 }
 
-/// §7.17 [a tunnel drops long datagrams silently: heartbeats pass, and the follower never catches up]
+/// §7.17 [a tunnel drops long datagrams silently: heartbeats pass, and the follower never catches
+/// up]
 #[test]
 pub(crate) fn datagrams_shrink_and_grow_with_the_path() {
     let mut s = Scenario::cluster(3).registers();

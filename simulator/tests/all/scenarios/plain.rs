@@ -8,8 +8,9 @@ use simulator::Scenario;
 use simulator::registers::Request::Add;
 use simulator::world::request_address;
 
-/// A client of the C library that was started again sends the same bytes under the same RPC id. Copies
-/// are recognised for 6 s, and count as a new request after that, whichever node receives them.
+/// A client of the C library that was started again sends the same bytes under the same RPC id.
+/// Copies are recognised for 6 s, and count as a new request after that, whichever node receives
+/// them.
 #[test]
 pub(crate) fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let mut s = Scenario::cluster(3).registers();

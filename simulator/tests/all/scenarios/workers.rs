@@ -43,8 +43,8 @@ pub(super) fn only_admitted_requests_begin_early() {
     (0..20).for_each(|seed| _ = compare::<Eager>(seed, None));
 }
 
-/// Executes a log on one thread, where the first panic is skipped, and with workers, where it is not.
-/// Returns whether there was a panic, and the number of requests on workers.
+/// Executes a log on one thread, where the first panic is skipped, and with workers, where it is
+/// not. Returns whether there was a panic, and the number of requests on workers.
 fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> (bool, u64) {
     let mut rng = stream(seed, "log", 0);
     let mut config = ApplierConfig::new(NodeId(1));
@@ -75,7 +75,8 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> (bool, u
     (halted.is_some(), twin.applier().counters().requests_on_workers)
 }
 
-/// Returns a log with copies, fenced requests, sessions that begin and end, direct reads and checkpoints.
+/// Returns a log with copies, fenced requests, sessions that begin and end, direct reads and
+/// checkpoints.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
     for index in 1..200_u64 {

@@ -1,7 +1,8 @@
-//! A cluster falls ill in eleven ways. Each time the right alert fires, and `doctor` names the cause.
+//! A cluster falls ill in eleven ways. Each time the right alert fires, and `doctor` names the
+//! cause.
 //!
-//! Every test first sees the cluster without any alert or finding. The illness must then cause its own
-//! alert, and no others except its known consequences.
+//! Every test first sees the cluster without any alert or finding. The illness must then cause its
+//! own alert, and no others except its known consequences.
 
 mod patient;
 mod prometheus;

@@ -1,7 +1,7 @@
 //! Evaluates the unchanged alert rules on real metrics.
 //!
-//! Alerts wait for minutes, and a test cannot. So two scrapes are continued for a quarter of an hour of
-//! `promtool`'s virtual time: counters keep their measured rates, and gauges their values.
+//! Alerts wait for minutes, and a test cannot. So two scrapes are continued for a quarter of an
+//! hour of `promtool`'s virtual time: counters keep their measured rates, and gauges their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

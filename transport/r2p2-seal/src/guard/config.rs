@@ -38,8 +38,8 @@ impl Accepted {
     }
 }
 
-/// The key that nodes share with an aggregator, and the messages for which it counts. Both functions
-/// get a packet without a seal.
+/// The key that nodes share with an aggregator, and the messages for which it counts. Both
+/// functions get a packet without a seal.
 #[derive(Clone, Debug)]
 pub struct Aggregation {
     /// The key in use.

@@ -1,5 +1,5 @@
-//! Messages between guards: a challenge, the proof that returns it, and the repetition of the request
-//! that it was about.
+//! Messages between guards: a challenge, the proof that returns it, and the repetition of the
+//! request that it was about.
 
 use bytes::{Buf, Bytes};
 use r2p2::Address;
@@ -16,7 +16,8 @@ use crate::sealer::Batch;
 const CONTROL_MAX: usize = 1024;
 /// Time for which a challenge can be returned. A challenge of the period before is valid too.
 const PERIOD: WallTime = 10 * SECOND;
-/// Number of times that a guard repeats one request: for a gateway, a node, and a clock that is ahead.
+/// Number of times that a guard repeats one request: for a gateway, a node, and a clock that is
+/// ahead.
 const REPETITIONS_MAX: u8 = 3;
 /// Header of challenges and proofs. Its type is ACK, on which no other process acts.
 const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
@@ -85,8 +86,8 @@ impl Guard {
         !self.control.is_empty()
     }
 
-    /// Returns the next message of this guard to another: the socket that sends it, its receiver, and
-    /// the packet.
+    /// Returns the next message of this guard to another: the socket that sends it, its receiver,
+    /// and the packet.
     pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
         loop {
             let Control { socket, to, message } = self.control.pop_front()?;

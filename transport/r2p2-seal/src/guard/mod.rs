@@ -46,7 +46,8 @@ pub struct Guard {
     windows: Windows,
     attempts: Attempts,
     challenges: Challenges,
-    /// The tokens with which this client proves the addresses of each socket, for IPv4 and for IPv6.
+    /// The tokens with which this client proves the addresses of each socket, for IPv4 and for
+    /// IPv6.
     tokens: Vec<[u64; 2]>,
     /// The last requests of this client.
     recent: VecDeque<Recent>,
@@ -123,8 +124,8 @@ impl Guard {
         *known = Socket { audience: known.audience, ..new };
     }
 
-    /// Sets the number of processes in the multicast group of a socket. Together they answer recorded
-    /// packets with at most three times their bytes.
+    /// Sets the number of processes in the multicast group of a socket. Together they answer
+    /// recorded packets with at most three times their bytes.
     pub fn set_audience(&mut self, socket: usize, processes: usize) {
         if let Some(socket) = self.sockets.get_mut(socket) {
             socket.audience = processes;

@@ -1,5 +1,5 @@
-//! Which packets a guard passes on. The cheap checks come first, and a packet uses up its number only
-//! after all of them. So a copy that a stranger delivers first does not displace the original.
+//! Which packets a guard passes on. The cheap checks come first, and a packet uses up its number
+//! only after all of them. So a copy that a stranger delivers first does not displace the original.
 
 use std::ops::Range;
 
@@ -13,7 +13,8 @@ use crate::key::Purpose;
 use crate::packet::{CHALLENGE, Malformed, PROOF, Sealed, Traffic, fingerprint, forwarded, inspect};
 use crate::salt::{SECOND, WallTime};
 
-/// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000 §8.
+/// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000
+/// §8.
 const AMPLIFICATION_MAX: usize = 3;
 
 /// Counts a refused packet.
@@ -23,8 +24,8 @@ fn refuse<T>(counter: &mut u64) -> Option<T> {
 }
 
 impl Guard {
-    /// Opens a packet that `socket` has received, in place. Returns the range that now has the packet
-    /// without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
+    /// Opens a packet that `socket` has received, in place. Returns the range that now has the
+    /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
     pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
         let sealed = &match inspect(packet) {
             Ok(Some(sealed)) => sealed,
@@ -84,7 +85,8 @@ impl Guard {
 
     /// Whether the packet has the token of the address that will get its answer, or needs none.
     fn is_at_proved_address(&mut self, Arrival { now, from, .. }: Arrival, sealed: &Sealed) -> bool {
-        // A network role answers requests for its status. Those of clients are the business of the nodes.
+        // A network role answers requests for its status. Those of clients are the business of the
+        // nodes.
         let answered = if self.answers.is_some() { Purpose::Roles } else { Purpose::Request };
         let needs_token = sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
         self.issuer.as_mut().filter(|_| needs_token).is_none_or(|issuer| {
@@ -92,7 +94,8 @@ impl Guard {
         })
     }
 
-    /// Checks that the owner of a key has sealed the packet and that it is no copy, and decrypts it.
+    /// Checks that the owner of a key has sealed the packet and that it is no copy, and decrypts
+    /// it.
     fn authenticate(
         &mut self,
         arrival: Arrival,
@@ -113,7 +116,8 @@ impl Guard {
                 return refuse(&mut self.counters.packets_refused_copies);
             }
         }
-        // A request may have waited in a router while its client proved itself. A challenge gets it repeated.
+        // A request may have waited in a router while its client proved itself. A challenge gets it
+        // repeated.
         let is_overtaken = sealed.forwarded.is_some() && seal.number() < known.proved_at;
         if !is_overtaken && !known.window.is_new(seal.number().into()) {
             return refuse(&mut self.counters.packets_refused_copies);
@@ -190,8 +194,8 @@ impl Guard {
     }
 }
 
-/// Whether a client without a token asks for a session, or asks one node for the members. The answer is
-/// not much longer than such a request.
+/// Whether a client without a token asks for a session, or asks one node for the members. The
+/// answer is not much longer than such a request.
 fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
     let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
     let is_short = match header.extensions.session {
@@ -201,8 +205,8 @@ fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
     is_short && header.first && header.last && sealed.seal.token() == 0
 }
 
-/// Whether a packet is a request in the format of the published C implementation, perhaps forwarded by
-/// a gateway.
+/// Whether a packet is a request in the format of the published C implementation, perhaps forwarded
+/// by a gateway.
 fn is_plain_request(packet: &[u8]) -> bool {
     let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
     let is_plain = packet.get(1).is_some_and(|len| *len == 8 || usize::from(*len) == header_len);

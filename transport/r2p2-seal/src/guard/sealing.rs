@@ -13,10 +13,11 @@ use crate::sealer::Batch;
 pub(super) const MEMBERS: &[u8] = b"members";
 /// Number of its last packets that a client can repeat when a receiver demands a proof.
 const RECENT_MAX: usize = 64;
-/// The same after its start and after a challenge, when more challenges are likely. A client without a
-/// session never retransmits, so it would lose most of its first burst.
+/// The same after its start and after a challenge, when more challenges are likely. A client
+/// without a session never retransmits, so it would lose most of its first burst.
 const RECENT_AT_FIRST_MAX: usize = 4096;
-/// Time after which a request is not repeated. A stranger can provoke a challenge with a recorded one.
+/// Time after which a request is not repeated. A stranger can provoke a challenge with a recorded
+/// one.
 pub(super) const REPEATABLE_FOR: WallTime = 3 * SECOND;
 
 /// A request that a receiver may refuse until this client has proved itself.
@@ -118,7 +119,8 @@ impl Guard {
     }
 }
 
-/// Whether a FEEDBACK tells more than finished requests. Only the network thread of a node sends those.
+/// Whether a FEEDBACK tells more than finished requests. Only the network thread of a node sends
+/// those.
 fn is_announcement(packet: &[u8]) -> bool {
     let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
     !matches!(answered, Ok(Some(Answered { registers: false, leaves: false, .. })))

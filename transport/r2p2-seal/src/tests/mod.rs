@@ -135,8 +135,8 @@ fn open(guard: &mut Guard, now: WallTime, socket: usize, from: Address, sealed: 
     Some(Bytes::copy_from_slice(&bytes[range]))
 }
 
-/// Delivers everything that the guards of a client and a node have to say to each other. Returns what
-/// the core of the node receives.
+/// Delivers everything that the guards of a client and a node have to say to each other. Returns
+/// what the core of the node receives.
 fn settle(client: &mut Guard, node: &mut Guard, now: WallTime) -> Vec<Bytes> {
     let (mut received, server) = (Vec::new(), node_address(1, REQUESTS));
     for _ in 0..10 {

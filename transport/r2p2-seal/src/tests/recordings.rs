@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Attack 2: recorded heartbeats, after the follower has restarted and has forgotten all numbers. Its
-/// leader proves itself without a restart of its own.
+/// Attack 2: recorded heartbeats, after the follower has restarted and has forgotten all numbers.
+/// Its leader proves itself without a restart of its own.
 #[test]
 fn a_restarted_member_ignores_recorded_messages() {
     let (mut leader, mut follower) = (node(1, 1, START), node(2, 2, START));
@@ -145,8 +145,8 @@ fn a_recorded_seal_costs_one_key_at_most() {
     assert!(open(&mut node, NOW, REQUESTS, CLIENT, &original).is_some());
 }
 
-/// Every process can join a multicast group. The core ignores heartbeats from a stranger's address, so
-/// the follower would begin an election.
+/// Every process can join a multicast group. The core ignores heartbeats from a stranger's address,
+/// so the follower would begin an election.
 #[test]
 fn a_copy_that_arrives_first_does_not_displace_the_original() {
     let (mut leader, mut follower) = (node(2, 2, START), node(1, 1, START));

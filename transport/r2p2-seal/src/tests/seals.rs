@@ -105,7 +105,8 @@ fn the_name_of_a_key_cannot_be_changed() {
     assert_eq!(node.counters().packets_refused_expired, expired + 1);
 }
 
-/// Attack 6: a gateway that names the address of a victim. The victim gets one short packet at most.
+/// Attack 6: a gateway that names the address of a victim. The victim gets one short packet at
+/// most.
 #[test]
 fn a_gateway_cannot_direct_answers_to_a_victim() {
     let mut node = node(1, 1, START);

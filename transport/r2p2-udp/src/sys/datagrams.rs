@@ -55,14 +55,14 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
     let received = loop {
         let result = if RECVMMSG.is_forbidden() {
             one_by_one(&mut messages[..count], |message| {
-                // SAFETY: the message was initialised above, and everything that it points to outlives
-                // the call; see below.
+                // SAFETY: the message was initialised above, and everything that it points to
+                // outlives the call; see below.
                 unsafe { libc::recvmsg(fd.as_raw_fd(), message, libc::MSG_DONTWAIT) }
             })
         } else {
-            // SAFETY: the first `count` messages were initialised above. Each points to its own name,
-            // part and control message, which outlive the call. Each part is a separate chunk of
-            // `buffer`, which is mutably borrowed. There is no timeout.
+            // SAFETY: the first `count` messages were initialised above. Each points to its own
+            // name, part and control message, which outlive the call. Each part is a separate chunk
+            // of `buffer`, which is mutably borrowed. There is no timeout.
             check(unsafe {
                 libc::recvmmsg(
                     fd.as_raw_fd(),
@@ -147,9 +147,10 @@ fn send_many(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io:
         return Ok(0);
     }
     if !SENDMMSG.is_forbidden() {
-        // SAFETY: the first `count` messages were initialised above. Each points to its own name, parts
-        // and optional control message, which were initialised and outlive the call. Each part points
-        // to bytes that are borrowed for longer than the call, and the kernel only reads them.
+        // SAFETY: the first `count` messages were initialised above. Each points to its own name,
+        // parts and optional control message, which were initialised and outlive the call. Each
+        // part points to bytes that are borrowed for longer than the call, and the kernel only
+        // reads them.
         let result = check(unsafe {
             libc::sendmmsg(fd.as_raw_fd(), messages.as_mut_ptr().cast(), count as _, libc::MSG_DONTWAIT as _)
         });
@@ -226,8 +227,8 @@ impl Control {
     }
 }
 
-/// A [`Control`], followed by a control message with the source address. The unused rest is shorter than a
-/// header, so the kernel ignores it.
+/// A [`Control`], followed by a control message with the source address. The unused rest is shorter
+/// than a header, so the kernel ignores it.
 #[repr(C)]
 struct Sourced {
     cut: Control,
@@ -275,7 +276,8 @@ fn message(name: &mut sockaddr_in6, parts: *mut iovec, count: usize, control: Op
 const _: () = assert!(offset_of!(sockaddr_in, sin_addr) == offset_of!(sockaddr_in6, sin6_flowinfo));
 const _: () = assert!(offset_of!(sockaddr_in, sin_port) == offset_of!(sockaddr_in6, sin6_port));
 
-/// Linux accepts a name that is longer than its family needs, and an IPv4 name on a dual-stack socket.
+/// Linux accepts a name that is longer than its family needs, and an IPv4 name on a dual-stack
+/// socket.
 fn address_to_kernel(address: Address) -> sockaddr_in6 {
     let (family, sin6_flowinfo, s6_addr) = match address.ip() {
         IpAddr::V4(ip) => (libc::AF_INET, ip.to_bits().to_be(), [0; 16]),

@@ -102,7 +102,8 @@ pub(crate) fn timer(epoll: BorrowedFd<'_>, number: u64) -> io::Result<OwnedFd> {
 /// Makes a timer expire once, `after` a time that is not zero. It replaces the previous setting.
 pub(crate) fn set_timer(timer: BorrowedFd<'_>, after: Duration) -> io::Result<()> {
     let time = libc::itimerspec { it_interval: timespec(Duration::ZERO), it_value: timespec(after) };
-    // SAFETY: the kernel only reads `time`. With a null pointer it does not return the previous setting.
+    // SAFETY: the kernel only reads `time`. With a null pointer it does not return the previous
+    // setting.
     check(unsafe { libc::timerfd_settime(timer.as_raw_fd(), 0, &raw const time, std::ptr::null_mut()) })?;
     Ok(())
 }

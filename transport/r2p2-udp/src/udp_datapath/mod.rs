@@ -199,7 +199,8 @@ impl Datapath for UdpDatapath {
             counters.received_bytes.add(bytes);
             counters.received_buffers.add(self.heads.len());
             counters.datagrams_dropped_too_long.add(truncated);
-            // Preparing a buffer costs time too. One more than needed shows that the socket is empty.
+            // Preparing a buffer costs time too. One more than needed shows that the socket is
+            // empty.
             self.places[id.0] = if taken > 1 { sys::RECEIVE_MAX } else { (self.places[id.0] - 1).max(2) };
             if self.heads.len() < count {
                 break;

@@ -68,7 +68,8 @@ fn forbid_in_this_thread(calls: &[libc::c_long], error: i32) {
     filter.push(step(RETURN, 0, libc::SECCOMP_RET_ALLOW));
     filter.push(step(RETURN, 0, libc::SECCOMP_RET_ERRNO | error as u32));
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-    // SAFETY: the program points to a filter that outlives the call. It applies to this thread only.
+    // SAFETY: the program points to a filter that outlives the call. It applies to this thread
+    // only.
     let installed = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
             && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0

@@ -41,8 +41,8 @@ pub struct ClientConfig {
     /// [`plain_retransmit`](Self::plain_retransmit)).
     pub sessions: bool,
     /// Only with sessions: hold operations until the caller has named the cluster
-    /// ([`Client::set_cluster`]), and name it in all requests. Servers of other clusters then ignore
-    /// them.
+    /// ([`Client::set_cluster`]), and name it in all requests. Servers of other clusters then
+    /// ignore them.
     ///
     /// [`Client::set_cluster`]: super::Client::set_cluster
     pub needs_cluster: bool,
@@ -99,9 +99,9 @@ pub struct ClientConfig {
     /// Idle time after which a session is replaced before the next operation. It must be well below
     /// the time after which the servers expire a session.
     pub session_idle: Duration,
-    /// Time without any request after which the servers end the session, if it is to be shorter than
-    /// their own (100 ms to 120 s). The client then keeps its session alive while the caller lets it run, and
-    /// [`Client::session_until`] says how long the session certainly exists.
+    /// Time without any request after which the servers end the session, if it is to be shorter
+    /// than their own (100 ms to 120 s). The client then keeps its session alive while the caller
+    /// lets it run, and [`Client::session_until`] says how long the session certainly exists.
     ///
     /// [`Client::session_until`]: super::Client::session_until
     pub session_expiry: Option<Duration>,
@@ -110,8 +110,8 @@ pub struct ClientConfig {
     pub unicast_after: u32,
     /// Probes that show which nodes multicast reaches. `None` for servers without admin requests.
     pub probing: Option<Probing>,
-    /// Whether the nodes are on other machines. The client then probes from the start and while all is
-    /// well, and not only after timeouts, because switches and NATs may be in the way.
+    /// Whether the nodes are on other machines. The client then probes from the start and while all
+    /// is well, and not only after timeouts, because switches and NATs may be in the way.
     pub remote: bool,
     /// Key of the digest on multi-packet requests. The servers must use the same key.
     pub digest_key: DigestKey,

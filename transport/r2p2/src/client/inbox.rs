@@ -22,8 +22,8 @@ pub enum Event<M = Bytes> {
         /// Its contents.
         body: M,
     },
-    /// The servers no longer had the next messages, because the client has acknowledged none for too
-    /// long, or because they were too long.
+    /// The servers no longer had the next messages, because the client has acknowledged none for
+    /// too long, or because they were too long.
     Missed {
         /// Number of missed messages.
         count: u64,
@@ -38,10 +38,11 @@ pub enum Event<M = Bytes> {
 pub(super) struct Inbox {
     /// Number of the next message in order.
     next: u64,
-    /// Messages that have overtaken an earlier one. `None` is a message that the servers did not keep.
+    /// Messages that have overtaken an earlier one. `None` is a message that the servers did not
+    /// keep.
     early: BTreeMap<u64, Option<Bytes>>,
-    /// Events in order, each with the number of the last message that it covers. That is 0 for events of
-    /// earlier sessions.
+    /// Events in order, each with the number of the last message that it covers. That is 0 for
+    /// events of earlier sessions.
     ready: VecDeque<(u64, Event)>,
     /// Number of the last message that the application has taken or missed.
     taken: u64,

@@ -71,9 +71,9 @@ use upkeep::Upkeep;
 ///
 /// # Messages of the service
 ///
-/// A service can send messages to its clients, which [`poll_event`](Self::poll_event) returns once and in
-/// order. With [`session_expiry`](ClientConfig::session_expiry) the client keeps its session alive while
-/// it only waits for them.
+/// A service can send messages to its clients, which [`poll_event`](Self::poll_event) returns once
+/// and in order. With [`session_expiry`](ClientConfig::session_expiry) the client keeps its session
+/// alive while it only waits for them.
 ///
 /// # Without sessions
 ///

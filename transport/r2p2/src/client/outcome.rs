@@ -67,8 +67,8 @@ pub enum Outcome<R = Bytes> {
     /// session.
     Expired,
     /// Another cluster has taken the place of the one to which the operation was sent, for example
-    /// because it was restored from a backup. The former cluster may have executed the operation, and
-    /// the new one may have its effect or not. Later operations use a new session.
+    /// because it was restored from a backup. The former cluster may have executed the operation,
+    /// and the new one may have its effect or not. Later operations use a new session.
     ClusterReplaced,
     /// The servers refused the request for its length.
     TooLarge {

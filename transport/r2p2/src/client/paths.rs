@@ -2,8 +2,8 @@
 //! §7.16).
 //!
 //! A *probe* is an admin request that belongs to no operation, so no operation waits for it. A node
-//! that answers a probe to the group receives multicast. Every other node gets a copy of each request.
-//! A probe to a single node opens NATs and firewalls for the answers of that node.
+//! that answers a probe to the group receives multicast. Every other node gets a copy of each
+//! request. A probe to a single node opens NATs and firewalls for the answers of that node.
 //!
 //! Probes only travel with requests, so an idle client sends none.
 
@@ -95,8 +95,8 @@ impl Client {
         self.config.probing.as_ref().is_some_and(|probing| probing.multicast)
     }
 
-    /// Sends the probes that are due, after a request has gone to the group. They name its `operation`,
-    /// so that a node behind a gateway learns at which port it reaches this client.
+    /// Sends the probes that are due, after a request has gone to the group. They name its
+    /// `operation`, so that a node behind a gateway learns at which port it reaches this client.
     pub(super) fn probe_paths(&mut self, now: Instant, operation: Option<Session>) {
         if self.config.remote && now >= self.paths.open_at {
             (self.paths.opened, self.paths.open_at) = (now, now + OPEN_EVERY);

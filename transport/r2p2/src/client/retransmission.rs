@@ -74,8 +74,8 @@ impl Client {
         let several_packets = !fits_one_packet(&head, &operation.body, self.config.packet_max);
         let transmits = &mut self.transmits;
         let mut emit = |packet: Bytes| {
-            // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore it as a
-            // copy of the packet to all nodes.
+            // Each copy has its own memory, so it is sealed on its own. Otherwise a node would
+            // ignore it as a copy of the packet to all nodes.
             let each = copies.iter().map(|node| Target::Address(*node));
             transmits.push_back((target, packet.clone()));
             transmits.extend(each.chain(also).map(|node| (node, Bytes::copy_from_slice(&packet))));

@@ -1,7 +1,8 @@
-//! Upkeep of the session beside operations: it is kept alive, messages of the service are acknowledged,
-//! and the session ends when the application wants that (protocol.md §5.10, §5.11).
+//! Upkeep of the session beside operations: it is kept alive, messages of the service are
+//! acknowledged, and the session ends when the application wants that (protocol.md §5.10, §5.11).
 //!
-//! All three are *updates*, requests with seq 0. One is in flight at a time, and has whatever is due.
+//! All three are *updates*, requests with seq 0. One is in flight at a time, and has whatever is
+//! due.
 
 use std::time::Duration;
 
@@ -45,9 +46,9 @@ impl Upkeep {
 }
 
 impl Client {
-    /// Takes the next event of the service. A message counts as acknowledged when it is taken, and the
-    /// servers keep a bounded number of others. So take events only when the application wants them,
-    /// and then call [`poll_output`](Self::poll_output).
+    /// Takes the next event of the service. A message counts as acknowledged when it is taken, and
+    /// the servers keep a bounded number of others. So take events only when the application wants
+    /// them, and then call [`poll_output`](Self::poll_output).
     pub fn poll_event(&mut self) -> Option<Event> {
         self.upkeep.inbox.take()
     }
@@ -57,7 +58,8 @@ impl Client {
         self.upkeep.inbox.is_ready()
     }
 
-    /// Whether the servers have not confirmed the last keep-alive, acknowledgement or end of a session.
+    /// Whether the servers have not confirmed the last keep-alive, acknowledgement or end of a
+    /// session.
     pub const fn is_updating(&self) -> bool {
         self.upkeep.in_flight.is_some()
     }
@@ -68,9 +70,9 @@ impl Client {
         update.is_some_and(|update| matches!(update.role, Role::Update { closes: true, .. }))
     }
 
-    /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it, or
-    /// after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation opens
-    /// another session.
+    /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it,
+    /// or after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation
+    /// opens another session.
     pub fn close(&mut self, now: Instant) {
         let Current::Open(client) = self.current else { return };
         if let Some(ticket) = self.upkeep.in_flight {
@@ -84,8 +86,8 @@ impl Client {
     }
 
     /// The session certainly exists until this time, even if the client reaches no server any more.
-    /// `None` without a session, or if the client has not chosen its expiry time. A relative error of the
-    /// clocks of 0.2 % is taken into account.
+    /// `None` without a session, or if the client has not chosen its expiry time. A relative error
+    /// of the clocks of 0.2 % is taken into account.
     pub fn session_until(&self) -> Option<Instant> {
         let expiry = self.config.session_expiry?;
         let session = self.sessions.get(&self.session()?)?;

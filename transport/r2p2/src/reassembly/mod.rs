@@ -306,7 +306,8 @@ impl Reassembler {
         }
     }
 
-    /// The message to drop for `spared`: the oldest one, if possible of a key that has much of `scarce`.
+    /// The message to drop for `spared`: the oldest one, if possible of a key that has much of
+    /// `scarce`.
     fn dispensable(&self, spared: Serial, scarce: &Shares) -> Option<Serial> {
         let mut others = self.slots.iter().filter(|(serial, _)| **serial != spared);
         let heavy = others.clone().find(|(_, slot)| scarce.is_heavy(slot.key.client_key));

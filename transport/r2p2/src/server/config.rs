@@ -33,7 +33,8 @@ pub struct ServerConfig {
 }
 
 impl Default for ServerConfig {
-    /// No forwarders; requests without a cluster; 4096 events with 64 MiB; 4096 packets; 16 384 RPC ids.
+    /// No forwarders; requests without a cluster; 4096 events with 64 MiB; 4096 packets; 16 384 RPC
+    /// ids.
     fn default() -> Self {
         Self {
             reassembly: ReassemblyLimits::default(),

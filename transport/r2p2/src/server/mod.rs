@@ -216,8 +216,8 @@ impl Server {
         self.transmits.pop_front()
     }
 
-    /// Asks `from`, a client with this key, for the remaining packets of its request `rid`, as response to
-    /// [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
+    /// Asks `from`, a client with this key, for the remaining packets of its request `rid`, as
+    /// response to [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
     /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
     pub fn acknowledge(&mut self, from: Address, rid: u16, key: Option<ClientKey>) {
         if self.acknowledged.is_recent(self.now, (from, rid)) {
@@ -335,7 +335,8 @@ impl Server {
             Ok(Progress::Started | Progress::Copy | Progress::Partial) => {}
             Err(reject) => {
                 self.reject(reject);
-                // Only the receiver of such a copy may be able to answer, whichever copy it has refused first.
+                // Only the receiver of such a copy may be able to answer, whichever copy it has
+                // refused first.
                 let asks_again = via == Via::Unicast && header.first && header.extensions.session.is_some();
                 let limit = match reject {
                     Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => Some(limit),

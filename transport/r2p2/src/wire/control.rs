@@ -81,7 +81,8 @@ pub fn write_drop_for(rid: u16, key: Option<ClientKey>) -> Bytes {
     write_control(MessageType::Drop, Policy::Fixed, rid, key, b"DROP")
 }
 
-/// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C implementation.
+/// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C
+/// implementation.
 pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];
     feedback.emit(&mut payload);

@@ -71,8 +71,8 @@ impl ClientKey {
     /// Serial of the key that the owners of the cluster's key file use as clients.
     pub const OWNER: u32 = 1;
 
-    /// Returns the number of a key: 4 bits of its secret's epoch, and 28 bits of its serial. The epoch is a
-    /// part of it because log entries name only the number.
+    /// Returns the number of a key: 4 bits of its secret's epoch, and 28 bits of its serial. The
+    /// epoch is a part of it because log entries name only the number.
     pub const fn number(epoch: u8, serial: u32) -> u32 {
         (epoch as u32) << 28 | serial & 0x0fff_ffff
     }
@@ -228,7 +228,8 @@ impl Extensions {
 
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
-        // Fast path: most requests have the session, the cluster and the key, and no other extension.
+        // Fast path: most requests have the session, the cluster and the key, and no other
+        // extension.
         if let Some((&[SESSION, SESSION_LEN_BYTE, ref session @ ..], rest)) =
             raw.rest.split_first_chunk::<SESSION_END>()
         {

@@ -9,10 +9,9 @@ use crate::Address;
 
 /// Members of the group behind a gateway, as one of them knows it.
 ///
-/// On the wire this is a FEEDBACK with extension 11, whose value is `cluster`, `epoch` and `shared` (u64
-/// each, network order).
-/// The body has 36 bytes for each node: the two addresses of [`NodeAddresses`], each as
-/// [`Address::to_bytes`].
+/// On the wire this is a FEEDBACK with extension 11, whose value is `cluster`, `epoch` and `shared`
+/// (u64 each, network order). The body has 36 bytes for each node: the two addresses of
+/// [`NodeAddresses`], each as [`Address::to_bytes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Nodes {
     /// Id of the cluster; 0 if the node does not know it yet.

@@ -13,7 +13,8 @@ use crate::service::waiters::Owner;
 use crate::table::Kind;
 
 impl Turn<'_> {
-    /// Executes the parts of a request that is not plain. Consecutive plain parts still share a batch.
+    /// Executes the parts of a request that is not plain. Consecutive plain parts still share a
+    /// batch.
     pub(in crate::service) fn execute(&mut self, mut parts: &[Part]) {
         self.state.note_lengths(parts);
         let step_max = if self.state.may_overflow(parts) { 0 } else { usize::MAX };
@@ -121,8 +122,8 @@ impl Turn<'_> {
         replies.get(at).to_vec()
     }
 
-    /// Adds new scripts to the cache before they run. Newer servers would evict those that `EVAL` adds,
-    /// in an order that no snapshot contains.
+    /// Adds new scripts to the cache before they run. Newer servers would evict those that `EVAL`
+    /// adds, in an order that no snapshot contains.
     fn load_scripts(&mut self, commands: &[Command]) {
         for command in commands {
             if let Some(script) = self.state.new_script(command)

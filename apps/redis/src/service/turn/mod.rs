@@ -1,4 +1,5 @@
-//! One write or callback of the service: its round trips to the server, and the notices that result.
+//! One write or callback of the service: its round trips to the server, and the notices that
+//! result.
 
 mod blocking;
 mod jobs;

@@ -1,4 +1,5 @@
-//! The session fields of the entries in the window, which may exclude later requests (protocol.md §3.3).
+//! The session fields of the entries in the window, which may exclude later requests (protocol.md
+//! §3.3).
 
 use std::collections::VecDeque;
 
@@ -12,8 +13,8 @@ const BUCKETS: usize = 256;
 #[derive(Debug)]
 pub(super) struct Fences {
     entries: VecDeque<(LogIndex, Session)>,
-    /// For the clients of each bucket: the index of their newest entry, and the highest seq that their
-    /// entries may exclude. A request with a higher seq needs no search.
+    /// For the clients of each bucket: the index of their newest entry, and the highest seq that
+    /// their entries may exclude. A request with a higher seq needs no search.
     buckets: Box<[(LogIndex, u64); BUCKETS]>,
 }
 

@@ -117,7 +117,8 @@ impl Scheduler {
         next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
     }
 
-    /// Returns `None` for a barrier: work that needs the whole state, or changes how later work is executed.
+    /// Returns `None` for a barrier: work that needs the whole state, or changes how later work is
+    /// executed.
     fn plan(&self, lender: &mut Lender<'_>, work: &Work) -> Option<Plan> {
         if lender.is_halted {
             return None;

@@ -1,4 +1,5 @@
-//! Executes independent requests at the same time, with the results of one thread (protocol.md §5.12).
+//! Executes independent requests at the same time, with the results of one thread (protocol.md
+//! §5.12).
 //!
 //! The scheduler works like the reorder buffer of a processor:
 //!
@@ -9,10 +10,11 @@
 //! 3. Work retires in log order, through the same code as without workers. Only this step changes
 //!    sessions, cached replies, the applier's timers, message numbers and the applied index.
 //!
-//! A write that has panicked keeps its claim. So every later request that was answered is independent
-//! of it, and gets the same answer when the write is skipped.
+//! A write that has panicked keeps its claim. So every later request that was answered is
+//! independent of it, and gets the same answer when the write is skipped.
 //!
-//! The scheduler starts no thread and reads no clock. The window is empty while all requests are short.
+//! The scheduler starts no thread and reads no clock. The window is empty while all requests are
+//! short.
 
 mod fences;
 mod intake;
@@ -61,10 +63,11 @@ const CHAIN_MIN: usize = 32;
 /// Cost at which the hand-over is negligible, so that even a chain runs on workers.
 const CHAIN_COST_MAX: Duration = Duration::from_millis(5);
 
-/// Time for which the threads of a node with so many workers poll for jobs and results before they sleep.
+/// Time for which the threads of a node with so many workers poll for jobs and results before they
+/// sleep.
 ///
-/// Waking a thread can cost as much as a request of medium length. Without polling, the workers would fall
-/// asleep as fast as the applier's thread wakes them.
+/// Waking a thread can cost as much as a request of medium length. Without polling, the workers
+/// would fall asleep as fast as the applier's thread wakes them.
 pub const fn poll_time(workers: usize) -> Duration {
     if workers >= SEVERAL_WORKERS { LONG } else { Duration::ZERO }
 }
@@ -86,7 +89,8 @@ pub(super) struct Scheduler {
     spare: Vec<Box<Job>>,
     /// Lower bound on the expiry of the sessions that were opened through the window.
     expiry_of_new: Instant,
-    /// Number of slots that cannot start now, and their claims. New work need not look at them again.
+    /// Number of slots that cannot start now, and their claims. New work need not look at them
+    /// again.
     searched: (usize, Claim),
     /// Whether a slot has retired since the last search. The searched slots may have waited for it.
     has_retired: bool,
@@ -231,7 +235,8 @@ impl Scheduler {
             None => State::Read,
             Some(loan) => {
                 service.take_back(loan);
-                // A write that has panicked will be skipped, so the timers that it has cancelled still count.
+                // A write that has panicked will be skipped, so the timers that it has cancelled
+                // still count.
                 for partition in job.partitions.iter().filter(|_| job.panic.is_none() || mutated!(PanicCancelsTimers)) {
                     service.follow_timers(partition, &mut job.effects.timers);
                 }
@@ -273,7 +278,8 @@ impl Scheduler {
             && (!is_due(lender.service.next_timer_across()) || mutated!(TimersAcrossOvertaken))
     }
 
-    /// Whether all requests in the window wait for the first one, so that a hand-over only loses time.
+    /// Whether all requests in the window wait for the first one, so that a hand-over only loses
+    /// time.
     fn leads_chain(&mut self) -> bool {
         let Slot { claim, cost, .. } = self.window[0];
         let mut length = 0;

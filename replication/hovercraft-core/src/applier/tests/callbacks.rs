@@ -3,7 +3,8 @@
 use super::*;
 use crate::service::SessionEnd;
 
-/// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a message.
+/// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
+/// message.
 #[derive(Default)]
 struct Diary(String);
 

@@ -25,8 +25,8 @@ impl Node {
         self.retry_pending_appends(now);
     }
 
-    /// Takes an entry that the shared Append will bring again (§5.13). If this node can commit it, the
-    /// acknowledgement and the report of earlier replies wait for that Append.
+    /// Takes an entry that the shared Append will bring again (§5.13). If this node can commit it,
+    /// the acknowledgement and the report of earlier replies wait for that Append.
     pub(in crate::node) fn handle_fast_append(&mut self, now: Instant, from: MemberId, term: Term, append: Append) {
         let (index, was_due) = (append.last(), self.following.ack_due);
         let is_next = self.consensus.term() == term && self.consensus.log().last() == append.prev;

@@ -288,9 +288,9 @@ impl Node {
     /// Tells the leader about requests that have waited too long to be ordered (H): the leader may
     /// not have received them.
     ///
-    /// Requests that came while this node was far behind, or late, are left out. They may have been ordered
-    /// without its knowledge, and so long ago that the leader would not recognise them. The same
-    /// holds for bodies that it has fetched for entries which a snapshot has covered since.
+    /// Requests that came while this node was far behind, or late, are left out. They may have been
+    /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
+    /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
     ///
     /// A request stays here if the leader fetches it and then answers from its cache, or refuses
     /// it. Its hints must end all the same, because each of them moves the whole body.

@@ -11,8 +11,8 @@ use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::{APPEND_LEN, Append, AppendEntries, AppendEntry, ENVELOPE_LEN, Message};
 use crate::node::Node;
 
-/// Length in bytes up to which bodies travel with the entries for a follower that is far behind. A burst
-/// of these fits into a small socket buffer.
+/// Length in bytes up to which bodies travel with the entries for a follower that is far behind. A
+/// burst of these fits into a small socket buffer.
 const SHORT_BODY_MAX: usize = 128;
 
 impl Node {
@@ -47,8 +47,8 @@ impl Node {
         // Entries that are kept only for a follower with a snapshot travel with their bodies: other
         // nodes may have dropped them already, so the follower could not fetch them.
         let is_held = self.leading.as_ref().is_some_and(|leading| leading.is_held_for(node));
-        // A follower that is far behind has probably missed the requests too. Fetching them takes a round
-        // trip per Append, and the log may grow faster than that.
+        // A follower that is far behind has probably missed the requests too. Fetching them takes a
+        // round trip per Append, and the log may grow faster than that.
         let is_far_behind = from + self.config.limits.burst_entries_max <= self.consensus.log().last();
         let body_max = if is_held { Some(usize::MAX) } else { is_far_behind.then_some(SHORT_BODY_MAX) };
         for append in self.appends(from, to, usize::MAX, body_max) {

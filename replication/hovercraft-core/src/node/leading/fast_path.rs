@@ -1,10 +1,12 @@
-//! The fast path for a client that is alone and sends one request after the other (protocol.md §5.13).
+//! The fast path for a client that is alone and sends one request after the other (protocol.md
+//! §5.13).
 //!
-//! The leader sends such an entry to one follower at once. That follower commits it early and answers, so
-//! the operation takes three datagrams. The shared Append follows later, with many entries.
+//! The leader sends such an entry to one follower at once. That follower commits it early and
+//! answers, so the operation takes three datagrams. The shared Append follows later, with many
+//! entries.
 //!
-//! A fast Append is only an early copy. The leader does not count it as sent, so repetitions and the
-//! commit rules are the same with and without it.
+//! A fast Append is only an early copy. The leader does not count it as sent, so repetitions and
+//! the commit rules are the same with and without it.
 
 use std::time::Duration;
 
@@ -17,8 +19,8 @@ use crate::id::{LogIndex, NodeId};
 use crate::node::Node;
 use crate::repliers::ReplierChoice;
 
-/// Maximum wait of the shared Append, as a multiple of the longest gap in a series. The other nodes then
-/// have at most so much work to catch up on.
+/// Maximum wait of the shared Append, as a multiple of the longest gap in a series. The other nodes
+/// then have at most so much work to catch up on.
 pub(in crate::node) const DELAY_GAPS: u32 = 3;
 /// Maximum number of entries for which it waits.
 const DELAYED_MAX: usize = 24;
@@ -63,7 +65,8 @@ impl Node {
     /// Returns the replier of the only waiting request, if its entry `index` takes the fast path.
     pub(super) fn fast_replier(&mut self, now: Instant, request: &RequestHead, index: LogIndex) -> Option<NodeId> {
         let config = &self.config;
-        // An Append of a durable leader leaves before its entries are persisted, so it permits no early commit.
+        // An Append of a durable leader leaves before its entries are persisted, so it permits no
+        // early commit.
         let is_possible = config.mode.is_spread()
             && config.replier_choice == ReplierChoice::Jbsq
             && !config.durable
@@ -74,8 +77,9 @@ impl Node {
         if !leading.fast_path.watch.admits(now, session.client, index) || request.body_len > BODY_MAX || folds_all {
             return None;
         }
-        // The replier must have all earlier entries. A distant or slow follower has not acknowledged
-        // them yet. The last one may count as unapplied, because its acknowledgement leaves first.
+        // The replier must have all earlier entries. A distant or slow follower has not
+        // acknowledged them yet. The last one may count as unapplied, because its acknowledgement
+        // leaves first.
         let newest = leading.fast_path.newest;
         let follower = leading.keeping_up(now, config.timing.fresh).find(|follower| match newest {
             Some(newest) => newest.is_sent && (newest.replier, newest.index + 1) == (follower.member.node(), index),
@@ -92,7 +96,8 @@ impl Node {
         Some(replier)
     }
 
-    /// Notes that a client has sent the request of an entry again. Its replier may not reach the client.
+    /// Notes that a client has sent the request of an entry again. Its replier may not reach the
+    /// client.
     pub(in crate::node) fn note_retransmission(&mut self, now: Instant, index: LogIndex) {
         if let Some(leading) = &mut self.leading {
             leading.fast_path.watch.retransmitted(now, index);

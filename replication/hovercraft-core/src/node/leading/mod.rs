@@ -38,8 +38,8 @@ use crate::repliers::Repliers;
 pub(super) struct Leading {
     /// Time of the election.
     elected: Instant,
-    /// Log time at the election: that of the last heartbeat and the time since then, and at least the
-    /// time of the last entry.
+    /// Log time at the election: that of the last heartbeat and the time since then, and at least
+    /// the time of the last entry.
     log_time: Instant,
     /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
     /// set. A request that has left the set and returned is queued again under its new number, so

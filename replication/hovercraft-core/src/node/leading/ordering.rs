@@ -144,8 +144,8 @@ impl Node {
         (!entries.is_empty()).then_some(entries)
     }
 
-    /// Drops requests from the front of the queue that have left the unordered set, those of revoked
-    /// keys, and those that are too old: followers may have dropped their bodies (§7.1).
+    /// Drops requests from the front of the queue that have left the unordered set, those of
+    /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
     fn drop_unorderable(&mut self, now: Instant) {
         let age_max = self.config.timing.order_age_max;
         while let Some((identity, stay)) = self.leading.as_mut().and_then(|leading| leading.pending.get(0).copied()) {

@@ -2,8 +2,8 @@
 
 use crate::message::AppendAck;
 
-/// Number of heartbeats to the group without an answer from which a follower counts as unreachable by
-/// multicast. The copies must begin well before its election timeout of ten heartbeats.
+/// Number of heartbeats to the group without an answer from which a follower counts as unreachable
+/// by multicast. The copies must begin well before its election timeout of ten heartbeats.
 const LOST: u32 = 5;
 /// Number of consecutive answers to copies from which the operator is told.
 const PERSISTENT: u32 = 20;
@@ -20,8 +20,8 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// At the beginning of a term nothing is known. Without copies of the first heartbeats, a follower
-    /// that multicast does not reach would start the next election.
+    /// At the beginning of a term nothing is known. Without copies of the first heartbeats, a
+    /// follower that multicast does not reach would start the next election.
     pub(super) fn new() -> Self {
         Self { since_group: LOST, since_any: 0, copies_answered: 0 }
     }
@@ -33,8 +33,8 @@ impl Reach {
         self.since_group > LOST
     }
 
-    /// Whether the follower gets copies of all other messages to the group: it answers, but not what
-    /// goes to the group.
+    /// Whether the follower gets copies of all other messages to the group: it answers, but not
+    /// what goes to the group.
     pub(super) fn needs_copies(&self) -> bool {
         self.since_group > LOST && self.since_any <= LOST
     }
@@ -44,7 +44,8 @@ impl Reach {
         self.copies_answered >= PERSISTENT
     }
 
-    /// Notes an acknowledgement. Returns the result of [`is_deaf`](Self::is_deaf) if it has changed.
+    /// Notes an acknowledgement. Returns the result of [`is_deaf`](Self::is_deaf) if it has
+    /// changed.
     pub(super) fn acknowledged(&mut self, ack: &AppendAck) -> Option<bool> {
         let was_deaf = self.is_deaf();
         self.since_any = 0;

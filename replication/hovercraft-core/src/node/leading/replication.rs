@@ -72,8 +72,8 @@ impl Node {
         }
     }
 
-    /// Whether each follower commits the entries that it and the leader have persisted, without a notice
-    /// (§5.6).
+    /// Whether each follower commits the entries that it and the leader have persisted, without a
+    /// notice (§5.6).
     pub(super) fn all_commit_early(&self) -> bool {
         let membership = self.consensus.membership();
         self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()

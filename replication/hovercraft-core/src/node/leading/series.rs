@@ -1,7 +1,7 @@
 //! Decides which requests take the fast path (protocol.md §5.13).
 //!
-//! The leader sees no answers, only the time until a client's next request. The first requests of a series
-//! take the normal path, and show how long that time is without the fast path.
+//! The leader sees no answers, only the time until a client's next request. The first requests of a
+//! series take the normal path, and show how long that time is without the fast path.
 
 use std::time::Duration;
 
@@ -13,11 +13,13 @@ use crate::id::LogIndex;
 const NORMAL: u32 = 8;
 /// Time without a request that ends a series, beyond the think time of clients.
 const GAP_MAX: Duration = Duration::from_millis(1);
-/// Gaps that differ by less than this part of the think time count as equal, because a client's work varies.
+/// Gaps that differ by less than this part of the think time count as equal, because a client's
+/// work varies.
 const JITTER_DIVISOR: u32 = 8;
 /// The fast path has failed when it was slower so many times more often than it was faster.
 const SLOWER_MAX: u32 = 16;
-/// It has also failed if a series times out within so many fast requests. A heartbeat may save the first ones.
+/// It has also failed if a series times out within so many fast requests. A heartbeat may save the
+/// first ones.
 const TRIAL: u32 = 4;
 /// Number of fast requests without a failure after which pauses are short again.
 const PROVEN: u32 = 64;
@@ -40,7 +42,8 @@ pub(super) struct SeriesWatch {
     paused_until: Instant,
 }
 
-/// Consecutive entries of one client, each of which was ordered soon after the answer to the one before.
+/// Consecutive entries of one client, each of which was ordered soon after the answer to the one
+/// before.
 #[derive(Debug, Default)]
 struct Series {
     client: u64,
@@ -62,7 +65,8 @@ impl SeriesWatch {
         GAP_MAX + self.think_time
     }
 
-    /// Notes an entry whose client has all earlier answers. Returns whether it may take the fast path.
+    /// Notes an entry whose client has all earlier answers. Returns whether it may take the fast
+    /// path.
     pub(super) fn admits(&mut self, now: Instant, client: u64, index: LogIndex) -> bool {
         let (gap_max, series) = (self.gap_max(), &mut self.series);
         let (before, at) = std::mem::replace(&mut series.last, (index, now));
@@ -112,7 +116,8 @@ impl SeriesWatch {
 mod tests {
     use super::*;
 
-    /// Returns how many of 10 000 requests take the fast path, if one takes 100 µs on the normal path.
+    /// Returns how many of 10 000 requests take the fast path, if one takes 100 µs on the normal
+    /// path.
     fn fast_requests(
         fast_us: fn(LogIndex) -> u64,
         mut after_fast: impl FnMut(&mut SeriesWatch, Instant, LogIndex),

@@ -18,7 +18,8 @@ pub(super) struct Health {
     since: Option<Instant>,
     /// Requests ordered.
     ordered: u64,
-    /// Of these, requests that the leader knew only because a follower had sent a Hint, by client key.
+    /// Of these, requests that the leader knew only because a follower had sent a Hint, by client
+    /// key.
     by_hint: BTreeMap<u32, u64>,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
@@ -76,9 +77,9 @@ impl Health {
         hinter.filter(|_| is_deaf)
     }
 
-    /// Number of requests by hint that prove nothing, because one client may have withheld them from the
-    /// leader. That is all without a key, and those of the key with the most. The owner of the cluster
-    /// could transfer leadership anyway.
+    /// Number of requests by hint that prove nothing, because one client may have withheld them
+    /// from the leader. That is all without a key, and those of the key with the most. The owner of
+    /// the cluster could transfer leadership anyway.
     fn of_one_client(&self) -> u64 {
         let limited = self.by_hint.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
         self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
@@ -133,7 +134,8 @@ impl Node {
 
     /// Hands leadership to a follower that has executed more, if the disk or the service of this
     /// leader hangs. Otherwise the whole group would stop: the heartbeats of this leader go on
-    /// while its window fills. A disk that hangs briefly at each sync limits the group in the same way.
+    /// while its window fills. A disk that hangs briefly at each sync limits the group in the same
+    /// way.
     pub(in crate::node) fn watch_for_standstill(&mut self, now: Instant) {
         let (applied, commit) = (self.execution.applied, self.consensus.commit());
         let (patience, fresh) = (self.config.timing.stuck_after, self.config.timing.fresh);
@@ -143,7 +145,8 @@ impl Node {
         if leading.health.committed.0 != commit {
             leading.health.committed = (commit, leading.time(now).since(self.consensus.log().time_at(commit)));
         }
-        // Among equally slow disks, this one may be late only because its syncs begin at other times.
+        // Among equally slow disks, this one may be late only because its syncs begin at other
+        // times.
         let long = self.config.timing.election_min().max(leading.health.committed.1 * 2);
         let lag = leading.health.lag(now, self.consensus.persisted(), commit, long);
         let is_slow = lag >= patience && !self.consensus.is_transferring() && !mutated!(SlowLeaderStays);
@@ -165,8 +168,8 @@ impl Node {
         self.start_transfer(now, to);
     }
 
-    /// Hands leadership to the follower that has executed most, because the state of this leader has
-    /// diverged. Other diverged nodes execute nothing, so they are chosen last.
+    /// Hands leadership to the follower that has executed most, because the state of this leader
+    /// has diverged. Other diverged nodes execute nothing, so they are chosen last.
     pub(in crate::node) fn abdicate(&mut self, now: Instant) {
         let (fresh, membership) = (self.config.timing.fresh, self.consensus.membership());
         let leading = self.leading.as_ref().filter(|_| !self.consensus.is_transferring());

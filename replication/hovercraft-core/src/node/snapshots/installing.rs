@@ -59,8 +59,8 @@ impl Node {
         self.execution.restored = self.execution.restored.min(index);
         self.pending_appends.clear();
         self.fetcher.clear();
-        // The snapshot does not say which of these requests it contains. As the next leader this node would
-        // order them again, and until then they would take the room of new ones.
+        // The snapshot does not say which of these requests it contains. As the next leader this
+        // node would order them again, and until then they would take the room of new ones.
         self.counters.unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
         self.sessionless = remembered(now, self.config.limits.plain, &meta.sessionless);
         let last = commit + replaced.len() as u64;

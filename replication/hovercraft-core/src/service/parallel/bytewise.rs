@@ -1,8 +1,8 @@
 //! Partitions whose requests and replies are bytes.
 //!
-//! A snapshot has the number of partitions. Each partition follows with the number of its timers, the
-//! timers, and its state in [blocks](crate::blocks). A timer has its time, its id, and a bit for each
-//! partition that it has declared. Numbers are u64 in network byte order.
+//! A snapshot has the number of partitions. Each partition follows with the number of its timers,
+//! the timers, and its state in [blocks](crate::blocks). A timer has its time, its id, and a bit
+//! for each partition that it has declared. Numbers are u64 in network byte order.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::service::{
     Bytewise, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, Timers,
 };
 
-/// A [`StateMachine`] whose long requests run on worker threads. Start it as `Parallel<Self, Bytewise>`.
+/// A [`StateMachine`] whose long requests run on worker threads. Start it as
+/// `Parallel<Self, Bytewise>`.
 ///
 /// [`ParallelService`](super::ParallelService) describes the contract of each item.
 pub trait ParallelMachine: StateMachine + Sync + Sized {

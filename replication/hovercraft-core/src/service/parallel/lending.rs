@@ -10,7 +10,8 @@ use r2p2::Instant;
 use super::{Needs, Parallel, PartitionSet};
 use crate::service::{Class, ClientId, Context, Reply, SessionEnd, Timers};
 
-/// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements it.
+/// The partitions of a service, which the node lends to its workers. Only [`Parallel`] implements
+/// it.
 pub trait Partitions {
     /// Estimated time for a request.
     #[doc(hidden)]
@@ -32,8 +33,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
-    /// Notes the timers of a partition whose write has ended without a panic, and sets the timer that
-    /// stands for them.
+    /// Notes the timers of a partition whose write has ended without a panic, and sets the timer
+    /// that stands for them.
     #[doc(hidden)]
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers);
 

@@ -1,7 +1,8 @@
 //! Services whose requests run on several threads: [`Parallel`] (protocol.md §5.12).
 //!
 //! A write on a worker owns its partitions, and a read shares them. So the compiler rules out data
-//! races. One thread executes the same functions with the same partitions, and gets the same results.
+//! races. One thread executes the same functions with the same partitions, and gets the same
+//! results.
 //!
 //! Each partition keeps its own timers, which travel with it. The applier has one timer for each
 //! partition: its id is the partition's number, and its time is that of the partition's next timer.
@@ -37,7 +38,8 @@ pub use valuewise::ParallelService;
 /// A service that consists of partitions of the type `S`. Its long requests run on worker threads.
 ///
 /// `Parallel<S>` is a [`Service`](super::Service) if `S` is a [`ParallelService`].
-/// `Parallel<S, Bytewise>` is a [`StateMachine`](super::StateMachine) if `S` is a [`ParallelMachine`].
+/// `Parallel<S, Bytewise>` is a [`StateMachine`](super::StateMachine) if `S` is a
+/// [`ParallelMachine`].
 #[derive(Debug)]
 pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
@@ -128,7 +130,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         }
     }
 
-    /// Removes the next timer of a partition. Returns its id, and its partitions if it has declared any.
+    /// Removes the next timer of a partition. Returns its id, and its partitions if it has declared
+    /// any.
     fn take_timer(&mut self, number: u64, of_applier: &mut Timers) -> Option<(u64, PartitionSet)> {
         let timers = &mut self.parts.partition_mut(number).timers;
         let (_, id, partitions) = timers.with_partitions().next()?;
@@ -150,7 +153,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 }
 
-/// Makes a call whose context has the timers of a partition, and updates the applier's timer for it.
+/// Makes a call whose context has the timers of a partition, and updates the applier's timer for
+/// it.
 #[inline]
 fn with_timers<E, R>(
     number: u64,

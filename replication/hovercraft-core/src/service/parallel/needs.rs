@@ -5,12 +5,13 @@ pub const PARTITIONS_MAX: usize = 64;
 
 /// The partitions that a request or a callback needs.
 ///
-/// Numbers count modulo the number of partitions, so an account number or a [hash](partition_of) can
-/// name a partition.
+/// Numbers count modulo the number of partitions, so an account number or a [hash](partition_of)
+/// can name a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Needs {
     bits: u64,
-    /// Whether the request goes to `apply` or `query`, and not to their variants for several partitions.
+    /// Whether the request goes to `apply` or `query`, and not to their variants for several
+    /// partitions.
     pub(super) is_one: bool,
 }
 
@@ -27,8 +28,8 @@ impl Needs {
         Self { bits: 1 << (partition % PARTITIONS_MAX as u64), is_one: true }
     }
 
-    /// Several partitions. `apply_across` or `query_across` executes the request, even if all numbers
-    /// name the same partition.
+    /// Several partitions. `apply_across` or `query_across` executes the request, even if all
+    /// numbers name the same partition.
     pub fn several(partitions: impl IntoIterator<Item = u64>) -> Self {
         Self { bits: partitions.into_iter().fold(0, |bits, partition| bits | Self::one(partition).bits), is_one: false }
     }

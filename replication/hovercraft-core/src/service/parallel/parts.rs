@@ -8,7 +8,8 @@ use r2p2::Instant;
 use super::PartitionSet;
 use crate::service::{Context, Timers, TooManyTimers};
 
-/// The partitions that a request or a timer has declared. `parts[n]` is partition `n`, modulo their number.
+/// The partitions that a request or a timer has declared. `parts[n]` is partition `n`, modulo their
+/// number.
 ///
 /// # Panics
 /// Indexing panics for a partition that was not declared. It does so on every replica, with any

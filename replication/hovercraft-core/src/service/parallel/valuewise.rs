@@ -13,19 +13,23 @@ use crate::service::{Class, ClientId, Context, QueryContext, Reply, Service, Ses
 
 /// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
 ///
-/// Each partition is one value of this type. Requests run at the same time unless one of them writes a
-/// partition that the other needs. Those run in log order, so the results are those of one thread.
+/// Each partition is one value of this type. Requests run at the same time unless one of them
+/// writes a partition that the other needs. Those run in log order, so the results are those of one
+/// thread.
 ///
-/// A timer belongs to the partition that has set it, and fires there. Each partition has its own ids,
-/// and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX). [`Parts::set_timer`] sets a timer
-/// for several partitions.
+/// A timer belongs to the partition that has set it, and fires there. Each partition has its own
+/// ids, and an equal share of [`TIMERS_MAX`](crate::service::TIMERS_MAX). [`Parts::set_timer`] sets
+/// a timer for several partitions.
 pub trait ParallelService: Service + Sync {
-    /// Number of partitions: a power of two up to 64. It cannot change during the life of a cluster.
+    /// Number of partitions: a power of two up to 64. It cannot change during the life of a
+    /// cluster.
     const PARTITIONS: usize = 1;
 
-    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the thread.
+    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
+    /// thread.
     ///
-    /// Requests of 50 µs or more run on a worker. Those of 5 µs or more do so if several can run at once.
+    /// Requests of 50 µs or more run on a worker. Those of 5 µs or more do so if several can run at
+    /// once.
     fn cost(request: &Self::Request) -> Duration;
 
     /// Declares the partitions that a request needs. The result may depend only on the request, and
@@ -44,8 +48,8 @@ pub trait ParallelService: Service + Sync {
 
     /// Returns a copy of this partition for a long read, which then runs while writes continue.
     ///
-    /// Short requests wait for this call, so the copy should share its memory, as persistent collections
-    /// do. With `None`, writes to the read's partitions wait for the read.
+    /// Short requests wait for this call, so the copy should share its memory, as persistent
+    /// collections do. With `None`, writes to the read's partitions wait for the read.
     fn read_view(&self) -> Option<Self> {
         None
     }
@@ -73,7 +77,8 @@ pub trait ParallelService: Service + Sync {
         missing("query_across")
     }
 
-    /// Handles a timer that [`Parts::set_timer`] has set, with the partitions of the call that set it.
+    /// Handles a timer that [`Parts::set_timer`] has set, with the partitions of the call that set
+    /// it.
     ///
     /// All later requests wait for such a timer once it is due, and it waits for all earlier ones.
     ///

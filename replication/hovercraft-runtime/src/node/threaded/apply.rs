@@ -21,7 +21,8 @@ use crate::telemetry::Recorder;
 
 /// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
 const FLUSH_AFTER: Duration = Duration::from_micros(50);
-/// The same for the applied index alone, if the service has a pipeline. Each flush wakes the network thread.
+/// The same for the applied index alone, if the service has a pipeline. Each flush wakes the
+/// network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 /// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
 const YIELDS: usize = 6;

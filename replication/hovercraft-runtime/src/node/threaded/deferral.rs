@@ -1,8 +1,9 @@
 //! Lets entries that other nodes answer collect before the apply thread gets them.
 //!
-//! A service with a pipeline pays for each round trip to another process, however many entries it has.
-//! No client waits for this node to execute these entries. Any other work ends the wait at once. The
-//! limits keep its delay short. The wait needs no timer, because the network thread runs at every tick.
+//! A service with a pipeline pays for each round trip to another process, however many entries it
+//! has. No client waits for this node to execute these entries. Any other work ends the wait at
+//! once. The limits keep its delay short. The wait needs no timer, because the network thread runs
+//! at every tick.
 
 use std::time::Duration;
 

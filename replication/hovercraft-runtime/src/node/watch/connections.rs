@@ -265,7 +265,8 @@ impl<'a> Connections<'a> {
     fn accept(&mut self, report: &mut impl FnMut(Process)) {
         while let Some(Ok((stream, from))) = self.listener.as_ref().ok().map(TcpListener::accept) {
             let is_source = |target: &Target| target.address.ip() == from.ip().to_canonical();
-            // Many connections of strangers must not keep members out, who identify themselves at once.
+            // Many connections of strangers must not keep members out, who identify themselves at
+            // once.
             let unproved = |connection: &Connection| connection.to.is_none() && connection.peer.is_none();
             let mut unproved = self.connections.iter().filter(|(_, connection)| unproved(connection));
             if let Some(oldest) =

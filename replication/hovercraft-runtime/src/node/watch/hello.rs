@@ -1,9 +1,9 @@
 //! The messages with which each side of a connection identifies itself. Members send nothing else
 //! over these connections.
 //!
-//! Each side sends its [`Hello`]. In a cluster with a key, a random number follows, and then a tag over
-//! both messages and the address to which the connection was made. So a process without the key can
-//! neither pretend to be a member nor connect two members through itself.
+//! Each side sends its [`Hello`]. In a cluster with a key, a random number follows, and then a tag
+//! over both messages and the address to which the connection was made. So a process without the
+//! key can neither pretend to be a member nor connect two members through itself.
 
 use hovercraft_core::id::{GroupId, MemberId};
 use r2p2::Address;
@@ -148,9 +148,9 @@ mod tests {
         assert_eq!(meet([one, std::slice::from_ref(&new)], [at(9); 2]), REFUSED);
     }
 
-    /// A process without the key accepts a connection of a member, and passes everything on to another
-    /// member. If that worked, it could close both connections, and each member would believe that the
-    /// other has ended.
+    /// A process without the key accepts a connection of a member, and passes everything on to
+    /// another member. If that worked, it could close both connections, and each member would
+    /// believe that the other has ended.
     #[test]
     fn nobody_can_stand_between_two_members() {
         let secret = [Secret::new([1; 32])];

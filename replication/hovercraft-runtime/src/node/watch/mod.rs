@@ -56,8 +56,8 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Starts the thread. It accepts connections of other members at `address`, which they know as `own`.
-    /// With `secrets`, they have to prove that they are members.
+    /// Starts the thread. It accepts connections of other members at `address`, which they know as
+    /// `own`. With `secrets`, they have to prove that they are members.
     pub(super) fn spawn(
         (group, me, boot_id): (GroupId, MemberId, u64),
         (secrets, own): (Vec<Secret>, Address),
