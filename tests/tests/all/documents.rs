@@ -1,9 +1,11 @@
 //! The Markdown files of the repository: the README stays short, every relative link has a target,
-//! and every block of Rust code compiles.
+//! every block of Rust code compiles, and the example configurations are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+
+use hovercraft::ClusterConfig;
 
 /// The Rust code of the documentation. The build script collects it, and nothing calls it.
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::disallowed_methods)]
@@ -18,6 +20,29 @@ const README_BYTES_MAX: usize = 8192;
 fn the_readme_is_short() {
     let length = read(&root().join("README.md")).len();
     assert!(length <= README_BYTES_MAX, "README.md has {length} bytes, and may have {README_BYTES_MAX}");
+}
+
+#[test]
+fn ci_runs_the_test_command_of_the_readme() {
+    let readme = read(&root().join("README.md"));
+    let command = readme.lines().find_map(|line| line.strip_prefix("$ ").filter(|rest| rest.starts_with("cargo test")));
+    let step = format!("step \"tests\" {}", command.expect("the README names the command that runs the tests"));
+    assert!(read(&root().join(".ci/run")).lines().any(|line| line == step), ".ci/run lacks the line `{step}`");
+}
+
+/// The examples in networks.md are left out, because only their readers can look up their names.
+#[test]
+fn the_example_configurations_are_valid() {
+    for page in ["configuration.md", "monitoring.md", "wire-compatibility.md"] {
+        let text = read(&root().join("docs").join(page));
+        let examples: Vec<&str> = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        assert!(!examples.is_empty(), "{page} has no example");
+        for example in examples {
+            if let Err(error) = ClusterConfig::parse(example) {
+                panic!("{page}: {error}\n{example}");
+            }
+        }
+    }
 }
 
 #[test]
