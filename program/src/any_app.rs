@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_http::Codec;
 use hovercraft_runtime::cluster::ClusterConfig;
-use hovercraft_runtime::node::{RunningNode, StartError};
+use hovercraft_runtime::node::{RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use simulator::Simulation;
@@ -38,6 +38,9 @@ pub struct CounterRequests {
 /// Starts a node with a new copy of the service.
 pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
 
+/// Creates a copy of the service with its resources, as the start of a node does.
+pub(crate) type NewTrial = Box<dyn Fn(&ClusterConfig) -> Result<TrialService, String> + Send + Sync>;
+
 /// A type-erased [`App`](crate::App).
 pub(crate) struct AnyApp {
     pub(crate) name: String,
@@ -53,12 +56,38 @@ pub(crate) struct AnyApp {
     pub(crate) configure: fn(&mut ClusterConfig),
     pub(crate) front_end: Option<FrontEnd>,
     pub(crate) start: Start,
+    pub(crate) new_trial: NewTrial,
     /// Starts a node that records all writes, if `demo` needs such nodes.
     pub(crate) start_recording: Option<Start>,
     pub(crate) codec: Codec,
 }
 
 impl AnyApp {
+    /// Returns the first of `apps` with which `node` can start from `state`.
+    ///
+    /// # Errors
+    /// Why the first of them cannot.
+    pub(crate) fn first_to_load<'a>(
+        apps: impl IntoIterator<Item = &'a Self>,
+        config: &ClusterConfig,
+        node: NodeId,
+        state: &mut StoredState,
+    ) -> Result<&'a Self, String> {
+        let mut first_error = None;
+        for app in apps {
+            let mut config = config.clone();
+            (app.configure)(&mut config);
+            // A service that asks for the keys must not create them.
+            config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
+            let trial = (app.new_trial)(&config);
+            match trial.and_then(|service| state.try_with(&config, node, service).map_err(|error| error.to_string())) {
+                Ok(()) => return Ok(app),
+                Err(error) => _ = first_error.get_or_insert(format!("service {}: {error}", app.name)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| "this program has no such service".to_owned()))
+    }
+
     /// Arguments of a command to try with a new cluster.
     pub(crate) fn suggest(&self) -> String {
         let sample = || {

@@ -204,6 +204,13 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         let Self { name, about, new, suggestion, requests, mut workloads, checked, counter, simulation, .. } = self;
         let Self { configure, prepare, front_end, .. } = self;
         let sample = requests.as_ref().map(|requests| Arc::clone(&requests.draw));
+        let new_trial = {
+            let new = Arc::clone(&new);
+            move |config: &ClusterConfig| {
+                let mut service = new();
+                prepare(&mut service, config).map(|()| node::TrialService::new(service))
+            }
+        };
         let start = {
             let name = name.clone();
             move |config: &ClusterConfig, node| {
@@ -233,6 +240,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             configure,
             front_end,
             start: Box::new(start),
+            new_trial: Box::new(new_trial),
             start_recording,
             codec: Codec {
                 kind: kind::<K, S>,

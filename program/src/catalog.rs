@@ -46,6 +46,11 @@ impl Catalog {
         self.apps.iter().find(|app| app.name == name).or(self.apps.first())
     }
 
+    /// The service with this name, or with `None` all services.
+    pub(crate) fn apps_named(&'static self, name: Option<&str>) -> impl Iterator<Item = &'static AnyApp> {
+        self.apps.iter().filter(move |app| name.is_none_or(|name| app.name == name))
+    }
+
     /// The simulation of a service, or the one that is used without `--app`.
     pub(crate) fn simulation_of(&'static self, app: Option<&str>) -> Option<&'static dyn Simulation> {
         let default = self.simulation.as_deref().filter(|_| app.is_none());

@@ -12,7 +12,7 @@ use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
-use crate::output::Failure;
+use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
 use crate::words::program_name;
@@ -98,11 +98,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until every node answers and there is a leader. Returns the leader, or `None` if this
+    /// Waits until every node is ready and there is a leader. Returns the leader, or `None` if this
     /// program is asked to end.
     pub(crate) fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
-        let deadline = clock.now() + START_PATIENCE;
+        let mut deadline = clock.now() + START_PATIENCE;
         let ids: Vec<u16> = self.nodes.iter().map(NodeProcess::id).collect();
         // The newest report of each node. A report has many packets, so with loss all of them
         // rarely arrive in the same round.
@@ -110,17 +110,30 @@ impl LocalCluster {
         loop {
             self.expect_all_alive("while the cluster was starting")?;
             for report in self.ask(&ids) {
+                let older = reports.iter().find(|older| older.node == report.node);
+                if let Some(index) = report.halted.filter(|_| older.is_none_or(|older| older.halted.is_none())) {
+                    tell(format_args!(
+                        "n{} is not ready: its service has panicked on entry {index}; see `hovercraft cluster skip`",
+                        report.node
+                    ));
+                }
+                // A long log takes its time, and an operator can only skip an entry while nodes run.
+                if report.halted.is_some() || older.is_some_and(|older| older.applied < report.applied) {
+                    deadline = clock.now() + START_PATIENCE;
+                }
                 reports.retain(|older| older.node != report.node);
                 reports.push(report);
             }
-            if let (Some(leader), true) = (leader_of(&reports), reports.len() == ids.len()) {
+            let unready = |report: &StatusReport| Some(format!("n{}: {}", report.node, report.unready()?));
+            let unready: Vec<String> = reports.iter().filter_map(unready).collect();
+            if let (Some(leader), true) = (leader_of(&reports), reports.len() == ids.len() && unready.is_empty()) {
                 return Ok(Some(leader));
             }
             if clock.now() >= deadline {
                 let silent: Vec<_> =
                     ids.iter().filter(|id| !reports.iter().any(|report| report.node == u32::from(**id))).collect();
                 let why = if silent.is_empty() {
-                    "All nodes answer, but they have not elected a leader.".to_owned()
+                    format!("All nodes answer, but are not ready: {}.", unready.join("; "))
                 } else {
                     format!("These nodes do not answer: {silent:?}.")
                 };

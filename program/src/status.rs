@@ -77,6 +77,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(peers) = peers(&reports) {
             say(peers);
         }
+        for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
+            say(format_args!("n{node} is not ready: {reason}"));
+        }
         for report in &reports {
             if args.counters {
                 say(format_args!("\nn{} counters", report.node));
@@ -94,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(describe_role(name, answer, args.counters));
         }
         if leader.is_none() {
-            say(no_leader_note(reports.len(), nodes.len()));
+            say(no_leader_note(&reports));
         }
     }
     Ok(if leader.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -145,13 +148,24 @@ fn role_to_json(name: &str, answer: &Result<RoleStatus, String>) -> Value {
     })
 }
 
-fn no_leader_note(answering: usize, nodes: usize) -> String {
-    if answering == 0 {
-        "No node answers: the cluster is not running, or this is the configuration of another cluster.".to_owned()
-    } else if answering < nodes / 2 + 1 {
-        format!("No leader: {answering} of {nodes} nodes answer, but an election needs {}.", nodes / 2 + 1)
+/// Explains why no report is from a leader. The voters are those that the nodes know, because the
+/// configuration may list learners, and nodes that were removed.
+fn no_leader_note(reports: &[StatusReport]) -> String {
+    let Some(newest) = reports.iter().max_by_key(|report| (report.epoch, report.term, report.leader)) else {
+        return "No node answers: the cluster is not running, or this is the configuration of another cluster.".into();
+    };
+    let answering = reports.iter().filter(|report| newest.voters.contains(&report.node)).count();
+    let (voters, majority) = (newest.voters.len(), newest.voters.len() / 2 + 1);
+    if newest.leader != 0 {
+        format!(
+            "n{} follows n{}, which has not answered as the leader. `hovercraft cluster status` also asks members \
+             that this configuration does not list.",
+            newest.node, newest.leader
+        )
+    } else if answering < majority {
+        format!("No leader: {answering} of {voters} nodes answer, but an election needs {majority}.")
     } else {
-        "No leader: an election is in progress. Repeat the command.".to_owned()
+        "No leader, although a majority answers. Repeat the command; if that lasts, run `hovercraft doctor`.".into()
     }
 }
 
@@ -279,6 +293,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
     json!({
         "node": id,
         "reachable": true,
+        "ready": report.unready().is_none(),
         "incarnation": report.incarnation,
         "group": report.group,
         "mode": report.mode,

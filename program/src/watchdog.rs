@@ -1,6 +1,6 @@
-//! Tells systemd that a node has started, and that it does not hang.
+//! Tells systemd that a node is ready, and that it does not hang.
 
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use hovercraft_runtime::node::Pulse;
@@ -8,33 +8,54 @@ use sd_notify::NotifyState;
 
 use crate::output::Failure;
 
-/// Feeds the watchdog until it is dropped. Without systemd it does nothing.
+/// Interval at which a starting node is checked.
+const START_PACE: Duration = Duration::from_millis(50);
+/// Time that systemd gives a starting node after each sign of life, in microseconds.
+const START_EXTENSION_US: u32 = 30_000_000;
+
+/// Reports to systemd until it is dropped. Without systemd it does nothing.
 pub(crate) struct Watchdog {
     _stop: Sender<()>,
 }
 
 impl Watchdog {
-    /// Reports the start to systemd, and begins to feed its watchdog.
+    /// Begins to report. The unit counts as started when the node is ready, so `systemctl restart`
+    /// returns when the node has its vote and the committed data.
     ///
-    /// The report does not wait for a leader. Otherwise the first node of a cluster could never
-    /// start. For the same reason the watchdog ignores the other nodes: a restart does not cure a
-    /// lost majority.
-    pub(crate) fn start(mut pulse: Pulse) -> Result<Self, Failure> {
-        if let Err(error) = sd_notify::notify(false, &[NotifyState::Ready]) {
-            tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX");
-        }
-        let ((stop, stopped), mut timeout_us) = (mpsc::channel(), 0);
-        if sd_notify::watchdog_enabled(false, &mut timeout_us) {
-            let feed = move || {
-                while stopped.recv_timeout(Duration::from_micros(timeout_us / 4)) == Err(RecvTimeoutError::Timeout) {
-                    if pulse.has_beaten() {
-                        _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
-                    }
-                }
-            };
-            let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(feed);
+    /// Neither the time limit of the start nor the watchdog ends a node that waits for other nodes,
+    /// because a restart does not cure a lost majority.
+    pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
+        let (stop, stopped) = mpsc::channel();
+        if std::env::var_os("NOTIFY_SOCKET").is_some() {
+            let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || report(pulse, &stopped));
             thread.map_err(|error| Failure::new(format!("cannot start the thread for the watchdog: {error}")))?;
         }
         Ok(Self { _stop: stop })
+    }
+}
+
+fn report(mut pulse: Pulse, stopped: &Receiver<()>) {
+    if let Err(error) = sd_notify::notify(false, &[NotifyState::Status("waiting for its vote and the committed data")])
+    {
+        tracing::warn!(%error, "cannot notify systemd; check NOTIFY_SOCKET, and that the unit permits AF_UNIX");
+    }
+    let mut timeout_us = 0;
+    let pace = sd_notify::watchdog_enabled(false, &mut timeout_us).then(|| Duration::from_micros(timeout_us / 4));
+    let has_passed = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    while !pulse.is_ready() {
+        if !has_passed(pace.map_or(START_PACE, |pace| pace.min(START_PACE))) {
+            return;
+        }
+        if pulse.has_beaten() {
+            _ = sd_notify::notify(false, &[NotifyState::ExtendTimeoutUsec(START_EXTENSION_US)]);
+            _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+        }
+    }
+    _ = sd_notify::notify(false, &[NotifyState::Status("")]);
+    _ = sd_notify::notify(false, &[NotifyState::Ready]);
+    while pace.is_some_and(has_passed) {
+        if pulse.has_beaten() {
+            _ = sd_notify::notify(false, &[NotifyState::Watchdog]);
+        }
     }
 }

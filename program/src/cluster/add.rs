@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, Incarnation, NodeId};
 use hovercraft_runtime::cluster::look_up;
@@ -58,15 +58,23 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                 .todo("Add it there with `join = true`, or give its addresses with --requests and --peers.")
         })?,
     };
-    let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner: args.learner };
-    let report = contact.carry_out(&command, |report| report.membership.of_node(node).is_some())?;
+    let learner = args.learner || contact.config.entry(node).is_some_and(|entry| entry.learner);
+    let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner };
+    let role = |report: &MembersReport| report.membership.of_node(node).map(|(_, member)| member.role);
+    let report = contact.carry_out(&command, |report| role(report).is_some_and(|role| role != MemberRole::Leaving))?;
+    if (role(&report) == Some(MemberRole::Learner { promote: false })) != learner {
+        let role = if learner { "a voter, or becomes one" } else { "a permanent learner" };
+        return Err(Failure::new(format!("{node} is a member already, and it is {role}"))
+            .todo("To change its role, remove it with `hovercraft cluster remove`, and add it again."));
+    }
     if args.options.json {
         say(members::to_json(&report));
     } else if let Some((id, member)) = report.membership.of_node(node) {
         let what = match member.role {
             MemberRole::Learner { promote: true } => "is a learner and becomes a voter when it has caught up",
             MemberRole::Learner { promote: false } => "is a learner",
-            MemberRole::Voter | MemberRole::Joining | MemberRole::Leaving => "is a voter",
+            MemberRole::Joining => "is becoming a voter",
+            MemberRole::Voter | MemberRole::Leaving => "is a voter",
         };
         say(format_args!("{} {what}: {}", name(id), members::heading(&report)));
     }

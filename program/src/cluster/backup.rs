@@ -7,8 +7,11 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::Archive as _;
 use hovercraft_runtime::archive::FileArchive;
+use hovercraft_runtime::backups::{Backup, latest};
+use hovercraft_runtime::client::{BackupError, Copied};
 use hovercraft_runtime::keys::check_backup_path;
 use hovercraft_runtime::storage::Safety;
+use r2p2_udp::wall_time;
 use serde_json::json;
 
 use super::contact::{Contact, Options, explain, parse_node};
@@ -17,15 +20,17 @@ use crate::output::{Failure, say, tell, tell_progress};
 /// Back up the whole state of the cluster into a directory, while the cluster keeps running.
 ///
 /// One node takes a snapshot of the state that it has executed so far. With the leader, which is
-/// the default, that includes every write that was acknowledged before this command. Every part is
-/// verified on arrival, and the whole backup at the end. `hovercraft cluster restore` creates a new
-/// cluster from it.
+/// the default, that includes every write that was acknowledged before this command. If the leader
+/// fails, the next one takes over. Every part is verified on arrival, and the whole backup at the
+/// end. `hovercraft cluster restore` creates a new cluster from it.
 #[derive(clap::Args, Debug)]
-#[command(after_help = "Examples:\n  \
+#[command(mut_arg("timeout", |timeout| timeout.default_value("3600")))]
+#[command(after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from.\n\n\
+    Examples:\n  \
         hovercraft cluster backup ./backup-monday\n  \
         hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader")]
 pub(super) struct Args {
-    /// Directory for the backup: a new one, or one with earlier backups of the same cluster.
+    /// Directory for the backup: a new one, or one with earlier backups. None is deleted.
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Node to read from [default: the leader].
@@ -37,12 +42,6 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout).map_err(explain)?;
-    let from = args.from.or(report.leader).or_else(|| report.membership.voters().next().map(|id| id.node()));
-    let source = from.and_then(|node| report.membership.of_node(node)).ok_or_else(|| {
-        Failure::new("there is no such node in this cluster").todo("`hovercraft cluster members` lists the nodes.")
-    })?;
-    let (id, address) = (source.0.node(), source.1.addresses.requests);
     check_backup_path(&args.directory).map_err(Failure::new)?;
     let mut archive = FileArchive::open(&args.directory, Safety::Synced).map_err(Failure::new)?;
     let earlier = archive.list();
@@ -55,25 +54,47 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             tell_progress(format_args!("\r{percent:3} % of {} KiB", all * 8));
         }
     };
-    let made = contact.operator.backup(address, &mut archive, contact.timeout, progress);
+    let made = contact.operator.backup(args.from, &mut archive, contact.timeout, progress);
     if shows {
         tell("");
     }
-    let info = made.map_err(Failure::new)?;
+    let Copied { info, from: id, status } = made.map_err(|error| match error {
+        BackupError::Operator(error) => explain(error),
+        error => Failure::new(error),
+    })?;
+    if let Some(reason) = status.unready().filter(|_| args.from.is_some() || status.halted.is_some()) {
+        tell(format_args!("warning: {id} is not ready, so the backup may lack acknowledged writes: {reason}"));
+    }
+    let is_new = earlier.iter().all(|other| other.id != info.id);
+    let path = archive.path_of(&info);
+    let backup = Backup::list(&path).map_err(Failure::new)?.pop();
+    let mut backup = backup.ok_or_else(|| Failure::new(format!("{} has disappeared", path.display())))?;
+    if is_new {
+        backup.write_label(&status.service, wall_time()).map_err(Failure::new)?;
+    }
     if let Some(keys) = contact.config.key_source().load().map_err(Failure::new)? {
         if !keys.can_sign_backups() {
             tell("warning: only the key file of the cluster can sign a backup, so `cluster restore` will need --trust");
-        } else if earlier.iter().any(|other| other.id == info.id) {
+        } else if !is_new {
             // The archive has kept the file that was there, and anyone may have written that.
-            keys.verify_backup(&args.directory)
-                .map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
+            keys.verify_backup(&path).map_err(|error| Failure::new(error).todo("Back up into a new directory."))?;
         } else {
             keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;
         }
     }
+    match Backup::list(&args.directory) {
+        Ok(all) if latest(&all).len() > 1 => tell(
+            "note: the directory also has backups of another cluster or history, so `cluster restore` will ask which \
+             one you mean",
+        ),
+        Ok(_) => {}
+        Err(error) => tell(format_args!("warning: an earlier backup in the directory cannot be read: {error}")),
+    }
     if args.options.json {
         say(json!({
             "directory": args.directory,
+            "file": path,
+            "cluster": backup.cluster.to_string(),
             "from": id.0,
             "index": info.index,
             "term": info.term,

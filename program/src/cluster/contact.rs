@@ -9,7 +9,6 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use hovercraft_runtime::client::{Operator, OperatorError};
 use hovercraft_runtime::cluster::ClusterConfig;
-use r2p2_udp::Clock;
 
 use crate::output::Failure;
 use crate::place::find_config;
@@ -51,8 +50,7 @@ impl Contact {
         command: &AdminCommand,
         done: impl FnMut(&MembersReport) -> bool,
     ) -> Result<MembersReport, Failure> {
-        let done = self.operator.carry_out(command, self.timeout, done);
-        done.map(|(_, report)| report).map_err(explain)
+        self.operator.carry_out(command, self.timeout, done).map_err(explain)
     }
 
     /// Sends `command` to the leader, repeatedly if necessary, until the leader's status satisfies
@@ -60,28 +58,11 @@ impl Contact {
     pub(super) fn settle(
         &mut self,
         command: &AdminCommand,
-        mut done: impl FnMut(&StatusReport) -> bool,
+        done: impl FnMut(&StatusReport) -> bool,
     ) -> Result<(), Failure> {
-        let clock = Clock::new();
-        let end = clock.now() + self.timeout;
-        loop {
-            let left = end.since(clock.now());
-            let accepted = self.operator.command(command, left).map_err(explain)?;
-            let status = self.operator.status(accepted.by, left.min(STATUS_PATIENCE));
-            if status.as_ref().is_ok_and(&mut done) {
-                return Ok(());
-            }
-            if clock.now() >= end {
-                return Err(Failure::new("the change was not committed in time")
-                    .todo("Check `hovercraft cluster status`, then repeat the command; repeating it is safe."));
-            }
-            self.operator.pause().map_err(explain)?;
-        }
+        self.operator.settle(command, self.timeout, done).map_err(explain)
     }
 }
-
-/// Time limit for the status of the leader.
-const STATUS_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Adds to an error what it means and what to do.
 pub(super) fn explain(error: OperatorError) -> Failure {
@@ -100,7 +81,9 @@ pub(super) fn explain(error: OperatorError) -> Failure {
         OperatorError::Unready { .. } => {
             failure.todo("Wait longer with --timeout SECONDS, or look at the logs of these nodes.")
         }
-        OperatorError::NotYet { .. } => failure.todo("Wait, or repeat the command; repeating it is safe."),
+        OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
+            failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")
+        }
         _ => failure,
     }
 }

@@ -41,7 +41,8 @@ pub(super) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
     let leader = report.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
     let change = if report.membership.is_joint() { ", membership change in progress" } else { "" };
-    format!("epoch {epoch}, {leader}{change}")
+    let awaited: String = report.membership.awaited.iter().map(|node| format!(", {node} has to join again")).collect();
+    format!("epoch {epoch}, {leader}{change}{awaited}")
 }
 
 fn table(report: &MembersReport) -> Table {
@@ -82,6 +83,7 @@ pub(super) fn to_json(report: &MembersReport) -> Value {
         "changing": report.membership.is_joint(),
         "members": members.collect::<Vec<_>>(),
         "removed": removed.collect::<Vec<_>>(),
+        "awaited": report.membership.awaited.iter().map(|node| node.0).collect::<Vec<_>>(),
     })
 }
 

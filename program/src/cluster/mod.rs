@@ -3,6 +3,7 @@
 
 mod add;
 mod backup;
+mod can_stop;
 mod contact;
 mod members;
 mod recover;
@@ -32,6 +33,7 @@ use crate::output::Failure;
         hovercraft cluster status --json\n  \
         hovercraft cluster transfer 2        make n2 the leader\n  \
         hovercraft cluster wait              wait until all members are ready\n  \
+        hovercraft cluster can-stop 2        do the others keep a majority without n2?\n  \
         hovercraft cluster remove 3          remove n3\n  \
         hovercraft cluster set limits.sessions_max=100000\n  \
         hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
@@ -46,6 +48,7 @@ enum Command {
     Members(members::Args),
     Status(status::Args),
     Wait(wait::Args),
+    CanStop(can_stop::Args),
     Transfer(transfer::Args),
     Add(add::Args),
     Remove(remove::Args),
@@ -63,6 +66,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Members(args) => members::run(args),
         Command::Status(args) => status::run(args),
         Command::Wait(args) => wait::run(args),
+        Command::CanStop(args) => can_stop::run(args),
         Command::Transfer(args) => transfer::run(args),
         Command::Add(args) => add::run(args),
         Command::Remove(args) => remove::run(args),

@@ -1,13 +1,18 @@
 //! `hovercraft cluster recover`: continues with a single node after the loss of a majority.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
+use r2p2_udp::Clock;
 
 use super::contact::{Contact, Options, explain, parse_node};
 use super::members;
 use crate::output::{Failure, say, tell};
+
+/// Time for which the node must know the same leader, or none, before it gets the command.
+const STEADY: Duration = Duration::from_secs(1);
 
 /// LAST RESORT: continue with a single node after a majority was lost for good.
 ///
@@ -41,14 +46,40 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let node = args.node;
     let known = contact.config.entry(node).map(|entry| entry.requests);
     let address = known.ok_or_else(|| Failure::usage(contact.config.no_such_node(node)))?;
-    let status = contact.operator.status(address, contact.timeout).map_err(explain)?;
+    let (clock, patience) = (Clock::new(), contact.timeout);
+    let end = clock.now() + patience;
+    // A node also knows no leader during an election, and it follows a dead one for a moment.
+    let mut status = contact.operator.status(address, patience).map_err(explain)?;
+    let mut since = clock.now();
+    while clock.now().since(since) < STEADY.min(patience / 2) {
+        if clock.now() >= end {
+            return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
+                .todo("Check `hovercraft cluster status`: a majority may be left."));
+        }
+        contact.operator.pause().map_err(explain)?;
+        let leader = status.leader;
+        status = contact.operator.status(address, end.since(clock.now()).max(STEADY)).map_err(explain)?;
+        if status.leader != leader {
+            since = clock.now();
+        }
+    }
     tell(format_args!(
         "warning: asking {node} to continue alone with its log up to entry {}, of which it knows {} to be committed; later \
          writes that other nodes acknowledged are lost, and those nodes must not return with their data",
         status.last, status.commit
     ));
     contact.operator.command_to(address, &AdminCommand::Recover { node }, contact.timeout).map_err(explain)?;
-    let report = contact.operator.members(contact.timeout).map_err(explain)?;
+    let report = loop {
+        let report = contact.operator.members_of(address, end.since(clock.now()).max(STEADY)).map_err(explain)?;
+        if report.leader == Some(node) && report.membership.members.len() == 1 {
+            break report;
+        }
+        if clock.now() >= end {
+            return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
+                .todo("Read its log, and wait with `hovercraft cluster wait`."));
+        }
+        contact.operator.pause().map_err(explain)?;
+    };
     if args.options.json {
         say(members::to_json(&report));
     } else {

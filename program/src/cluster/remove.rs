@@ -32,7 +32,8 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let report = contact.carry_out(&AdminCommand::Remove { node: args.node }, |report| {
-        !report.membership.is_joint() && report.membership.of_node(args.node).is_none()
+        let membership = &report.membership;
+        membership.of_node(args.node).is_none() && !membership.awaited.contains(&args.node)
     })?;
     if args.options.json {
         say(members::to_json(&report));

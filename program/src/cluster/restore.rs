@@ -5,13 +5,15 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 use hovercraft_runtime::archive::FileArchive;
+use hovercraft_runtime::backups::{Backup, latest};
 use hovercraft_runtime::cluster::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
-use hovercraft_runtime::node;
-use hovercraft_runtime::storage::Safety;
+use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
 use serde_json::json;
 
 use super::contact::parse_node;
+use crate::any_app::AnyApp;
+use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
 /// Create the data of a new cluster from a backup; then start its nodes.
@@ -20,14 +22,28 @@ use crate::output::{Failure, say};
 /// other nodes and other addresses than the old cluster, and should have a different `group`. If
 /// the nodes are on several machines, run this command with the same backup on each of them, with
 /// --id. Existing data is never overwritten: the command fails for a node that has data.
+///
+/// Of the backups in a directory it takes the latest. It refuses to choose among several clusters,
+/// which includes a cluster before and after a restore, a recovery or an empty start. Before it
+/// writes anything, it loads the backup into the service, which needs as much memory as a node.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft cluster restore ./backup --config new.toml             all nodes on this machine\n  \
-        hovercraft cluster restore ./backup --config new.toml --id 2      only n2")]
+        hovercraft cluster restore ./backup --config new.toml --id 2      only n2\n  \
+        hovercraft cluster restore ./backup --config new.toml --latest    of whichever cluster")]
 pub(super) struct Args {
-    /// Directory written by `hovercraft cluster backup`.
-    #[arg(value_name = "DIRECTORY")]
-    directory: PathBuf,
+    /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
+    #[arg(value_name = "BACKUP")]
+    backup: PathBuf,
+    /// Take the backup that was written last, also if the directory has several clusters.
+    #[arg(long)]
+    latest: bool,
+    /// Service that must be able to load the backup [default: the one that was backed up].
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()))]
+    app: Option<String>,
+    /// Do not load the backup, because the nodes run a service that this program does not have.
+    #[arg(long, conflicts_with = "app")]
+    unchecked: bool,
     /// Configuration of the new cluster.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -51,29 +67,113 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("a cluster with durability = \"memory\" cannot be restored from a backup")
             .todo("Set `data_dir` and durability = \"os\" or \"sync\" in the new configuration."));
     }
-    if !args.directory.is_dir() {
-        return Err(Failure::usage(format!("there is no directory {}", args.directory.display())));
+    if !args.backup.exists() {
+        return Err(Failure::usage(format!("there is no directory {}", args.backup.display())));
     }
     let source = args.key.clone().map_or_else(|| config.key_source(), KeySource::File);
     if let Some(keys) = source.load().map_err(Failure::new)?.filter(|_| !args.trust) {
-        keys.verify_backup(&args.directory).map_err(Failure::new)?;
+        keys.verify_backup(&args.backup).map_err(Failure::new)?;
     }
-    let mut backup = FileArchive::open(&args.directory, Safety::Written).map_err(Failure::new)?;
+    let all = Backup::list(&args.backup).map_err(Failure::new)?;
+    let backup = choose(&all, args.latest)?;
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
         None => config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.node()).collect(),
     };
-    let mut index = 0;
+    let Some(first) = nodes.first() else { return Err(Failure::usage("all nodes have `join = true`")) };
+    let of_node = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
     for node in &nodes {
-        let made = node::restore(&config, *node, &mut backup);
-        index = made.map_err(|error| Failure::new(format!("node {node}: {error}")))?.index;
+        node::check_restore(&config, *node).map_err(of_node(*node))?;
     }
+    let open = || FileArchive::inspect(&backup.path).map_err(Failure::new);
+    let mut service = backup.label.as_ref().map(|label| label.service.as_str());
+    if !args.unchecked {
+        service = Some(load(args.app.as_deref().or(service), &config, *first, open()?)?);
+    }
+    for node in &nodes {
+        node::restore(&config, *node, &mut open()?).map_err(of_node(*node))?;
+    }
+    let index = backup.info.index;
     if args.json {
-        let nodes: Vec<u16> = nodes.iter().map(|node| node.0).collect();
-        say(json!({ "nodes": nodes, "index": index }));
+        say(json!({
+            "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
+            "index": index,
+            "file": backup.path,
+            "cluster": backup.cluster.to_string(),
+            "written": backup.written_us().map(utc),
+            "service": service,
+        }));
     } else {
         let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
         say(format_args!("restored {}; start the nodes, which continue after log entry {index}", nodes.join(", ")));
+        say(format_args!("took {}", describe(backup)));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The latest backup. Among several histories only the operator can choose, by `takes_last`.
+fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
+    let candidates = latest(all);
+    let has_times = candidates.iter().all(|backup| backup.label.is_some());
+    match candidates[..] {
+        [] => Err(Failure::new(RestoreNodeError::Empty)),
+        [only] => Ok(only),
+        [.., last] if takes_last && has_times => Ok(last),
+        _ => {
+            let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
+            let or = if has_times { ", or take the last of them with --latest" } else { "" };
+            Err(Failure::new("the directory has backups of different clusters or histories, so nothing was restored")
+                .means(format!(
+                    "A restore, a recovery and an empty start each begin a new history. The latest backup of each is:\n{}",
+                    lines.join("\n")
+                ))
+                .todo(format!("Name one of these files in place of the directory{or}.")))
+        }
+    }
+}
+
+/// Loads a backup into the service `name`, or with `None` into any. Returns the name of the service.
+fn load(
+    name: Option<&str>,
+    config: &ClusterConfig,
+    node: NodeId,
+    backup: FileArchive,
+) -> Result<&'static str, Failure> {
+    if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
+        return Err(Failure::new(format!("the backup is of the service {name:?}, which this program does not have"))
+            .todo("Restore it with the program of the nodes. If the service was renamed, use --app. See also --unchecked."));
+    }
+    let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut StoredState::of_backup(backup));
+    loaded.map(|app| app.name.as_str()).map_err(|error| {
+        Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
+            .todo("Use the program that has written the backup, or a later one. If the file is damaged, name another.")
+    })
+}
+
+fn describe(backup: &Backup) -> String {
+    let label = backup.label.as_ref();
+    let label = label.map(|label| format!(", service {}, written {}", label.service, utc(label.written_us)));
+    let (path, cluster, index) = (backup.path.display(), backup.cluster, backup.info.index);
+    format!("{path} (cluster {cluster}, log entry {index}{})", label.unwrap_or_default())
+}
+
+/// A time in microseconds since 1970, as in RFC 3339.
+fn utc(micros: u64) -> String {
+    let seconds = (micros / 1_000_000) as libc::time_t;
+    // SAFETY: all zeros are a valid `tm`, and both pointers are valid during the call.
+    let at = unsafe {
+        let mut at: libc::tm = std::mem::zeroed();
+        libc::gmtime_r(&raw const seconds, &raw mut at);
+        at
+    };
+    let (year, month) = (at.tm_year + 1900, at.tm_mon + 1);
+    format!("{year}-{month:02}-{:02}T{:02}:{:02}:{:02}Z", at.tm_mday, at.tm_hour, at.tm_min, at.tm_sec)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn times_are_written_in_utc() {
+        assert_eq!(super::utc(1_709_210_096_999_999), "2024-02-29T12:34:56Z");
+    }
 }

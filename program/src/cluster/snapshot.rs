@@ -3,7 +3,6 @@
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::admin::AdminCommand;
 
 use super::contact::{Contact, Options, explain, parse_node};
 use crate::output::{Failure, say, tell};
@@ -27,19 +26,17 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let membership = contact.operator.members(contact.timeout).map_err(explain)?.membership;
-    let members: Vec<_> =
-        membership.members.iter().filter(|(id, _)| args.node.is_none_or(|node| id.node() == node)).collect();
-    if members.is_empty() {
+    let results = contact.operator.begin_snapshots(args.node, contact.timeout).map_err(explain)?;
+    if results.is_empty() {
         return Err(
             Failure::new("there is no such node in this cluster").todo("`hovercraft cluster members` lists the nodes.")
         );
     }
     let mut begun = Vec::new();
-    for (id, member) in &members {
-        match contact.operator.command_to(member.addresses.requests, &AdminCommand::Snapshot, contact.timeout) {
-            Ok(_) => begun.push(id.node().0),
-            Err(error) => tell(format_args!("{}: {error}", id.node())),
+    for (node, result) in &results {
+        match result {
+            Ok(()) => begun.push(node.0),
+            Err(error) => tell(format_args!("{node}: {error}")),
         }
     }
     if args.options.json {
@@ -48,5 +45,5 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let names: Vec<String> = begun.iter().map(|node| format!("n{node}")).collect();
         say(format_args!("snapshot started on {}", names.join(", ")));
     }
-    Ok(if begun.len() == members.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if begun.len() == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -35,8 +35,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut all = Vec::new();
     for (id, member) in &report.membership.members {
         let status = contact.operator.status(member.addresses.requests, PATIENCE.min(contact.timeout));
-        // Another node may answer at that address; its report says nothing about this member.
-        let status = status.ok().filter(|status| status.node == u32::from(id.node().0));
+        // Another node or incarnation may answer at that address. Its report says nothing about
+        // this member.
+        let is_member =
+            |status: &StatusReport| (status.node, status.incarnation) == (id.node().0.into(), id.incarnation().0);
+        let status = status.ok().filter(is_member);
         all.push((*id, *member, status));
     }
     if args.options.json {
@@ -55,6 +58,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(settings(status));
         }
         for (id, _, status) in &all {
+            if let Some(reason) = status.as_ref().and_then(StatusReport::unready) {
+                say(format_args!("{} is not ready: {reason}", name(*id)));
+            }
             if let Some(index) = status.as_ref().and_then(|status| status.diverged_at) {
                 say(format_args!(
                     "{} differs from the majority at entry {index}, and fetches a fresh state",
@@ -125,6 +131,7 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
         "role": member.role.name(),
         "requests": member.addresses.requests,
         "reachable": status.is_some(),
+        "ready": status.is_some_and(|status| status.unready().is_none()),
     });
     if let Some(status) = status {
         json["state"] = status.role.clone().into();

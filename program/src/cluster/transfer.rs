@@ -27,7 +27,12 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let before = contact.operator.members(contact.timeout).map_err(explain)?.leader;
+    let report = contact.operator.members(contact.timeout).map_err(explain)?;
+    let before = report.leader;
+    if args.to.is_none() && report.membership.incoming().all(|voter| Some(voter.node()) == before) {
+        return Err(Failure::new("the leader is the only voter, so no other node can lead")
+            .todo("`hovercraft cluster members` lists the nodes and their roles."));
+    }
     let is_done = |leader: Option<NodeId>| match args.to {
         Some(to) => leader == Some(to),
         None => leader.is_some() && leader != before,

@@ -10,8 +10,9 @@ use crate::output::{Failure, say};
 
 /// Wait until a node, or the whole cluster, is ready.
 ///
-/// A node is ready when it has its vote, follows the leader and has executed what is committed.
-/// Then the next node can be stopped without a pause for clients.
+/// A node is ready when its present process has its vote, follows the leader and has executed what
+/// is committed. A permanent learner needs no vote. A cluster is not ready while a node that has
+/// lost its state is joining again. `hovercraft cluster can-stop` says whether a node may stop.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if that takes longer than the timeout.\n\n\
     Examples:\n  \

@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -47,9 +48,11 @@ fn space(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
 }
 
 fn speed(config: &ClusterConfig, directory: &Path) -> io::Result<Finding> {
-    let path = directory.join(format!(".doctor-{}", std::process::id()));
-    let mut file = File::create_new(&path)?;
-    fs::remove_file(&path)?;
+    // A file without a name leaves the directory unchanged. Not all file systems have such files.
+    let mut file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(directory).or_else(|_| {
+        let path = directory.join(format!(".doctor-{}", std::process::id()));
+        File::create_new(&path).and_then(|file| fs::remove_file(&path).map(|()| file))
+    })?;
     let (clock, mut times) = (Clock::new(), Vec::new());
     while times.is_empty() || times.len() < SYNCS_MAX && clock.now() < Instant::ZERO + TIME_MAX {
         let began = clock.now();

@@ -3,15 +3,18 @@
 mod disk;
 mod machine;
 mod network;
+mod start;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_core::NodeId;
 use hovercraft_runtime::cluster::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use serde_json::json;
 
+use crate::catalog::{Catalog, catalog};
 use crate::health::Severity::{self, Advice, Critical, Warning};
 use crate::health::{Finding, Interval, Observer, diagnose};
 use crate::output::{Failure, counted, say, terminal_width, wrapped};
@@ -32,9 +35,16 @@ pub(crate) struct Args {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check only this machine, and that the ports of its nodes are free.
+    /// Check only this machine, with the checks of the start of a node: its name, key, ports and
+    /// stored data. This changes no file. Whether the other nodes admit it shows only at its start.
     #[arg(long)]
     before_start: bool,
+    /// Node that is to start [default: all with an address of this machine].
+    #[arg(long, value_name = "ID", requires = "before_start")]
+    id: Option<u16>,
+    /// Service that the node is to run [default: any that can load its data].
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), requires = "before_start")]
+    app: Option<String>,
     /// Time for which the cluster is watched, in seconds.
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = crate::command::parse_timeout)]
     watch: Duration,
@@ -56,7 +66,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let mut cluster = Vec::new();
     if args.before_start {
-        local.extend(network::ports(&own));
+        let nodes = args.id.map_or_else(|| own.iter().map(|entry| entry.node()).collect(), |id| vec![NodeId(id)]);
+        for finding in start::check(&config, &nodes, args.app.as_deref()) {
+            // All nodes of a machine share a key file, for example.
+            if !local.iter().any(|known| known.what == finding.what) {
+                local.push(finding);
+            }
+        }
     } else {
         cluster = watch(&config, args.watch).unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
     }
@@ -89,12 +105,9 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
     Some(match &source {
         // The configuration warns about it.
         KeySource::Insecure => return None,
-        // Loading would create the file, perhaps for the wrong user.
-        KeySource::Own { path, .. } if !path.exists() => {
-            Severity::Ok.of("keys", format!("the first process creates {}", path.display()))
-        }
-        KeySource::Own { path, .. } | KeySource::File(path) => match source.load() {
-            Ok(_) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
+        KeySource::Own { path, .. } | KeySource::File(path) => match source.peek() {
+            Ok(None) => Severity::Ok.of("keys", format!("the first process creates {}", path.display())),
+            Ok(Some(_)) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
             Err(error) => Critical.of("keys", error),
         },
     })

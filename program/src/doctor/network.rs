@@ -1,6 +1,6 @@
 //! Checks of the network, as far as one machine can tell.
 
-use std::net::{TcpListener, UdpSocket};
+use std::net::UdpSocket;
 
 use fan_out::Route;
 use hovercraft_runtime::cluster::{ClusterConfig, FanOut, NodeEntry};
@@ -9,7 +9,7 @@ use r2p2_udp::BufferSizes;
 
 use super::machine::number;
 use crate::health::Finding;
-use crate::health::Severity::{self, Advice, Critical, Warning};
+use crate::health::Severity::{self, Advice, Warning};
 
 /// The nodes whose addresses belong to this machine.
 pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
@@ -22,26 +22,6 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
         Err(error) => Advice.of("multicast", error),
     });
     multicast.into_iter().chain(paths(config)).chain(buffers(config)).collect()
-}
-
-/// Checks that the nodes can open their sockets.
-pub(super) fn ports(own: &[&NodeEntry]) -> Vec<Finding> {
-    if own.is_empty() {
-        let finding = Advice.of("ports", "no node has an address of this machine");
-        return vec![finding.todo("Unless the machine is behind NAT, compare `nodes` with `ip addr`.")];
-    }
-    let of_node = |entry: &&NodeEntry| {
-        let udp = [entry.requests, entry.peers].map(|at| (at, UdpSocket::bind(entry.local(at)).err()));
-        let tcp =
-            entry.metrics.into_iter().chain([entry.local(entry.peers)]).map(|at| (at, TcpListener::bind(at).err()));
-        match udp.into_iter().chain(tcp).find_map(|(at, error)| Some((at, error?))) {
-            None => Severity::Ok.of("ports", format!("those of n{} are free", entry.id)),
-            Some((at, error)) => Critical
-                .of("ports", format!("n{} cannot listen at {at}: {error}", entry.id))
-                .todo("Find the program with `ss -tulnp`, or choose another port."),
-        }
-    };
-    own.iter().map(of_node).collect()
 }
 
 fn paths(config: &ClusterConfig) -> Vec<Finding> {

@@ -38,6 +38,11 @@ pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
             .of("NodeDown", format!("{name} does not answer"))
             .todo("Read its log, and start it. If it runs, check its address, its key file and the firewall.")
     }));
+    findings.extend(interval.leader().iter().flat_map(|leader| &leader.awaited).map(|id| {
+        Warning
+            .of("NodeDown", format!("n{id} has lost its state and has not joined again"))
+            .todo(format!("Read its log, and start it. If it is gone for good, run `hovercraft cluster remove {id}`."))
+    }));
     findings.extend([elections, overload, slow_operations].iter().filter_map(|rule| rule(interval)));
     // Under overload, nodes also fetch requests that they have dropped themselves.
     if overload(interval).is_some() {

@@ -92,6 +92,9 @@ mutations! {
         "A node reports a membership that is not committed";
     OwnRemovalTaken "own-removal-taken" "§7.6"
         "A removed voter stores the entry that removes it, and then refuses to vote for nodes that lack this entry";
+    ReadyWithoutVote "ready-without-vote" "§7.6" "A new member counts as ready before it has its vote";
+    ReplacedNotAwaited "replaced-not-awaited" "§7.6"
+        "The membership does not say that a removed node is about to join again";
     RemovedNotTold "removed-not-told" "§7.6" "The members do not answer a node that was removed";
     StrangersNotAsked "strangers-not-asked" "§7.6"
         "A node does not ask unknown senders for the current membership";

@@ -5,6 +5,7 @@
 //! clients use crate `hovercraft`, which exports the few types that they need.
 
 pub mod archive;
+pub mod backups;
 mod bind;
 pub mod client;
 pub mod cluster;

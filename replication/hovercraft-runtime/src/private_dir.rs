@@ -1,7 +1,9 @@
 //! Directories that only one user can read or change.
 
+use std::ffi::CString;
 use std::fs::{self, DirBuilder};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -31,12 +33,37 @@ pub(crate) fn create(path: &Path, must_own: bool) -> Result<(), NotPrivate> {
             }
             _ => {}
         }
-        let metadata = fs::symlink_metadata(path).map_err(|error| NotPrivate::Io(path.to_owned(), error))?;
-        if !metadata.is_dir() || metadata.uid() != own_uid() {
-            return Err(NotPrivate::Foreign(path.to_owned(), metadata.uid()));
-        }
+        check_own(path)?;
     }
     Ok(())
+}
+
+fn check_own(path: &Path) -> Result<(), NotPrivate> {
+    let metadata = fs::symlink_metadata(path).map_err(|error| NotPrivate::Io(path.to_owned(), error))?;
+    if !metadata.is_dir() || metadata.uid() != own_uid() {
+        return Err(NotPrivate::Foreign(path.to_owned(), metadata.uid()));
+    }
+    Ok(())
+}
+
+/// Checks that [`create`] would succeed, and that this user could then create a file in `path`.
+/// Changes no file.
+pub(crate) fn rehearse(path: &Path, must_own: bool) -> Result<(), NotPrivate> {
+    let exists = |path: &&Path| path.symlink_metadata().is_ok();
+    if must_own {
+        path.parent().into_iter().chain([path]).filter(exists).try_for_each(check_own)?;
+    }
+    let nearest = path.ancestors().find(exists).unwrap_or(Path::new("."));
+    // Only a directory contains the entry `.`.
+    check_writable(&nearest.join(".")).map_err(|error| NotPrivate::Io(nearest.to_owned(), error))
+}
+
+/// Checks that this user may read and write `path`.
+pub(crate) fn check_writable(path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    // SAFETY: the string ends with a zero, and lives during the call.
+    let is_permitted = unsafe { libc::access(path.as_ptr(), libc::R_OK | libc::W_OK) } == 0;
+    if is_permitted { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// User id of this process.

@@ -3,6 +3,7 @@
 mod backup;
 mod chaos;
 mod cluster;
+mod commands;
 mod demo;
 mod documents;
 mod durable;

@@ -119,18 +119,23 @@ fn doctor_finds_what_would_keep_a_node_from_starting() {
 }
 
 #[test]
-fn a_node_without_a_majority_feeds_the_watchdog() {
+fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
     let mut cluster = Nodes::new(config(3));
     let path = cluster.directory().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(HANG)).unwrap();
     let script = format!("NOTIFY_SOCKET={} WATCHDOG_USEC=40000 WATCHDOG_PID=$$ exec \"$0\" \"$@\"", path.display());
     cluster.start_by(1, &["sh", "-c", &script].map(OsString::from), &cluster.path());
-    for expected in ["READY=1\n", "WATCHDOG=1\n", "WATCHDOG=1\n"] {
-        let mut message = [0; 64];
+    let next = || {
+        let mut message = [0; 256];
         let len = systemd.recv(&mut message).expect("the node notifies systemd");
-        assert_eq!(&message[..len], expected.as_bytes());
-    }
+        String::from_utf8_lossy(&message[..len]).into_owned()
+    };
+    let alone: BTreeSet<String> = (0..9).map(|_| next()).collect();
+    assert!(alone.contains("WATCHDOG=1\n") && !alone.contains("READY=1\n"), "{alone:?}");
+    cluster.start(2);
+    until("the node is ready", || (0..50).any(|_| next() == "READY=1\n"));
+    assert_eq!(next(), "WATCHDOG=1\n");
 }
 
 #[test]
@@ -140,6 +145,9 @@ fn old_backups_are_deleted_only_after_a_successful_drill() {
     let backups = cluster.directory().join("backups");
     let old = backups.join("backup-2020-01-01T000000Z");
     fs::create_dir_all(&old).unwrap();
+    let of_other_cluster = backups.join("backup-2019-01-01T000000Z");
+    fs::create_dir(&of_other_cluster).unwrap();
+    fs::write(of_other_cluster.join("1.label"), "cluster = \"0000000100000001\"\n").unwrap();
     for (value, succeeds) in [(2, false), (1, true)] {
         let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/systemd/backup"))
             .args([&cluster.path(), cluster.config.key_file.as_ref().unwrap(), &backups])
@@ -150,6 +158,7 @@ fn old_backups_are_deleted_only_after_a_successful_drill() {
             .output()
             .unwrap();
         let kept = fs::read_dir(&backups).unwrap().count();
-        assert_eq!((output.status.success(), old.exists(), kept), (succeeds, !succeeds, 1), "{output:?}");
+        assert_eq!((output.status.success(), old.exists(), kept), (succeeds, !succeeds, 2), "{output:?}");
+        assert!(of_other_cluster.exists());
     }
 }

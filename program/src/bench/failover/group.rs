@@ -95,7 +95,8 @@ impl<'a> Group<'a> {
             && membership.members.values().all(|member| member.role == MemberRole::Voter);
         let reports = self.cluster.ask(&ids);
         let same = |report: &StatusReport| {
-            report.leader == u32::from(leader.0)
+            report.unready().is_none()
+                && report.leader == u32::from(leader.0)
                 && report.term == members.term
                 && (report.epoch, report.applied) == (reports[0].epoch, reports[0].applied)
                 && report.peers.iter().all(|peer| peer.in_step)

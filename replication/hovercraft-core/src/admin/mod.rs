@@ -23,10 +23,12 @@
 
 mod command;
 mod members;
+mod overview;
 mod reply;
 mod snapshots;
 
 pub use command::{AdminCommand, COMMAND_LEN_MAX, InvalidCommand, VERSION};
 pub use members::MembersReport;
+pub use overview::{Overview, StopVerdict};
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};
 pub use snapshots::{ChunkReport, SnapshotsReport};

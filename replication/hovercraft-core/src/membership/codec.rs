@@ -21,6 +21,8 @@ struct MembershipProto {
     /// Removed members, as ids of the `raft` crate.
     #[prost(uint64, repeated, tag = "3")]
     removed: Vec<u64>,
+    #[prost(uint32, repeated, tag = "4")]
+    awaited: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -69,6 +71,7 @@ pub(super) fn emit(membership: &Membership) -> Vec<u8> {
             .iter()
             .map(|(node, incarnation)| MemberId::new(*node, *incarnation).raft())
             .collect(),
+        awaited: membership.awaited.iter().map(|node| node.0.into()).collect(),
     }
     .encode_to_vec()
 }
@@ -105,6 +108,9 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Membership> {
         if membership.of_node(id.node()).is_some() || membership.removed.insert(id.node(), id.incarnation()).is_some() {
             return None;
         }
+    }
+    for node in proto.awaited {
+        membership.awaited.insert(NodeId(u16::try_from(node).ok().filter(|node| (1..=NodeId::MAX).contains(node))?));
     }
     // Without a voter the membership could never change again.
     let complete = membership.incoming().next().is_some() && membership.outgoing().next().is_some();

@@ -23,7 +23,7 @@ mod error;
 mod host_name;
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use r2p2::Address;
 
@@ -43,6 +43,9 @@ pub struct Membership {
     pub members: BTreeMap<MemberId, Member>,
     /// Last incarnation of each removed node. If the node joins again, it gets a later one.
     pub removed: BTreeMap<NodeId, Incarnation>,
+    /// Nodes that have lost their state and are on their way back as new members. The set decides
+    /// nothing in the group. It tells operators that the members are not complete.
+    pub awaited: BTreeSet<NodeId>,
     /// Host names of the members that have one. Each stands for the IP address in
     /// [`Addresses::peers`].
     pub names: BTreeMap<MemberId, HostName>,
@@ -188,12 +191,12 @@ impl Membership {
         }
     }
 
-    /// The membership as it is sent to `node`: without names, and without removed nodes other than
-    /// `node`. This bounds its length, so that it fits a datagram.
+    /// The membership as it is sent to `node`: without names and awaited nodes, and without removed
+    /// nodes other than `node`. This bounds its length, so that it fits a datagram.
     #[must_use]
     pub fn as_sent_to(&self, node: NodeId) -> Self {
         let removed = self.removed.get(&node).map(|was| (node, *was)).into_iter().collect();
-        Self { epoch: self.epoch, members: self.members.clone(), removed, names: BTreeMap::new() }
+        Self { epoch: self.epoch, members: self.members.clone(), removed, ..Self::default() }
     }
 
     /// Encodes the membership.

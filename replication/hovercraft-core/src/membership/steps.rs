@@ -45,6 +45,7 @@ impl Membership {
         let mut next = self.next();
         next.members.insert(id, Member { role: MemberRole::Learner { promote }, addresses });
         next.removed.remove(&node);
+        next.awaited.remove(&node);
         Ok((id, next))
     }
 
@@ -65,14 +66,17 @@ impl Membership {
     }
 
     /// Removes a learner, or starts to remove a voter. In the second case the result is joint, and
-    /// [`Self::settled`] completes the change.
+    /// [`Self::settled`] completes the change. An awaited node is no longer awaited afterwards.
     ///
     /// # Errors
     /// See [`ChangeError`].
     pub fn without(&self, node: NodeId) -> Result<Self, ChangeError> {
         self.is_settled()?;
-        let (id, member) = self.of_node(node).ok_or(ChangeError::Unknown(node))?;
         let mut next = self.next();
+        let was_awaited = next.awaited.remove(&node);
+        let Some((id, member)) = self.of_node(node) else {
+            return if was_awaited { Ok(next) } else { Err(ChangeError::Unknown(node)) };
+        };
         if matches!(member.role, MemberRole::Learner { .. }) {
             next.bury(id);
             return Ok(next);
@@ -84,6 +88,15 @@ impl Membership {
             member.role = MemberRole::Leaving;
         }
         Ok(next)
+    }
+
+    /// Notes that these nodes are about to join as new members.
+    #[must_use]
+    pub fn awaiting(mut self, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        if !mutated!(ReplacedNotAwaited) {
+            self.awaited.extend(nodes);
+        }
+        self
     }
 
     /// Changes the addresses of a member.
@@ -148,6 +161,7 @@ impl Membership {
         for other in self.members.keys().filter(|other| **other != id) {
             alone.bury(*other);
         }
+        alone.awaited.clear();
         alone.members.get_mut(&id)?.role = MemberRole::Voter;
         Some(alone)
     }

@@ -48,6 +48,8 @@ impl Mutation {
                 | Self::RepeatedUpdatesNotPassed
                 | Self::UpdatesWaitForReplier
                 | Self::OwnRemovalTaken
+                | Self::ReadyWithoutVote
+                | Self::ReplacedNotAwaited
                 | Self::AggregatorCountsLearners
                 | Self::AggregatorBelowFirst
                 | Self::AggCommitOfAnyTerm

@@ -79,7 +79,7 @@ impl Node {
             }
             AdminCommand::Remove { node } => {
                 let committed = self.committed_membership();
-                let is_removed = committed.of_node(node).is_none() && committed.removed.contains_key(&node);
+                let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
                 if is_removed { Ok(None) } else { self.remove(now, node).map(|()| None) }
             }
             AdminCommand::Transfer { to } => {
@@ -102,6 +102,10 @@ impl Node {
             }
             AdminCommand::Snapshot if self.diverged_at().is_some() => {
                 return AdminReply::refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
+            }
+            AdminCommand::Snapshot if self.execution.halted.is_some() => {
+                let why = "the service has panicked on this node, which takes no snapshot since then; read its log";
+                return AdminReply::refused(RefusalReason::Conflict, why);
             }
             AdminCommand::Snapshot => {
                 // If there is nothing new to take, the last snapshot already has everything.

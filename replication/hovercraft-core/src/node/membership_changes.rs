@@ -90,7 +90,10 @@ impl Node {
                 let is_committed = self.committed_membership().get(member).is_some();
                 Ok(is_committed.then_some(member))
             }
-            Some(_) => self.remove(now, node).map(|()| None),
+            Some(_) => {
+                let next = self.membership().without(node)?.awaiting([node]);
+                self.propose_removal(now, node, &next).map(|()| None)
+            }
             None => {
                 let (_, next) = self.membership().with_learner(node, addresses, promote, after)?;
                 self.propose_membership(now, &next)?;
@@ -107,11 +110,15 @@ impl Node {
     pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
         self.may_change()?;
         let next = self.membership().without(node)?;
+        self.propose_removal(now, node, &next)
+    }
+
+    fn propose_removal(&mut self, now: Instant, node: NodeId, next: &Membership) -> Result<(), CommandError> {
         if node == self.config.me.node() {
             self.transfer_to_voter(now);
             return Err(CommandError::NotNow);
         }
-        self.propose_membership(now, &next)
+        self.propose_membership(now, next)
     }
 
     /// Continues alone, because an operator has decided that the majority of the group is lost

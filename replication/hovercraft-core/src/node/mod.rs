@@ -99,6 +99,7 @@ mod peers;
 mod persistence;
 mod queues;
 mod raft_output;
+mod readiness;
 mod reads;
 mod requests;
 mod restore;
@@ -149,8 +150,9 @@ pub use histogram::Histogram;
 pub use membership_changes::CommandError;
 pub use output::{AdminRequest, Destination, Output, StopReason};
 pub use queues::Queue;
-pub use snapshots::for_new_group;
-pub use status::{CounterValue, ElectionStatus, LAG_MAX, PeerStatus, StatusReport};
+pub use readiness::LAG_MAX;
+pub use snapshots::{cluster_of_snapshot, for_new_group};
+pub use status::{CounterValue, ElectionStatus, PeerStatus, StatusReport};
 
 /// A replica. The [module](self) describes how to drive it.
 pub struct Node {

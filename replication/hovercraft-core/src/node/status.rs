@@ -6,6 +6,7 @@ use r2p2::Instant;
 
 use super::Node;
 use super::histogram::Histogram;
+use super::readiness::{LAG_MAX, Obstacle};
 use crate::config::Mode;
 use crate::consensus::Role;
 
@@ -114,20 +115,27 @@ pub struct StatusReport {
     /// committed then; absent if there is none since its start.
     #[prost(uint64, optional, tag = "40")]
     pub behind_us: Option<u64>,
+    /// Why the node is not ready, however small `behind_us` is; absent if there is no such reason.
+    #[prost(string, optional, tag = "41")]
+    pub obstacle: Option<String>,
+    /// Whether the log has a membership or settings that are not committed yet.
+    #[prost(bool, tag = "42")]
+    pub is_changing: bool,
+    /// Node ids of the [awaited nodes](crate::Membership::awaited).
+    #[prost(uint32, repeated, tag = "43")]
+    pub awaited: Vec<u32>,
 }
 
-/// Maximum time since [`Node::up_to_date_at`] for a node that has caught up. Heartbeats come every
-/// few milliseconds, but a busy machine may delay them.
-pub const LAG_MAX: Duration = Duration::from_secs(1);
-
 impl StatusReport {
-    /// Why the node does not take its full part in the group, or `None` if it does: it follows or
-    /// is a leader, and has executed what is committed.
+    /// Why the node is not ready, or `None` if it is: this process has its vote, follows or is a
+    /// leader, and has executed what is committed. [`Node::ready_until`] says the same as a time.
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
-            _ if self.diverged_at.is_some() => Some("its state differs from that of the majority".to_owned()),
-            (0, _) => Some("it knows no leader".to_owned()),
+            _ if self.obstacle.is_some() => self.obstacle.clone(),
+            // During an upgrade, nodes with an earlier program report no obstacle.
+            _ if self.diverged_at.is_some() => Some(Obstacle::Diverged.to_string()),
+            (0, _) => Some(Obstacle::NoLeader.to_string()),
             (_, None) => Some(format!("it has executed its log up to entry {} and continues", self.applied)),
             (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => {
                 Some(format!("it is {:.1} s behind the leader", behind as f64 / 1e6))
@@ -200,13 +208,6 @@ impl Node {
         if self.config.mode == Mode::Unreplicated { Role::Leader } else { self.consensus.role() }
     }
 
-    /// The last time for which this node has executed everything that was committed then. `None` if
-    /// there is none since its start. An unreplicated node is always up to date.
-    pub fn up_to_date_at(&self) -> Option<Instant> {
-        let always = Some(Instant::FAR_FUTURE);
-        if self.config.mode == Mode::Unreplicated { always } else { self.lag.reached(self.execution.applied) }
-    }
-
     /// The report of this node about itself. The driver adds what only it knows: durability,
     /// service, state hash and its own counters.
     pub fn status(&self, now: Instant) -> StatusReport {
@@ -272,6 +273,9 @@ impl Node {
             epoch: self.committed_membership().epoch,
             election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
             behind_us: reached.map(|at| now.since(at).as_micros() as u64),
+            obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
+            is_changing: self.is_membership_uncommitted() || log.settings_since() > self.consensus.commit(),
+            awaited: self.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
         }
     }
 }

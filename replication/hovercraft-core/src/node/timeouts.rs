@@ -60,9 +60,8 @@ impl Node {
         self.expire_reads(now);
         self.counters.peer_messages_ignored_incomplete += self.peer_packets.expire(now) as u64;
         if self.leading.is_some() {
-            // An entry of the current term proves that this leader knows all that is committed.
-            if self.heard_quorum(now, self.config.timing.election_min()) && self.consensus.commit_is_current() {
-                self.lag.note(now, self.consensus.commit(), self.execution.applied);
+            if self.heard_quorum(now, self.config.timing.election_min()) {
+                self.note_commit_of_leader(now, self.consensus.commit());
             }
             self.check_time_of_day(now);
             self.watch_for_deafness(now);

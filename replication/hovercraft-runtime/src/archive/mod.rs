@@ -25,7 +25,7 @@ use hovercraft_core::storage::{StorageError, io_error};
 use self::format::{HEADER_LEN, SLOT_LEN, SUFFIX, header, identify, read_chunk, read_error, trailer};
 pub(crate) use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
-use crate::storage::{Safety, create_directory};
+use crate::storage::{Safety, create_directory, data_in, parent};
 
 const PART_SUFFIX: &str = ".part";
 const TAKING: &str = "taking.part";
@@ -63,6 +63,28 @@ impl FileArchive {
         Self::open_with(path, safety, Steps::default())
     }
 
+    /// Opens the snapshot in the file `path`, or all in the directory `path`, for reading. Changes
+    /// no file, so another process may use the directory meanwhile.
+    ///
+    /// # Errors
+    /// As for [`open`](Self::open).
+    pub fn inspect(path: &Path) -> Result<Self, StorageError> {
+        let (directory, names) = match path.file_name().filter(|_| path.is_file()) {
+            Some(name) => (parent(path), vec![name.to_string_lossy().into_owned()]),
+            None => (path, data_in(path)?),
+        };
+        let files = names.iter().filter(|name| name.ends_with(SUFFIX)).map(|name| directory.join(name));
+        let mut kept = files.map(|file| identify_named(&file)).collect::<Result<Vec<_>, _>>()?;
+        kept.sort_by_key(|info| (info.index, info.id));
+        let (path, steps) = (directory.to_owned(), Steps::default());
+        Ok(Self { path, safety: Safety::Written, kept, reading: None, receiving: None, steps })
+    }
+
+    /// Path of the file of a snapshot.
+    pub fn path_of(&self, info: &SnapshotInfo) -> PathBuf {
+        self.path.join(file_name(info))
+    }
+
     fn open_with(path: &Path, safety: Safety, steps: Steps) -> Result<Self, StorageError> {
         create_directory(path, safety)?;
         let mut archive =
@@ -77,14 +99,7 @@ impl FileArchive {
                 fs::remove_file(&file).map_err(|error| io_error(&error))?;
                 is_changed = true;
             } else if name.ends_with(SUFFIX) {
-                let info = identify(&file)?;
-                if file_name(&info) != *name {
-                    return Err(StorageError::Damaged(format!(
-                        "{} contains another snapshot than its name says",
-                        file.display()
-                    )));
-                }
-                archive.kept.push(info);
+                archive.kept.push(identify_named(&file)?);
             }
         }
         archive.kept.sort_by_key(|info| (info.index, info.id));
@@ -210,6 +225,16 @@ impl FileArchive {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&error)),
             _ => Ok(()),
         }
+    }
+}
+
+/// Identifies the snapshot in a file, which must have the name of that snapshot.
+fn identify_named(file: &Path) -> Result<SnapshotInfo, StorageError> {
+    let info = identify(file)?;
+    if file.ends_with(file_name(&info)) {
+        Ok(info)
+    } else {
+        Err(StorageError::Damaged(format!("{} contains another snapshot than its name says", file.display())))
     }
 }
 

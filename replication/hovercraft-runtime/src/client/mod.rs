@@ -46,7 +46,7 @@ use r2p2_udp::SetupError;
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncClient, Subscription};
-pub use backup::BackupError;
+pub use backup::{BackupError, Copied};
 pub use blocking::Client;
 pub use operator::{Accepted, Operator, OperatorError};
 pub use pipelined::PipelinedClient;

@@ -4,8 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::admin::{AdminCommand, AdminReply, LeaderHint, MembersReport, Refusal, RefusalReason};
-use hovercraft_core::id::{MemberId, NodeId};
+use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, Refusal, RefusalReason};
+use hovercraft_core::id::{MemberId, Term};
 use hovercraft_core::node::StatusReport;
 use prost::Message as _;
 use r2p2::client::{Outcome, SubmitError};
@@ -15,10 +15,15 @@ use super::connection::Connection;
 use super::{ClientOptions, ConnectError};
 
 /// Time after which the operator asks further nodes if one has not answered.
-const PATIENCE: Duration = Duration::from_millis(250);
+pub(super) const PATIENCE: Duration = Duration::from_millis(250);
 /// Time after which the operator repeats a command whose effect is not visible yet. It is longer
 /// than an election.
 const REPEAT_AFTER: Duration = Duration::from_secs(1);
+/// Time for which the other nodes may still answer when a majority has agreed on the members.
+const GRACE: Duration = Duration::from_millis(20);
+/// Time for which a refusal must last before it counts, if it depends on what the leader has heard
+/// or executed. A new leader needs a moment to hear all followers.
+const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 /// Pause before the next attempt after a temporary refusal.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -29,6 +34,19 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Operator {
     pub(super) client: Connection,
+    /// Addresses of the members in the last report. A command may remove all nodes of the options.
+    learnt: Vec<Address>,
+}
+
+/// The attempts to get one command accepted.
+#[derive(Default)]
+struct Attempts {
+    /// Why the last attempt has failed.
+    failure: Option<OperatorError>,
+    /// The node that has refused the command in all attempts since this time.
+    refused_since: Option<(Address, Instant)>,
+    /// Whether a leader has accepted the command, or may have done so without an answer.
+    may_have_begun: bool,
 }
 
 /// Result of an accepted command.
@@ -48,7 +66,7 @@ impl Operator {
     /// # Errors
     /// Why no socket can be opened, and what to do about it.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { client: Connection::open(options)? })
+        Ok(Self { client: Connection::open(options)?, learnt: Vec::new() })
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
@@ -62,38 +80,43 @@ impl Operator {
 
     /// Returns the newest membership that any node reports within `patience`.
     ///
-    /// It returns early once a reporting node knows the leader and all asked nodes have had time to
-    /// answer.
+    /// It returns early once a reporting node knows the leader, and either a majority of the voters
+    /// agrees or all members have had time to answer.
     ///
     /// # Errors
     /// [`OperatorError::NoAnswer`] if no node has answered.
     pub fn members(&mut self, patience: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.client.now() + patience;
-        let mut learnt = Vec::new();
         let mut newest: Option<MembersReport> = None;
         loop {
             let left = end.since(self.client.now());
             // The seeds change when their names get other addresses.
             let mut known = self.client.core().seeds().to_vec();
-            learnt.retain(|at| !known.contains(at));
-            known.extend(&learnt);
-            let answers = self.ask(&known, &AdminCommand::Members, left.min(PATIENCE))?;
-            let reports = answers.iter().filter_map(|(_, answer)| MembersReport::decode(answer.as_ref()?));
-            let order = |report: &MembersReport| (report.membership.epoch, report.term, report.leader.is_some());
-            newest = reports.chain(newest).max_by_key(order);
-            if let Some(report) = newest.as_ref().filter(|report| report.leader.is_some()) {
-                return Ok(report.clone());
+            let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
+            known.extend(further);
+            let answers = self.ask_until(&known, &AdminCommand::Members, left.min(PATIENCE), is_agreed)?;
+            newest = reports(&answers).map(|(_, report)| report).chain(newest).max_by_key(order);
+            if let Some(report) = &newest {
+                self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
+                let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
+                if report.leader.is_some() && (has_asked_all || is_agreed(&answers)) {
+                    return Ok(report.clone());
+                }
             }
             if self.client.now() >= end {
                 return newest.ok_or(OperatorError::NoAnswer { asked: known });
             }
-            for member in newest.iter().flat_map(|report| report.membership.members.values()) {
-                if !known.contains(&member.addresses.requests) {
-                    learnt.push(member.addresses.requests);
-                }
-            }
             self.pause()?;
         }
+    }
+
+    /// Returns the membership that the node at `address` reports.
+    ///
+    /// # Errors
+    /// Why the node sent no report, and what to do about it.
+    pub fn members_of(&mut self, address: Address, patience: Duration) -> Result<MembersReport, OperatorError> {
+        let answer = self.ask_one(address, &AdminCommand::Members, patience)?;
+        MembersReport::decode(&answer).ok_or(OperatorError::Unreadable { address })
     }
 
     /// Returns the membership that the leader reports. Only the leader knows the latest decision.
@@ -129,49 +152,82 @@ impl Operator {
     /// Why the command was refused, and what to do about it.
     pub fn command(&mut self, command: &AdminCommand, patience: Duration) -> Result<Accepted, OperatorError> {
         let end = self.client.now() + patience;
-        let mut hint: Option<LeaderHint> = None;
-        let mut last: Option<OperatorError> = None;
+        let mut attempts = Attempts::default();
         loop {
-            let left = end.since(self.client.now());
-            if left.is_zero() {
-                return Err(last.unwrap_or(OperatorError::NoAnswer { asked: self.client.core().seeds().to_vec() }));
+            if let Some(report) = self.members_for(&mut attempts, end)?
+                && let Some(accepted) = self.attempt(command, &report, &mut attempts, end)?
+            {
+                return Ok(accepted);
             }
-            let to = match hint.take() {
-                Some(hint) => hint.requests,
-                None => {
-                    let report = self.members(left)?;
-                    match report.leader() {
-                        Some((_, leader)) => leader.addresses.requests,
-                        None => {
-                            last = Some(OperatorError::NoLeader { epoch: report.membership.epoch });
-                            continue;
-                        }
-                    }
-                }
-            };
-            let answer = self.ask(&[to], command, left.min(PATIENCE))?.pop().and_then(|(_, answer)| answer);
-            match answer.as_deref().map(AdminReply::decode) {
-                None => last = last.or(Some(OperatorError::NoAnswer { asked: vec![to] })),
-                Some(None) => return Err(OperatorError::Unreadable { address: to }),
-                // The leader has started the change and commits it soon.
-                Some(Some(AdminReply::Accepted { member: None, .. }))
-                    if matches!(command, AdminCommand::Add { .. }) =>
-                {
-                    last = Some(OperatorError::NotCommitted);
-                    hint = self.same(to);
-                }
-                Some(Some(AdminReply::Accepted { epoch, member })) => return Ok(Accepted { by: to, epoch, member }),
-                Some(Some(AdminReply::Refused(refusal))) => {
-                    match refusal.reason {
-                        RefusalReason::NotLeader | RefusalReason::Busy => {}
-                        _ => return Err(OperatorError::Refused { command: command.name(), refusal }),
-                    }
-                    hint = refusal.leader;
-                    last = Some(OperatorError::Refused { command: command.name(), refusal });
-                }
+            if let Some(failure) = attempts.failure.take_if(|_| self.client.now() >= end) {
+                return Err(failure);
             }
             self.pause()?;
         }
+    }
+
+    /// The members for the next attempt. `None` if no node answers; `attempts` then has a failure.
+    fn members_for(&mut self, attempts: &mut Attempts, end: Instant) -> Result<Option<MembersReport>, OperatorError> {
+        let left = end.since(self.client.now());
+        match self.members(left) {
+            Ok(report) => Ok(Some(report)),
+            Err(error @ OperatorError::NoAnswer { .. }) => {
+                // Silence during the last moments of the time limit says nothing about the nodes.
+                if left >= PATIENCE || attempts.failure.is_none() {
+                    attempts.failure = Some(error);
+                }
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sends a command once to the leader of `report`. `None` if another attempt may succeed;
+    /// `attempts` then has a failure.
+    fn attempt(
+        &mut self,
+        command: &AdminCommand,
+        report: &MembersReport,
+        attempts: &mut Attempts,
+        end: Instant,
+    ) -> Result<Option<Accepted>, OperatorError> {
+        let Some(to) = report.leader().map(|(_, leader)| leader.addresses.requests) else {
+            attempts.failure = Some(OperatorError::NoLeader { epoch: report.membership.epoch });
+            return Ok(None);
+        };
+        let refused_since = attempts.refused_since.take().filter(|(by, _)| *by == to);
+        let failure = match self.command_to(to, command, end.since(self.client.now()).min(PATIENCE)) {
+            Ok(accepted) => {
+                attempts.may_have_begun = true;
+                if accepted.member.is_some() || !matches!(command, AdminCommand::Add { .. }) {
+                    return Ok(Some(accepted));
+                }
+                // The leader has started the change and commits it soon.
+                OperatorError::NotCommitted
+            }
+            Err(error @ OperatorError::NoAnswer { .. }) => {
+                attempts.may_have_begun = true;
+                attempts.failure.take().unwrap_or(error)
+            }
+            Err(OperatorError::Refused { command, refusal }) => {
+                let (now, reason) = (self.client.now(), refusal.reason);
+                let error = OperatorError::Refused { command, refusal };
+                match reason {
+                    RefusalReason::NotLeader | RefusalReason::Busy => error,
+                    RefusalReason::NoQuorum | RefusalReason::Conflict => {
+                        let (_, since) = *attempts.refused_since.insert(refused_since.unwrap_or((to, now)));
+                        if now.since(since) >= REFUSAL_LASTS {
+                            return Err(error);
+                        }
+                        error
+                    }
+                    _ => return Err(error),
+                }
+            }
+            Err(error) => return Err(error),
+        };
+        attempts.failure = Some(failure);
+        Ok(None)
     }
 
     /// Sends a command to the node at `address` and waits for its answer for at most `patience`.
@@ -200,30 +256,70 @@ impl Operator {
     ///
     /// # Errors
     /// The errors of [`Operator::command`], and [`OperatorError::NotYet`] if the change is not
-    /// complete after `patience`.
+    /// complete after `patience`. [`OperatorError::Undecided`] if it may have begun.
     pub fn carry_out(
         &mut self,
         command: &AdminCommand,
         patience: Duration,
         mut done: impl FnMut(&MembersReport) -> bool,
-    ) -> Result<(Accepted, MembersReport), OperatorError> {
-        let end = self.client.now() + patience;
-        loop {
-            let accepted = self.command(command, end.since(self.client.now()))?;
-            let repeat_at = end.min(self.client.now() + REPEAT_AFTER);
-            loop {
-                let report = self.members(end.since(self.client.now()))?;
-                if done(&report) {
-                    return Ok((accepted, report));
-                }
-                if self.client.now() >= end {
-                    return Err(OperatorError::NotYet { epoch: report.membership.epoch });
-                }
-                if self.client.now() >= repeat_at {
-                    break;
-                }
-                self.pause()?;
+    ) -> Result<MembersReport, OperatorError> {
+        self.insist(command, patience, |_, report| Ok(done(report)))
+    }
+
+    /// Sends a command to the leader and waits until `done` returns true for the status of the
+    /// leader, which has committed all changes of its settings.
+    ///
+    /// # Errors
+    /// The errors of [`Operator::carry_out`].
+    pub fn settle(
+        &mut self,
+        command: &AdminCommand,
+        patience: Duration,
+        mut done: impl FnMut(&StatusReport) -> bool,
+    ) -> Result<(), OperatorError> {
+        let is_done = |operator: &mut Self, report: &MembersReport| {
+            let Some((_, leader)) = report.leader() else { return Ok(false) };
+            match operator.status(leader.addresses.requests, PATIENCE) {
+                Ok(status) => Ok(status.role == "leader" && !status.is_changing && done(&status)),
+                Err(OperatorError::NoAnswer { .. }) => Ok(false),
+                Err(error) => Err(error),
             }
+        };
+        self.insist(command, patience, is_done).map(|_| ())
+    }
+
+    /// Repeats a command, to whichever node leads, until `done` sees its effect.
+    fn insist(
+        &mut self,
+        command: &AdminCommand,
+        patience: Duration,
+        mut done: impl FnMut(&mut Self, &MembersReport) -> Result<bool, OperatorError>,
+    ) -> Result<MembersReport, OperatorError> {
+        let end = self.client.now() + patience;
+        let mut attempts = Attempts::default();
+        // When the command was last accepted, and in which term.
+        let mut accepted: Option<(Instant, Term)> = None;
+        loop {
+            if let Some(report) = self.members_for(&mut attempts, end)? {
+                // Only the leader can tell whether the present state contradicts a command. But a
+                // transfer whose answer was lost must not be repeated: the new leader would obey.
+                let is_transfer = matches!(command, AdminCommand::Transfer { .. });
+                if (accepted.is_some() || is_transfer && attempts.failure.is_some()) && done(self, &report)? {
+                    return Ok(report);
+                }
+                let now = self.client.now();
+                let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= REPEAT_AFTER);
+                if is_due && self.attempt(command, &report, &mut attempts, end)?.is_some() {
+                    accepted = Some((self.client.now(), report.term));
+                    attempts.failure = Some(OperatorError::NotYet { epoch: report.membership.epoch });
+                    continue;
+                }
+            }
+            if let Some(failure) = attempts.failure.take_if(|_| self.client.now() >= end) {
+                let is_open = attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
+                return Err(if is_open { OperatorError::Undecided(Box::new(failure)) } else { failure });
+            }
+            self.pause()?;
         }
     }
 
@@ -250,7 +346,18 @@ impl Operator {
         command: &AdminCommand,
         patience: Duration,
     ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
-        let end = self.client.now() + patience;
+        self.ask_until(nodes, command, patience, |_| false)
+    }
+
+    /// Like [`ask`](Self::ask). Once the answers `suffice`, the other nodes have [`GRACE`] left.
+    fn ask_until(
+        &mut self,
+        nodes: &[Address],
+        command: &AdminCommand,
+        patience: Duration,
+        suffice: fn(&Answers) -> bool,
+    ) -> Result<Vec<(Address, Option<Bytes>)>, OperatorError> {
+        let mut end = self.client.now() + patience;
         let mut answers: Vec<(Address, Option<Bytes>)> = nodes.iter().map(|node| (*node, None)).collect();
         // The client limits the number of requests in flight.
         let mut waiting = Vec::new();
@@ -279,12 +386,11 @@ impl Operator {
                     answers[node].1 = Some(answer);
                 }
             }
+            if suffice(&answers) {
+                end = end.min(self.client.now() + GRACE);
+            }
         }
         Ok(answers)
-    }
-
-    fn same(&self, requests: Address) -> Option<LeaderHint> {
-        Some(LeaderHint { node: NodeId::NONE, requests })
     }
 
     /// Waits for a moment before a question is repeated.
@@ -298,6 +404,29 @@ impl Operator {
         }
         Ok(())
     }
+}
+
+/// The asked addresses, with the answers that have arrived.
+type Answers = [(Address, Option<Bytes>)];
+
+fn reports(answers: &Answers) -> impl Iterator<Item = (Address, MembersReport)> {
+    answers.iter().filter_map(|(at, answer)| Some((*at, MembersReport::decode(answer.as_ref()?)?)))
+}
+
+/// Key by which the newest report is the greatest.
+fn order(report: &MembersReport) -> (u64, Term, bool) {
+    (report.membership.epoch, report.term, report.leader.is_some())
+}
+
+/// Whether a quorum of voters has reported the newest membership and its leader.
+fn is_agreed(answers: &Answers) -> bool {
+    let all: Vec<_> = reports(answers).collect();
+    let Some(newest) = all.iter().map(|(_, report)| report).max_by_key(|report| order(report)) else { return false };
+    let agrees = |id| {
+        let address = newest.membership.get(id).map(|member| member.addresses.requests);
+        all.iter().any(|(at, report)| Some(*at) == address && order(report) == order(newest))
+    };
+    newest.leader.is_some() && newest.membership.is_quorum(agrees)
 }
 
 /// Reason why a command or query failed. Every message says what to do.
@@ -353,6 +482,9 @@ pub enum OperatorError {
         /// Epoch of the newest known membership.
         epoch: u64,
     },
+    /// The time limit has passed after a leader may have begun the change.
+    #[error("the change was not confirmed in time, and may still take effect: {0}")]
+    Undecided(Box<OperatorError>),
     /// Some members are not ready yet.
     #[error("not ready after {patience:?}: {}", reasons.join("; "))]
     Unready {

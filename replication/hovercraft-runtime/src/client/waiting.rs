@@ -1,31 +1,49 @@
-//! Waiting until the members of a group are ready, for example between two steps of an upgrade.
+//! Questions about a whole group, for example between two steps of an upgrade: whether its members
+//! are ready, and whether one of them can stop. [`Overview`] decides both.
 
 use std::time::Duration;
 
-use hovercraft_core::admin::{AdminCommand, MembersReport};
+use hovercraft_core::admin::{AdminCommand, MembersReport, Overview, StopVerdict};
 use hovercraft_core::id::NodeId;
-use hovercraft_core::membership::{Member, MemberRole};
 use hovercraft_core::node::StatusReport;
 use prost::Message as _;
 
-use super::operator::{Operator, OperatorError};
+use super::operator::{Operator, OperatorError, PATIENCE};
 
-/// Time limit for the answer of a node. A node that exceeds it is asked again.
-const PATIENCE: Duration = Duration::from_millis(250);
+/// Time for which an objection to a stop must last. An election or a step of a change takes less.
+const OBJECTION_LASTS: Duration = Duration::from_secs(1);
 
 impl Operator {
-    /// Waits until `node` takes its full part in the group; with `None`, until all members do. Such
-    /// a member has its vote, follows the leader, has executed what is committed, and receives new
-    /// entries as they come. Then the next node can be stopped without a pause for clients.
+    /// Asks for the members, and then each of them for its status. Does not wait for a leader.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    pub fn overview(&mut self, patience: Duration) -> Result<Overview, OperatorError> {
+        let end = self.now() + patience;
+        let members = loop {
+            match self.members(PATIENCE.min(patience)) {
+                Err(OperatorError::NoAnswer { .. }) if self.now() < end => {}
+                members => break members?,
+            }
+        };
+        let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
+        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE.min(patience))?;
+        let statuses = answers.into_iter().filter_map(|(_, answer)| StatusReport::decode(answer?).ok());
+        Ok(Overview::new(members, statuses.collect()))
+    }
+
+    /// Waits until `node` is ready; with `None`, until all members are, and no node is being
+    /// replaced. The process of a ready member has its vote and has executed what is committed, and
+    /// the leader hears it.
     ///
     /// # Errors
     /// [`OperatorError::Unready`] with the reasons if this takes longer than `patience`.
     pub fn wait_ready(&mut self, node: Option<NodeId>, patience: Duration) -> Result<MembersReport, OperatorError> {
         let end = self.now() + patience;
         loop {
-            let reasons = match self.members(PATIENCE.min(patience)) {
-                Ok(report) => match self.unready(&report, node)? {
-                    reasons if reasons.is_empty() => return Ok(report),
+            let reasons = match self.overview(PATIENCE.min(patience)) {
+                Ok(overview) => match overview.unready(node) {
+                    reasons if reasons.is_empty() => return Ok(overview.members().clone()),
                     reasons => reasons,
                 },
                 Err(error @ OperatorError::NoAnswer { .. }) => vec![error.to_string()],
@@ -38,45 +56,22 @@ impl Operator {
         }
     }
 
-    /// Why `node`, or any member without one, is not ready yet.
-    fn unready(&mut self, report: &MembersReport, node: Option<NodeId>) -> Result<Vec<String>, OperatorError> {
-        let members: Vec<(NodeId, Member)> =
-            report.membership.members.iter().map(|(id, member)| (id.node(), *member)).collect();
-        let addresses: Vec<_> = members.iter().map(|(_, member)| member.addresses.requests).collect();
-        let answers = self.ask(&addresses, &AdminCommand::Status, PATIENCE)?;
-        let statuses: Vec<Option<StatusReport>> = members
-            .iter()
-            .zip(answers)
-            .map(|((id, _), (_, answer))| {
-                StatusReport::decode(answer?).ok().filter(|status| status.node == u32::from(id.0))
-            })
-            .collect();
-        let leader =
-            statuses.iter().flatten().filter(|status| status.role == "leader").max_by_key(|status| status.term);
-        let mut reasons = Vec::new();
-        if let Some(node) = node.filter(|node| members.iter().all(|(id, _)| id != node)) {
-            reasons.push(format!("{node} is not a member"));
-        }
-        if report.membership.is_joint() {
-            reasons.push("a membership change is in progress".to_owned());
-        }
-        for ((id, member), status) in members.iter().zip(&statuses) {
-            if node.is_some_and(|node| node != *id) {
-                continue;
+    /// Returns whether the other voters keep a majority if `node` stops now. It objects only after
+    /// a second, so that a change of the leader does not decide the answer.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoAnswer`] if no node answers within `patience`.
+    pub fn can_stop(&mut self, node: NodeId, patience: Duration) -> Result<StopVerdict, OperatorError> {
+        let end = self.now() + patience;
+        let mut overview = self.overview(patience)?;
+        let final_at = end.min(self.now() + OBJECTION_LASTS);
+        loop {
+            let verdict = overview.without(node);
+            if verdict.objections.is_empty() || self.now() >= final_at {
+                return Ok(verdict);
             }
-            let peer = leader.and_then(|leader| leader.peers.iter().find(|peer| peer.node == u32::from(id.0)));
-            let reason = match status {
-                None => Some("it does not answer".to_owned()),
-                Some(_) if matches!(member.role, MemberRole::Learner { promote: true }) => {
-                    Some("it has no vote yet".to_owned())
-                }
-                Some(status) => status.unready().or_else(|| {
-                    let is_apart = peer.is_some_and(|peer| !peer.in_step);
-                    is_apart.then(|| "the leader sends it earlier entries".to_owned())
-                }),
-            };
-            reasons.extend(reason.map(|reason| format!("{id}: {reason}")));
+            self.pause()?;
+            overview = self.overview(end.since(self.now()).max(PATIENCE))?;
         }
-        Ok(reasons)
     }
 }

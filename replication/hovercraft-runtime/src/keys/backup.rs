@@ -12,7 +12,9 @@ use r2p2_seal::{Secret, is_equal};
 use super::Keys;
 use super::file::to_hex;
 use crate::archive::{SNAPSHOT_SUFFIX, file_name};
+use crate::backups::label_path;
 use crate::private_dir::own_uid;
+use crate::storage::parent;
 
 /// Ending of the name of a signature, after the name of the signed file.
 const SUFFIX: &str = ".signature";
@@ -50,8 +52,8 @@ impl Keys {
         !self.members.is_empty()
     }
 
-    /// Signs a snapshot that this process has just written into the directory of a backup. Does
-    /// nothing if this key cannot sign.
+    /// Signs a snapshot that this process has just written into the directory of a backup, and its
+    /// label. Does nothing if this key cannot sign.
     ///
     /// # Errors
     /// If a file cannot be read or written, or if another user could have replaced it.
@@ -59,7 +61,11 @@ impl Keys {
         let Some(secret) = self.backups().next() else { return Ok(()) };
         check_backup_path(directory)?;
         let path = directory.join(file_name(snapshot));
-        let (text, path) = (to_hex(&tag(&secret, &path)?), signature_path(&path));
+        with_label(path).try_for_each(|path| Self::sign_file(&secret, directory, &path))
+    }
+
+    fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
+        let (text, path) = (to_hex(&tag(secret, path)?), signature_path(path));
         let write = || {
             let mut options = File::options();
             let mut file =
@@ -72,14 +78,17 @@ impl Keys {
         write().map_err(|source| BackupSignatureError::Io { path, source })
     }
 
-    /// Checks the signatures of a backup, before anything in it is interpreted.
+    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file, before
+    /// anything in them is interpreted.
     ///
     /// # Errors
     /// If a snapshot is not signed with this key, or if another user could change it after the
     /// check.
-    pub fn verify_backup(&self, directory: &Path) -> Result<(), BackupSignatureError> {
+    pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
+        let directory = if path.is_file() { parent(path) } else { path };
         check_backup_path(directory)?;
-        for path in snapshots(directory)? {
+        let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(directory)? };
+        for path in snapshots.into_iter().flat_map(with_label) {
             check_backup_path(&path)?;
             let signed = fs::read(signature_path(&path)).unwrap_or_default();
             let expected = self.backups().map(|secret| tag(&secret, &path)).collect::<Result<Vec<_>, _>>()?;
@@ -107,6 +116,12 @@ pub fn check_backup_path(path: &Path) -> Result<(), BackupSignatureError> {
     } else {
         Ok(())
     }
+}
+
+/// A snapshot file, and its label if it has one.
+fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
+    let label = Some(label_path(&snapshot)).filter(|label| label.exists());
+    [snapshot].into_iter().chain(label)
 }
 
 fn signature_path(path: &Path) -> PathBuf {

@@ -238,10 +238,14 @@ impl KeyFile {
 
 /// Creates the private directory for a key that the first process of a user writes.
 pub(super) fn prepare_directory(path: &Path, must_own: bool) -> Result<(), KeyError> {
-    private_dir::create(path, must_own).map_err(|error| match error {
+    private_dir::create(path, must_own).map_err(not_private)
+}
+
+pub(super) fn not_private(error: NotPrivate) -> KeyError {
+    match error {
         NotPrivate::Io(path, source) => KeyError::Unwritable { path, source },
         NotPrivate::Foreign(path, owner) => KeyError::ForeignDirectory { path, owner },
-    })
+    }
 }
 
 /// Bytes that are written as hexadecimal digits.

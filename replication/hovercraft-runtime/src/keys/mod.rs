@@ -75,6 +75,20 @@ impl KeySource {
             }
         }
     }
+
+    /// Like [`load`](Self::load), but changes no file. `None` also if `load` would create the keys.
+    ///
+    /// # Errors
+    /// Why `load` would fail.
+    pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
+        match self {
+            Self::Own { path, must_own } if !path.exists() => {
+                let directory = crate::storage::parent(path);
+                crate::private_dir::rehearse(directory, *must_own).map(|()| None).map_err(file::not_private)
+            }
+            _ => self.load(),
+        }
+    }
 }
 
 /// The keys that a process has.

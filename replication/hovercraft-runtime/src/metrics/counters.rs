@@ -133,7 +133,7 @@ r2p2::counters! {
     is_leader,
     /// 1 if the node knows a leader or is an unreplicated server, otherwise 0.
     has_leader,
-    /// 1 if the node knows a leader and has executed what was committed a second ago, otherwise 0.
+    /// 1 if the node has its vote, a leader and all that was committed a second ago, otherwise 0.
     is_ready,
     /// 1 if the node has a vote, otherwise 0.
     is_voter,

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::applier::{Applier, ApplierConfig, RestoreError};
 use hovercraft_core::service::{Class, StateMachine};
 use r2p2_udp::{Clock, Waker};
 
@@ -20,6 +20,9 @@ pub(super) trait AnyService {
     fn classifier(&self) -> fn(&[u8]) -> Class;
 
     fn has_partitions(&mut self) -> bool;
+
+    /// Loads the state of a snapshot as a starting node does, and drops it.
+    fn load(self: Box<Self>, config: ApplierConfig, state: &mut dyn io::Read) -> Result<(), RestoreError>;
 
     /// Starts the execution of this service's requests. Fails if the apply thread cannot be
     /// started.
@@ -48,6 +51,10 @@ impl<S: StateMachine> AnyService for S {
 
     fn has_partitions(&mut self) -> bool {
         self.partitions().is_some()
+    }
+
+    fn load(self: Box<Self>, config: ApplierConfig, state: &mut dyn io::Read) -> Result<(), RestoreError> {
+        Applier::new(*self, config).restore(state)
     }
 
     fn execute(self: Box<Self>, config: ApplierConfig, parts: ExecutionParts) -> io::Result<Box<dyn Execution>> {

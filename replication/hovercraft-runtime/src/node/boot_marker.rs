@@ -112,10 +112,7 @@ impl BootMarkers {
     /// Creates the marker of `incarnation`, and the directory if it is missing.
     pub(super) fn create(&self, incarnation: Incarnation, boot_id: u64) -> Result<(), BootMarkerError> {
         let directory = &self.directory;
-        private_dir::create(directory, self.must_own).map_err(|error| match error {
-            NotPrivate::Io(path, source) => failed("create the directory", &path)(source),
-            NotPrivate::Foreign(path, owner) => BootMarkerError::ForeignDirectory { path, owner },
-        })?;
+        private_dir::create(directory, self.must_own).map_err(not_private)?;
         let path = directory.join(format!("{}-incarnation-{}.lived", self.prefix(), incarnation.0));
         let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => file,
@@ -136,6 +133,12 @@ impl BootMarkers {
             std::process::id(),
         );
         Ok(())
+    }
+
+    /// Checks that a marker could be created and that the membership can be read. Changes no file.
+    pub(super) fn rehearse(&self) -> Result<(), BootMarkerError> {
+        private_dir::rehearse(&self.directory, self.must_own).map_err(not_private)?;
+        self.membership().map(|_| ())
     }
 
     /// Returns the newest membership that an earlier process of this node has known.
@@ -163,6 +166,13 @@ impl BootMarkers {
             fs::rename(&new, &path)
         };
         write().map_err(failed("write", &path))
+    }
+}
+
+fn not_private(error: NotPrivate) -> BootMarkerError {
+    match error {
+        NotPrivate::Io(path, source) => failed("use the directory", &path)(source),
+        NotPrivate::Foreign(path, owner) => BootMarkerError::ForeignDirectory { path, owner },
     }
 }
 

@@ -258,7 +258,7 @@ impl Driver {
             if self.node.probe_paths(now) {
                 self.settle(now)?;
             }
-            self.publisher.publish(self.node.role(), self.node.up_to_date_at());
+            self.publisher.publish(self.node.role(), self.node.ready_until());
 
             // With a deadline in the past, `wait` returns at once and still reports which sockets
             // are readable.

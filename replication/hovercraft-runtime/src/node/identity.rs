@@ -73,10 +73,7 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
             Ok(Startup { member, boot_id, membership, cluster, old_copy: None, storage: None, markers: None })
         }
         Durability::Memory => {
-            let (directory, must_own) = (config.runtime_dir(), config.runtime_dir.is_none());
-            // A node with a name must find its markers at any address.
-            let named = config.names.of_node(node).and_then(|names| host::placeholder(&names.peers).ok());
-            let markers = BootMarkers { directory, must_own, group, node, address: named.unwrap_or(entry.peers) };
+            let markers = boot_markers(config, entry);
             let last = markers.last_incarnation().filter(|last| last.0 >= entry.incarnation);
             let boot_id = entropy::draw();
             let (member, membership, cluster) = match last {
@@ -117,6 +114,15 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
             Ok(Startup { member, boot_id, membership, cluster, old_copy, storage: Some(storage), markers: None })
         }
     }
+}
+
+/// The boot markers of a node in memory mode.
+pub(super) fn boot_markers(config: &ClusterConfig, entry: &NodeEntry) -> BootMarkers {
+    let (group, node) = (GroupId(config.group), entry.node());
+    let (directory, must_own) = (config.runtime_dir(), config.runtime_dir.is_none());
+    // A node with a name must find its markers at any address.
+    let named = config.names.of_node(node).and_then(|names| host::placeholder(&names.peers).ok());
+    BootMarkers { directory, must_own, group, node, address: named.unwrap_or(entry.peers) }
 }
 
 /// Replaces the addresses of the initial members by those in the configuration.
@@ -176,7 +182,7 @@ fn join_or_start_empty(
         if starter == Some(node) {
             let after = last.unwrap_or(Incarnation(entry.incarnation.saturating_sub(1)));
             let (member, membership) = survey.newest.started_empty(node, entry.addresses(), after);
-            return Ok((member, membership, ClusterId::UNKNOWN));
+            return Ok((member, membership.awaiting(survey.waiting_beside(node)), ClusterId::UNKNOWN));
         }
         if clock.now() < end {
             continue;
@@ -291,7 +297,7 @@ fn add(
     let added =
         |membership: &Membership| membership.of_node(node).map(|(id, _)| id).filter(|id| id.incarnation() > after);
     let done = operator.carry_out(&command, patience, |report| added(&report.membership).is_some());
-    let (_, report) = done.map_err(refused)?;
+    let report = done.map_err(refused)?;
     let member = added(&report.membership).ok_or_else(|| refused(OperatorError::NotCommitted))?;
     tracing::info!(%node, ?member, epoch = report.membership.epoch, "the group has added the node");
     Ok((member, report.membership, report.cluster))

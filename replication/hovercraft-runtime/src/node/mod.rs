@@ -58,6 +58,7 @@ mod inline;
 mod membership_record;
 mod old_copy;
 mod priority;
+mod rehearsal;
 mod restore;
 mod running;
 mod sockets;
@@ -87,7 +88,8 @@ pub use hovercraft_core::consensus::Role;
 
 pub use error::{JoinGroupError, NodeError, StartError};
 pub use priority::may_be_realtime;
-pub use restore::{RestoreNodeError, restore};
+pub use rehearsal::{StoredState, TrialService, rehearse};
+pub use restore::{RestoreNodeError, check_restore, restore};
 pub use running::{Pulse, RunningNode, Stopper};
 pub use standing::RoleChanges;
 pub use vitals::disk_space;
@@ -106,7 +108,7 @@ use vitals::Vitals;
 use watch::Watch;
 
 use crate::archive::FileArchive;
-use crate::cluster::{ClusterConfig, Durability, Threads};
+use crate::cluster::{ClusterConfig, Durability, NodeEntry, Threads};
 use crate::entropy;
 use crate::keys::Keys;
 use crate::metrics::{MetricsListener, Subject};
@@ -132,15 +134,29 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
     start_machine(config, node, name, Box::new(service.into_state_machine()))
 }
 
+/// Checks the configuration for the start of `node`, and returns its entry.
+fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
+    config.validate()?;
+    config.check_own_name(node)?;
+    Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
+}
+
+/// Adds the newest snapshot of a node to the contents of its journal.
+fn with_snapshot(mut stored: Stored, archive: &mut FileArchive) -> Result<Stored, StartError> {
+    if let Some(newest) = archive.list().last() {
+        stored.snapshot = archive.open(newest.id)?.map(|opened| (opened.info, opened.meta));
+    }
+    Ok(stored)
+}
+
 fn start_machine(
     config: &ClusterConfig,
     node: NodeId,
     name: &str,
     mut service: Box<dyn AnyService>,
 ) -> Result<RunningNode, StartError> {
-    config.validate()?;
-    config.check_own_name(node)?;
-    let entry = *config.entry(node).ok_or_else(|| config.no_such_node(node))?;
+    // `rehearsal` repeats the steps that can fail, so a new one belongs there too.
+    let entry = own_entry(config, node)?;
     let clock = Clock::new();
     let keys = config.key_source().load()?;
     if keys.is_none() {
@@ -165,10 +181,7 @@ fn start_machine(
         None => (Stored::default(), Box::new(MemoryArchive::new())),
         Some(storage) => {
             let mut archive = FileArchive::open(&config.node_dir(node)?.join(SNAPSHOTS), storage.safety())?;
-            let mut stored = storage.load()?;
-            if let Some(newest) = archive.list().last() {
-                stored.snapshot = archive.open(newest.id)?.map(|opened| (opened.info, opened.meta));
-            }
+            let stored = with_snapshot(storage.load()?, &mut archive)?;
             let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
             tracing::info!(%node, entries = stored.records.len(), snapshot, "loaded the stored log");
             (stored, Box::new(archive))

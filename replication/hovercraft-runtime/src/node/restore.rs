@@ -28,6 +28,9 @@ pub enum RestoreNodeError {
     /// The backup has no snapshot.
     #[error("the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`")]
     Empty,
+    /// The archive has several snapshots, which may be of different histories.
+    #[error("the archive contains several backups; choose one with `backups::latest`")]
+    Several,
     /// Another version of the program wrote the backup.
     #[error("another version of this program wrote the backup; restore it with that version")]
     Version,
@@ -36,7 +39,21 @@ pub enum RestoreNodeError {
     HasData(NodeId),
 }
 
-/// Creates the data of `node` from the newest snapshot in `backup`.
+/// Checks that `node` can get the data of a backup: it is an initial node, and has no data yet.
+///
+/// # Errors
+/// Why [`restore`] would refuse the node.
+pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
+    config.validate()?;
+    config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
+    let path = config.node_dir(node)?;
+    if path.join(SNAPSHOTS).exists() || DiskStorage::inspect(&path, GroupId(config.group), node)?.is_some() {
+        return Err(RestoreNodeError::HasData(node));
+    }
+    Ok(())
+}
+
+/// Creates the data of `node` from the only snapshot in `backup`.
 ///
 /// The node then starts in the state of that snapshot, as a member of a new group that consists of
 /// all initial nodes of `config`. Call this function for each of them.
@@ -52,13 +69,12 @@ pub fn restore(
     node: NodeId,
     backup: &mut FileArchive,
 ) -> Result<SnapshotInfo, RestoreNodeError> {
-    config.validate()?;
-    let entry = *config.entry(node).ok_or_else(|| config.no_such_node(node))?;
-    let path = config.node_dir(entry.node())?;
+    check_restore(config, node)?;
+    let path = config.node_dir(node)?;
     let safety = if config.durability == Durability::Os { Safety::Written } else { Safety::Synced };
     let group = GroupId(config.group);
-    if path.join(SNAPSHOTS).exists() || DiskStorage::open(&path, group, node, safety)?.is_some() {
-        return Err(RestoreNodeError::HasData(node));
+    if backup.list().len() > 1 {
+        return Err(RestoreNodeError::Several);
     }
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let Opened { info, meta, state } = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;

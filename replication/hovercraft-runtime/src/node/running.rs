@@ -51,8 +51,8 @@ impl RunningNode {
         self.standing.role_changes()
     }
 
-    /// Whether this node has executed everything that was committed up to a second ago. Use it for
-    /// readiness checks. `hovercraft cluster wait` waits for the same.
+    /// Whether this node is ready: it has its vote, knows a leader, and has executed everything that
+    /// was committed up to a second ago. `hovercraft cluster wait` waits for the same.
     pub fn caught_up(&self) -> bool {
         self.standing.caught_up()
     }
@@ -112,6 +112,11 @@ pub struct Pulse {
 }
 
 impl Pulse {
+    /// Whether the node is ready, as [`RunningNode::caught_up`] defines it.
+    pub fn is_ready(&self) -> bool {
+        self.standing.caught_up()
+    }
+
     /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node
     /// does so before the next call.
     pub fn has_beaten(&mut self) -> bool {

@@ -11,7 +11,6 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::task::{Context, Poll, Waker};
 
 use hovercraft_core::consensus::Role;
-use hovercraft_core::node::LAG_MAX;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -22,8 +21,8 @@ struct Shared {
     leads: AtomicBool,
     /// Number of turns of the network thread.
     turns: AtomicU64,
-    /// Last time for which the node had executed everything, in nanoseconds; 0 if there is none.
-    up_to_date_at: AtomicU64,
+    /// Time until which the node is ready, in nanoseconds; 0 if it is not ready.
+    ready_until: AtomicU64,
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -72,7 +71,7 @@ pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
         clock,
         leads: AtomicBool::new(false),
         turns: AtomicU64::new(0),
-        up_to_date_at: AtomicU64::new(0),
+        ready_until: AtomicU64::new(0),
         state: Mutex::new(state),
         changed: Condvar::new(),
     });
@@ -80,12 +79,12 @@ pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
 }
 
 impl Publisher {
-    /// Publishes the role, and the last time for which the node had executed everything.
-    pub(super) fn publish(&mut self, role: Role, up_to_date_at: Option<Instant>) {
+    /// Publishes the role, and the time until which the node is ready.
+    pub(super) fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
         // Only this thread writes the number, so it needs no atomic addition.
         self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
-        let nanos = up_to_date_at.map_or(0, |at| at.as_nanos().max(1));
-        self.shared.up_to_date_at.store(nanos, Ordering::Relaxed);
+        let nanos = ready_until.map_or(0, |at| at.as_nanos().max(1));
+        self.shared.ready_until.store(nanos, Ordering::Relaxed);
         if role == self.published {
             return;
         }
@@ -105,7 +104,7 @@ impl Publisher {
 impl Drop for Publisher {
     fn drop(&mut self) {
         self.shared.leads.store(false, Ordering::Relaxed);
-        self.shared.up_to_date_at.store(0, Ordering::Relaxed);
+        self.shared.ready_until.store(0, Ordering::Relaxed);
         let mut state = self.shared.lock();
         state.has_ended = true;
         self.shared.wake_all(state);
@@ -122,8 +121,8 @@ impl Standing {
     }
 
     pub(super) fn caught_up(&self) -> bool {
-        let at = self.0.up_to_date_at.load(Ordering::Relaxed);
-        at > 0 && self.0.clock.now().since(Instant::from_nanos(at)) <= LAG_MAX
+        let at = self.0.ready_until.load(Ordering::Relaxed);
+        at > 0 && self.0.clock.now() <= Instant::from_nanos(at)
     }
 
     pub(super) fn role_changes(&self) -> RoleChanges {
@@ -264,12 +263,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_caught_up_while_it_was_up_to_date_recently() {
+    fn a_node_is_ready_until_the_published_time() {
         let clock = Clock::new();
         let (mut publisher, standing) = standing(clock);
         assert!(!standing.caught_up());
-        publisher.publish(Role::Follower, Some(clock.now()));
+        publisher.publish(Role::Follower, Some(Instant::FAR_FUTURE));
         assert!(standing.caught_up());
+        publisher.publish(Role::Follower, Some(Instant::ZERO));
+        assert!(!standing.caught_up());
         publisher.publish(Role::Follower, None);
         assert!(!standing.caught_up());
     }

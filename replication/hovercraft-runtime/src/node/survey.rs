@@ -179,6 +179,11 @@ impl Survey {
         members.filter(|(node, at)| !self.waiting.contains_key(node) && !self.running.contains(at)).collect()
     }
 
+    /// The nodes other than `starter` that wait to join.
+    pub(super) fn waiting_beside(&self, starter: NodeId) -> impl Iterator<Item = NodeId> {
+        self.waiting.keys().copied().filter(move |node| *node != starter)
+    }
+
     /// The node that starts the empty cluster. `None` if a member may still have the state.
     ///
     /// All waiting nodes choose the same one: the lowest node with `--new`, or else the lowest

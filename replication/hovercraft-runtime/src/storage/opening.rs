@@ -13,12 +13,25 @@ use super::directory::{
 };
 use super::identity::Identity;
 use super::record::{self, SEGMENT_HEADER_LEN, SegmentHeader};
-use super::registers::{LOG_FILE, Register, Registers};
+use super::registers::{LOG_FILE, Register, Registers, ScratchCopy};
 use super::replay::Replay;
 use super::segment::{self, Segment};
 use super::terms::Terms;
 use super::{DiskStorage, FIRST_SEGMENT, Safety, SealedSegment};
 use crate::entropy;
+
+/// The state in which the last process has left the journal.
+struct JournalEnd {
+    /// Salt of the last segment, and the offset after its last complete batch.
+    salt: u64,
+    at: u64,
+    /// Whether an incomplete batch follows.
+    is_torn: bool,
+    /// Value of [`Register::Safe`].
+    safe: u64,
+    /// Segments whose files are left over.
+    unregistered: Vec<u64>,
+}
 
 impl DiskStorage {
     /// Opens the store of `node` in `path`. Returns `None` if the directory is empty or missing.
@@ -26,6 +39,29 @@ impl DiskStorage {
     /// # Errors
     /// See [`StorageError`].
     pub fn open(path: &Path, group: GroupId, node: NodeId, safety: Safety) -> Result<Option<Self>, StorageError> {
+        Self::open_with(path, group, node, safety, |registers| Registers::open(registers, safety))
+    }
+
+    /// Reads the store of `node` in `path` with the checks of [`open`](Self::open) and of loading
+    /// it, but changes none of its files.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn inspect(path: &Path, group: GroupId, node: NodeId) -> Result<Option<(Identity, Stored)>, StorageError> {
+        let scratch = ScratchCopy::default();
+        let of_copy = |registers: &Path| Registers::open(scratch.fill(registers)?, Safety::Written);
+        let Some(mut store) = Self::open_with(path, group, node, Safety::Written, of_copy)? else { return Ok(None) };
+        let (stored, _) = store.read_journal()?;
+        Ok(Some((store.identity.clone(), stored)))
+    }
+
+    fn open_with(
+        path: &Path,
+        group: GroupId,
+        node: NodeId,
+        safety: Safety,
+        open_registers: impl FnOnce(&Path) -> Result<Registers, StorageError>,
+    ) -> Result<Option<Self>, StorageError> {
         if names_in(path)?.is_empty() {
             return Ok(None);
         }
@@ -39,7 +75,7 @@ impl DiskStorage {
         }
         let lock = lock(path)?;
         if has_registers {
-            let registers = Registers::open(&registers_path(path), safety)?;
+            let registers = open_registers(&registers_path(path))?;
             if let Some(identity) = registers.identity()? {
                 check_owner(path, &identity, group, node)?;
                 return Ok(Some(Self::new(path, safety, identity, registers, lock)));
@@ -87,8 +123,8 @@ impl DiskStorage {
         Ok(store)
     }
 
-    /// Loads the store. After that, it can be written.
-    pub(super) fn read_all(&mut self) -> Result<Stored, StorageError> {
+    /// Reads and checks the journal, and changes no file.
+    fn read_journal(&mut self) -> Result<(Stored, JournalEnd), StorageError> {
         assert!(self.current.is_none(), "a store is loaded only once");
         let (first, last) = (self.registers.number(Register::First)?, self.registers.number(Register::Last)?);
         let safe = self.registers.number(Register::Safe)?;
@@ -120,21 +156,30 @@ impl DiskStorage {
             if end.next < safe {
                 return Err(StorageError::Damaged(format!("batch {} is missing", end.next)));
             }
-            if is_torn {
-                tracing::warn!(
-                    number = end.next,
-                    "dropped incompletely written batches at the end of the journal; no node relied on them"
-                );
-            }
-            current = Some(Segment::resume(&path, header.salt, end.at as u64, is_torn, self.safety)?);
+            current = Some((header.salt, end.at as u64, is_torn));
             self.highest = highest;
         }
         self.number = last;
-        self.remove_unregistered(first, last)?;
+        let (salt, at, is_torn) =
+            current.ok_or_else(|| StorageError::Damaged("the journal has no segments".to_owned()))?;
+        let unregistered = self.unregistered(first, last)?;
+        Ok((replay.finish()?, JournalEnd { salt, at, is_torn, safe, unregistered }))
+    }
+
+    /// Loads the store. After that, it can be written.
+    pub(super) fn read_all(&mut self) -> Result<Stored, StorageError> {
+        let (stored, JournalEnd { salt, at, is_torn, safe, unregistered }) = self.read_journal()?;
+        if is_torn {
+            tracing::warn!(
+                number = self.next,
+                "dropped incompletely written batches at the end of the journal; no node relied on them"
+            );
+        }
+        let current = Segment::resume(&segment_path(&self.path, self.number), salt, at, is_torn, self.safety)?;
+        unregistered.into_iter().try_for_each(|number| remove_segment(&self.path, number))?;
         if self.safety == Safety::Synced {
             sync_directory(&self.path)?;
         }
-        let stored = replay.finish()?;
         self.hard_state = stored.hard_state;
         self.boot_ids.clone_from(&stored.boot_ids);
         (self.batch, self.peers) = (stored.number, stored.peers.clone());
@@ -145,23 +190,24 @@ impl DiskStorage {
             self.registers.put(Register::Safe, self.safe)?;
         }
         self.known_safe = self.safe;
-        self.current = Some(current.ok_or_else(|| StorageError::Damaged("the journal has no segments".to_owned()))?);
+        self.current = Some(current);
         Ok(stored)
     }
 
-    /// Removes files of segments that are not in the registers. Those before the first segment were
+    /// Numbers of the segments that are not in the registers. Those before the first segment were
     /// being removed, and those after the last one were only prepared.
-    fn remove_unregistered(&self, first: u64, last: u64) -> Result<(), StorageError> {
-        for number in segments_in(&self.path)?.into_iter().filter(|number| !(first..=last).contains(number)) {
+    fn unregistered(&self, first: u64, last: u64) -> Result<Vec<u64>, StorageError> {
+        let mut numbers = segments_in(&self.path)?;
+        numbers.retain(|number| !(first..=last).contains(number));
+        for &number in &numbers {
             let path = segment_path(&self.path, number);
             if number > last && is_used(&path, number, Some(self.identity.boot_id))? {
                 return Err(StorageError::Damaged(format!(
                     "segment {number} contains batches, but the registers do not include it"
                 )));
             }
-            remove_segment(&self.path, number)?;
         }
-        Ok(())
+        Ok(numbers)
     }
 }
 

@@ -10,7 +10,9 @@
 //! makes the length of the file safe. So [`Registers::put`] syncs sled's log itself. That would not
 //! suffice for large values, which sled stores in separate files, but these values are small.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
@@ -110,6 +112,45 @@ impl Registers {
             Safety::Synced => self.log.sync_data().map_err(|error| io_error(&error)),
         }
     }
+}
+
+/// A temporary copy of the registers, because sled writes to every database that it opens. Dropping
+/// it removes the copy.
+pub(super) struct ScratchCopy(PathBuf);
+
+impl Default for ScratchCopy {
+    fn default() -> Self {
+        Self(std::env::temp_dir().join(format!("hovercraft-registers-{:016x}", crate::entropy::draw())))
+    }
+}
+
+impl ScratchCopy {
+    /// Copies the registers in `path`, and returns the path of the copy.
+    pub(super) fn fill(&self, path: &Path) -> Result<&Path, StorageError> {
+        let failed =
+            |error| StorageError::Io(format!("cannot copy {} to {}: {error}", path.display(), self.0.display()));
+        copy_directory(path, &self.0).map(|()| &*self.0).map_err(failed)
+    }
+}
+
+impl Drop for ScratchCopy {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let copy = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            copy_directory(&entry.path(), &copy)?;
+        } else {
+            fs::copy(entry.path(), copy)?;
+        }
+    }
+    Ok(())
 }
 
 /// Opens a sled database. The threads of an instance that was just dropped may still hold its lock

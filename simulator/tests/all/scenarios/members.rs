@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use hovercraft_core::membership::ChangeError;
+use hovercraft_core::admin::Overview;
+use hovercraft_core::membership::{ChangeError, MemberRole};
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{DiskConfig, addresses};
+use simulator::{Registers, World};
 
 use super::operator::{Load, admit, durable, group, lead, outstanding, remove, settle, settle_except, voters};
 
@@ -211,6 +213,57 @@ pub(crate) fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     // The group needs this node's vote now.
     s.kill(other);
     assert_eq!(s.client(0).value(Add(1, 1)), 4);
+}
+
+/// §7.6: at no moment of a replacement do the members count as ready, and no other node may stop.
+#[test]
+pub(crate) fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
+    let mut s = group(3, 0).registers();
+    let [leader, forgets, other] = s.cast();
+    let overview = |world: &World<Registers>| {
+        let statuses = (1..=3).filter_map(|id| Some(world.node(id)?.status(world.now())));
+        Overview::new(world.node(leader).expect("the leader runs").members_report(), statuses.collect())
+    };
+    s.until("all members are ready", |world| overview(world).unready(None).is_empty());
+    s.kill(forgets);
+    for step in 0.. {
+        assert!(step < 100_000, "the node becomes ready");
+        if s.node(forgets).is_none() && step % 2000 == 0 {
+            _ = s.admit(forgets, true);
+        }
+        s.run_for(Duration::from_micros(5));
+        let has_vote = s.node(forgets).is_some_and(|node| {
+            node.committed_membership().get(node.me()).is_some_and(|member| member.role == MemberRole::Voter)
+        });
+        let (is_ready, verdict) = (overview(&s).unready(None).is_empty(), overview(&s).without(NodeId(other)));
+        assert!(has_vote || !is_ready && !verdict.objections.is_empty(), "step {step}");
+        if is_ready {
+            assert_eq!(verdict.objections, [""; 0]);
+            break;
+        }
+    }
+    s.kill(other);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+}
+
+/// §7.6: a new node that has executed everything is not ready while it cannot get its vote. A
+/// permanent learner needs none.
+#[test]
+pub(crate) fn a_node_that_waits_for_its_vote_is_not_ready() {
+    let mut s = group(3, 2).registers();
+    let [_, n2, n3] = s.cast();
+    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.until("the learner is ready", |world| world.node(4).is_some_and(|node| node.ready_until().is_some()));
+    admit(&mut s, 5);
+    // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
+    let held = [n2, n3].map(|voter| s.hold("the messages of a voter").from(voter));
+    let status = |world: &World<Registers>| world.node(5).expect("the node runs").status(world.now());
+    s.until("the new node has executed the log", |world| status(world).behind_us.is_some());
+    assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));
+    assert_eq!(s.node(5).expect("the node runs").ready_until(), None);
+    held.iter().for_each(|rule| s.release(rule));
+    s.until("the new node is ready", |world| status(world).unready().is_none());
+    assert_eq!(voters(&s), [1, 2, 3, 5]);
 }
 
 /// §7.5: a leader restarts without its state, in memory or because its disk was replaced. It must

@@ -108,6 +108,9 @@
 //!   `members::a_node_removed_while_cut_off_causes_no_election`
 //! - §7.6, a removed voter refuses its vote to the nodes that are left:
 //!   `members::a_leader_that_forgot_a_removal_can_complete_it`
+//! - §7.6, an operator stops the next node in the middle of a replacement:
+//!   `members::a_group_is_not_ready_before_a_replaced_node_has_its_vote`,
+//!   `members::a_node_that_waits_for_its_vote_is_not_ready`
 //! - §7.6, the leader is removed: `members::a_leader_transfers_leadership_before_it_is_removed`
 //! - §7.6, a dead node is replaced: `members::a_dead_node_can_be_replaced`
 //! - §7.6, all nodes are replaced under load: `members::all_nodes_can_be_replaced_under_load`

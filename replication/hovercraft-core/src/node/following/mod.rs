@@ -165,7 +165,7 @@ impl Node {
         }
         self.timekeeper.follow(now, term, heartbeat.time);
         self.take_notice(heartbeat.commit);
-        self.lag.note(now, heartbeat.commit, self.execution.applied);
+        self.note_commit_of_leader(now, heartbeat.commit);
         self.note_lag(now, heartbeat.last);
     }
 

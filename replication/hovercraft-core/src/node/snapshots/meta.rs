@@ -124,6 +124,11 @@ pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership
     Some((founded.emit(), membership, known_in))
 }
 
+/// The cluster that has taken the snapshot with this metadata; `None` if it cannot be parsed.
+pub fn cluster_of_snapshot(meta: &[u8]) -> Option<ClusterId> {
+    Meta::parse(meta).map(|meta| meta.settings.cluster)
+}
+
 /// Whether metadata that begins with these bytes has the format version that this program reads.
 pub(super) fn is_readable(from: &[u8]) -> bool {
     version_of(from) == Some(VERSION)

@@ -26,7 +26,7 @@ mod tests;
 use r2p2::Instant;
 
 pub(super) use installing::{log_after, parse_meta, remembered};
-pub use meta::for_new_group;
+pub use meta::{cluster_of_snapshot, for_new_group};
 pub(super) use receiver::Receiver;
 
 use super::Node;

@@ -1,0 +1,55 @@
+//! The checks of the start of a node, for `doctor --before-start`.
+
+use std::net::TcpListener;
+
+use hovercraft_core::NodeId;
+use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::node::{self, StartError};
+
+use crate::any_app::AnyApp;
+use crate::catalog::catalog;
+use crate::health::Finding;
+use crate::health::Severity::{self, Critical, Warning};
+
+/// Tries the start of each of `nodes` with the service `app`, or with `None` with any service.
+pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
+    if nodes.is_empty() {
+        let finding = Critical.of("ports", "no node has an address of this machine, so no start was checked");
+        return vec![finding.todo("Compare `nodes` with `ip addr`. Behind NAT, name the node with --id.")];
+    }
+    nodes.iter().flat_map(|node| of_node(config, *node, app)).collect()
+}
+
+fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Finding> {
+    let mut config = config.clone();
+    if let Some(app) = catalog().find_app(app.unwrap_or_default()) {
+        (app.configure)(&mut config);
+    }
+    let (mut state, errors) = node::rehearse(&config, node);
+    let mut findings: Vec<Finding> = errors.iter().map(|error| of_error(node, error)).collect();
+    if let Err(error) = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state) {
+        findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
+    }
+    // A node starts without this port, but the others then notice its end only by its silence.
+    let watched = config.entry(node).map(|entry| entry.local(entry.peers));
+    if let Some((at, error)) = watched.and_then(|at| Some((at, TcpListener::bind(at).err()?))) {
+        let finding = Warning.of("ports", format!("{node} cannot listen for TCP connections at {at}: {error}"));
+        findings.push(finding.todo("Find the program with `ss -tulnp`, or choose another port."));
+    }
+    if findings.is_empty() {
+        findings.push(Severity::Ok.of("start", format!("{node} can use its key, its ports and its data")));
+    }
+    findings
+}
+
+fn of_error(node: NodeId, error: &StartError) -> Finding {
+    let check = match error {
+        StartError::Key(error) => return Critical.of("keys", error),
+        StartError::Config(_) => "configuration",
+        StartError::Storage(_) | StartError::BootMarker(_) => "disk",
+        StartError::Bind(_) | StartError::Metrics(_) => "ports",
+        StartError::Join { .. } | StartError::Sender { .. } => "multicast",
+        _ => "start",
+    };
+    Critical.of(check, format!("{node} cannot start: {error}"))
+}

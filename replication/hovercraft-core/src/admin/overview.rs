@@ -1,0 +1,254 @@
+//! Answers about a whole group: whether its members are ready, and whether one of them can stop.
+
+use std::time::Duration;
+
+use super::MembersReport;
+use crate::id::{MemberId, NodeId};
+use crate::membership::MemberRole;
+use crate::node::{LAG_MAX, StatusReport};
+
+/// The members of a group, and what the processes at their addresses have reported just afterwards.
+///
+/// Each process decides by itself whether it is ready ([`StatusReport::unready`]). An overview adds
+/// what only the leader knows: that the process is the member, and that the leader hears it.
+#[derive(Clone, Debug)]
+pub struct Overview {
+    members: MembersReport,
+    statuses: Vec<StatusReport>,
+}
+
+/// The answer to the question whether the other nodes keep a majority without one node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StopVerdict {
+    /// The other voters that are ready.
+    pub remaining: Vec<NodeId>,
+    /// Why the node must not stop now. Empty if it can.
+    pub objections: Vec<String>,
+}
+
+impl Overview {
+    /// Combines a membership with the reports of those processes that have answered.
+    pub fn new(members: MembersReport, statuses: Vec<StatusReport>) -> Self {
+        Self { members, statuses }
+    }
+
+    /// The membership and its leader.
+    pub fn members(&self) -> &MembersReport {
+        &self.members
+    }
+
+    /// The report of the process that runs under this node id, if it has answered.
+    pub fn status(&self, node: NodeId) -> Option<&StatusReport> {
+        self.statuses.iter().find(|status| status.node == u32::from(node.0))
+    }
+
+    /// The report of the leader, if it confirms that it leads and that the membership is its latest
+    /// committed one.
+    ///
+    /// # Errors
+    /// Why the overview may be out of date.
+    pub fn leader(&self) -> Result<&StatusReport, String> {
+        let leader = self.members.leader.ok_or("there is no leader")?;
+        let status = self.status(leader).ok_or_else(|| format!("{leader}, the last known leader, does not answer"))?;
+        match status.role.as_str() {
+            "unreplicated" => Ok(status),
+            "leader" if status.epoch == self.members.membership.epoch => Ok(status),
+            "leader" => Err(CHANGING.to_owned()),
+            _ => Err(format!("{leader} no longer leads")),
+        }
+    }
+
+    /// Why `node` is not ready; with `None`, why not all members are. Empty if they are ready.
+    pub fn unready(&self, node: Option<NodeId>) -> Vec<String> {
+        let membership = &self.members.membership;
+        let is_meant = |other: NodeId| node.is_none_or(|node| node == other);
+        let mut reasons = Vec::new();
+        match self.leader() {
+            Ok(leader) if leader.is_changing || membership.is_joint() => reasons.push(CHANGING.to_owned()),
+            Ok(_) => {}
+            Err(reason) => reasons.push(reason),
+        }
+        for absent in membership.awaited.iter().filter(|other| is_meant(**other)) {
+            reasons.push(format!(
+                "{absent} has lost its state and has not joined again; start it, or run `hovercraft cluster remove {}`",
+                absent.0
+            ));
+        }
+        let is_stranger = |node: &NodeId| membership.of_node(*node).is_none() && !membership.awaited.contains(node);
+        reasons.extend(node.filter(is_stranger).map(|node| format!("{node} is not a member")));
+        let members = membership.members.keys().filter(|id| is_meant(id.node()));
+        reasons.extend(members.filter_map(|id| self.unready_member(*id)));
+        reasons
+    }
+
+    /// Whether the other voters keep a majority if `node` stops now. Only ready voters count, and
+    /// during a change of the membership they must be a majority before and after it.
+    pub fn without(&self, node: NodeId) -> StopVerdict {
+        let membership = &self.members.membership;
+        let others = || membership.voters().filter(|id| id.node() != node);
+        // A leaving voter is not ready, so it counts in neither majority. It may stop at any time.
+        let counts = |id: MemberId| id.node() != node && self.unready_member(id).is_none();
+        let remaining: Vec<NodeId> = others().filter(|id| counts(*id)).map(MemberId::node).collect();
+        // The leader may give a learner its vote just before the learner stops.
+        let promoted = membership
+            .of_node(node)
+            .filter(|(_, member)| member.role == MemberRole::Learner { promote: true })
+            .and_then(|(id, _)| membership.promoting(id).ok());
+        let future = promoted.as_ref().unwrap_or(membership);
+        let objections = match self.leader() {
+            Err(reason) => vec![reason],
+            Ok(_) if membership.of_node(node).is_none() && !membership.removed.contains_key(&node) => {
+                vec![format!("the cluster has no node {node}")]
+            }
+            Ok(leader) if leader.role == "unreplicated" => {
+                vec!["the nodes do not replicate, so no other node has its state".to_owned()]
+            }
+            Ok(leader) if leader.is_changing => vec![CHANGING.to_owned()],
+            Ok(_) if future.is_quorum(counts) => Vec::new(),
+            Ok(_) => {
+                let (ready, all) = (remaining.len(), future.voters().count());
+                let change = if future.is_joint() { " both before and after the change of the members" } else { "" };
+                let count = format!("{ready} of {all} voters would be ready, which is no majority{change}");
+                [count].into_iter().chain(others().filter_map(|id| self.unready_member(id))).collect()
+            }
+        };
+        StopVerdict { remaining, objections }
+    }
+
+    /// Why a member is not ready, beginning with its name.
+    fn unready_member(&self, id: MemberId) -> Option<String> {
+        let reason = match self.status(id.node()) {
+            None => Some("it does not answer".to_owned()),
+            Some(status) if status.role == "unreplicated" => None,
+            Some(status) if status.incarnation != id.incarnation().0 => {
+                Some(format!("incarnation {} runs, but {} is the member", status.incarnation, id.incarnation().0))
+            }
+            Some(status) => status.unready().or_else(|| self.doubt_of_leader(id, status).map(str::to_owned)),
+        };
+        reason.map(|reason| format!("{}: {reason}", id.node()))
+    }
+
+    /// Why the leader does not confirm a process that reports itself as ready.
+    fn doubt_of_leader(&self, id: MemberId, status: &StatusReport) -> Option<&'static str> {
+        let leader = self.leader().ok().filter(|leader| leader.node != status.node)?;
+        let peer = leader.peers.iter().find(|peer| peer.node == status.node);
+        let heard = peer.and_then(|peer| peer.heard_us_ago).map(Duration::from_micros);
+        if (status.cluster, status.term) != (leader.cluster, leader.term) {
+            Some("it follows another leader")
+        } else if status.epoch != leader.epoch {
+            Some("it does not know the latest members yet")
+        } else if self.members.membership.get(id)?.role == (MemberRole::Learner { promote: true }) {
+            // An earlier program reports itself as ready without its vote.
+            Some("it has no vote yet")
+        } else if heard.is_none_or(|ago| ago > LAG_MAX) {
+            Some("the leader does not hear it")
+        } else {
+            peer.is_some_and(|peer| !peer.in_step).then_some("the leader sends it earlier entries")
+        }
+    }
+}
+
+const CHANGING: &str = "a change of the members or settings is in progress";
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::net::Ipv4Addr;
+
+    use r2p2::Address;
+
+    use super::*;
+    use crate::id::{ClusterId, Incarnation};
+    use crate::membership::MemberRole::{Joining, Leaving, Voter};
+    use crate::membership::{Addresses, Member, Membership};
+    use crate::node::PeerStatus;
+
+    const PERMANENT: MemberRole = MemberRole::Learner { promote: false };
+    const NEW: MemberRole = MemberRole::Learner { promote: true };
+
+    /// Nodes 1, 2 and so on with these roles. All have caught up, and n1 leads.
+    fn group(roles: &[MemberRole]) -> Overview {
+        let mut membership = Membership { epoch: 5, ..Membership::default() };
+        let (mut statuses, mut peers) = (Vec::new(), Vec::new());
+        for (id, role) in (1..).zip(roles) {
+            let at = Address::v4(Ipv4Addr::LOCALHOST, id);
+            let addresses = Addresses { peers: at, requests: at, group_requests: None };
+            membership.members.insert(MemberId::new(NodeId(id), Incarnation(1)), Member { role: *role, addresses });
+            let (node, obstacle) = (id.into(), (![Voter, PERMANENT].contains(role)).then(|| "no vote".to_owned()));
+            let common = StatusReport { incarnation: 1, leader: 1, epoch: 5, behind_us: Some(0), ..Default::default() };
+            statuses.push(StatusReport { node, obstacle, ..common });
+            peers.push(PeerStatus { node, in_step: true, heard_us_ago: Some(0), ..PeerStatus::default() });
+        }
+        (statuses[0].role, statuses[0].peers) = ("leader".into(), peers);
+        let (leader, lived) = (Some(NodeId(1)), BTreeSet::new());
+        Overview::new(MembersReport { cluster: ClusterId(0), membership, leader, term: 0, lived }, statuses)
+    }
+
+    fn may_stop(overview: &Overview) -> Vec<u16> {
+        (1..=9).filter(|node| overview.without(NodeId(*node)).objections.is_empty()).collect()
+    }
+
+    #[test]
+    fn a_node_can_stop_if_the_other_voters_are_a_majority() {
+        for (roles, expected) in [
+            (&[Voter][..], &[][..]),
+            (&[Voter, Voter], &[]),
+            (&[Voter, Voter, Voter], &[1, 2, 3]),
+            (&[Voter, PERMANENT, PERMANENT], &[2, 3]),
+            (&[Voter, Voter, NEW], &[3]),
+            (&[Voter, NEW], &[]),
+            (&[Voter, Voter, Leaving], &[3]),
+            (&[Voter, Voter, Voter, Joining], &[4]),
+            (&[Voter, Voter, Voter, Voter, Leaving], &[1, 2, 3, 4, 5]),
+        ] {
+            assert_eq!(may_stop(&group(roles)), expected, "{roles:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_member_itself_counts_and_only_if_it_keeps_up() {
+        let flaws: [fn(&mut Vec<StatusReport>); 8] = [
+            |all| _ = all.pop(),
+            |all| all[2].incarnation = 2,
+            |all| all[2].cluster = 9,
+            |all| all[2].epoch = 4,
+            |all| all[2].behind_us = Some(2_000_000),
+            |all| all[2].obstacle = Some("halted".into()),
+            |all| all[0].peers[2].heard_us_ago = Some(2_000_000),
+            |all| all[0].peers[2].in_step = false,
+        ];
+        for (number, flaw) in flaws.into_iter().enumerate() {
+            let mut overview = group(&[Voter; 3]);
+            assert_eq!(overview.unready(None), [""; 0]);
+            flaw(&mut overview.statuses);
+            assert_eq!(may_stop(&overview), [3], "flaw {number}");
+            let reasons = [None, Some(NodeId(2)), Some(NodeId(3))].map(|node| overview.unready(node).len());
+            assert_eq!(reasons, [1, 0, 1], "flaw {number}");
+        }
+    }
+
+    #[test]
+    fn nothing_is_promised_without_the_confirmation_of_the_leader() {
+        let doubts: [fn(&mut Overview); 5] = [
+            |all| all.members.leader = None,
+            |all| _ = all.statuses.remove(0),
+            |all| all.statuses[0].role = "follower".into(),
+            |all| all.statuses[0].epoch = 6,
+            |all| all.statuses[0].is_changing = true,
+        ];
+        for (number, doubt) in doubts.into_iter().enumerate() {
+            let mut overview = group(&[Voter; 5]);
+            doubt(&mut overview);
+            assert!(may_stop(&overview).is_empty() && !overview.unready(Some(NodeId(2))).is_empty(), "{number}");
+        }
+    }
+
+    #[test]
+    fn an_awaited_node_is_missed_and_a_removed_one_is_not() {
+        let mut overview = group(&[Voter; 2]);
+        overview.members.membership.removed.insert(NodeId(3), Incarnation(1));
+        assert_eq!((overview.unready(None).len(), may_stop(&overview)), (0, vec![3]));
+        overview.members.membership.awaited.insert(NodeId(3));
+        assert!(overview.unready(None)[0].starts_with("n3 has lost its state"));
+    }
+}

@@ -1,0 +1,137 @@
+//! Tries the start of a node without starting it, and without changing a file.
+//!
+//! It calls the functions of the real start, except those that write and those that ask the group.
+//! Whether the group admits the node therefore shows only at the start.
+
+use std::fs;
+use std::path::Path;
+
+use hovercraft_core::applier::RestoreError;
+use hovercraft_core::config::{Mode, NodeConfig};
+use hovercraft_core::id::{GroupId, NodeId};
+use hovercraft_core::node::Node;
+use hovercraft_core::service::{Class, IntoStateMachine};
+use hovercraft_core::snapshot::Archive as _;
+use hovercraft_core::storage::StorageError;
+use r2p2_udp::Clock;
+
+use super::any_service::AnyService;
+use super::restore::SNAPSHOTS;
+use super::{StartError, identity, old_copy, own_entry, sockets, with_snapshot};
+use crate::archive::FileArchive;
+use crate::cluster::{ClusterConfig, Durability, NodeEntry};
+use crate::metrics::MetricsListener;
+use crate::private_dir::{self, NotPrivate};
+use crate::storage::{DiskStorage, data_in};
+
+/// A new copy of a service, which only tries to load a state.
+pub struct TrialService(Box<dyn AnyService>);
+
+impl TrialService {
+    /// Takes a service in its initial state.
+    pub fn new<Kind, S: IntoStateMachine<Kind>>(service: S) -> Self {
+        Self(Box::new(service.into_state_machine()))
+    }
+}
+
+impl std::fmt::Debug for TrialService {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TrialService").finish_non_exhaustive()
+    }
+}
+
+/// The state that the service of a starting node has to load.
+#[derive(Debug, Default)]
+pub struct StoredState {
+    /// The node continues from the snapshot with the highest index.
+    snapshots: Option<FileArchive>,
+    /// Version of the service that the log after the snapshot needs.
+    version: u32,
+}
+
+impl StoredState {
+    /// The state of a node that is restored from this backup.
+    pub fn of_backup(backup: FileArchive) -> Self {
+        Self { snapshots: Some(backup), version: 0 }
+    }
+
+    /// Loads the state into `service`, and drops both. This needs as much memory as a node does.
+    ///
+    /// # Errors
+    /// Why a node with this service would stop.
+    pub fn try_with(
+        &mut self,
+        config: &ClusterConfig,
+        node: NodeId,
+        service: TrialService,
+    ) -> Result<(), RestoreError> {
+        if self.version > service.0.version() {
+            return Err(RestoreError::TooOld { needed: self.version, has: service.0.version() });
+        }
+        let Some(snapshots) = &mut self.snapshots else { return Ok(()) };
+        let Some(newest) = snapshots.list().pop() else { return Ok(()) };
+        let opened = snapshots.open(newest.id).map_err(|error| RestoreError::Read(error.to_string()))?;
+        opened.map_or(Ok(()), |mut opened| service.0.load(config.applier_config(node), &mut opened.state))
+    }
+}
+
+/// Returns the state with which `node` would start, and all reasons why it would not.
+pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
+    let entry = match own_entry(config, node) {
+        Ok(entry) => entry,
+        Err(error) => return (StoredState::default(), vec![error]),
+    };
+    let mut errors = Vec::from_iter(keys(config, &entry).err());
+    errors.extend(ports(config, &entry).err());
+    let state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
+    (state, errors)
+}
+
+fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
+    config.key_source().peek()?.map(|keys| sockets::guards(config, entry, &keys)).transpose()?;
+    Ok(())
+}
+
+fn ports(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
+    let _sockets = sockets::open(config, entry, Clock::new(), None)?;
+    entry.metrics.map(MetricsListener::bind).transpose()?;
+    Ok(())
+}
+
+fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
+    if config.durability == Durability::Memory {
+        if config.mode != Mode::Unreplicated {
+            identity::boot_markers(config, entry).rehearse()?;
+        }
+        return Ok(StoredState::default());
+    }
+    let path = config.node_dir(entry.node())?;
+    check_writable(&path)?;
+    old_copy::read(&path)?;
+    let Some((identity, stored)) = DiskStorage::inspect(&path, GroupId(config.group), entry.node())? else {
+        return Ok(StoredState::default());
+    };
+    let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
+    let stored = with_snapshot(stored, &mut snapshots)?;
+    let membership = identity.membership.unwrap_or_else(|| config.first_membership());
+    let node_config = NodeConfig { archive: true, ..config.node_config(identity.member, identity.boot_id, membership) };
+    // The core gets no request, so it classifies none.
+    let core = Node::restart(Clock::new().now(), node_config, |_| Class::Write, stored)?;
+    Ok(StoredState { snapshots: Some(snapshots), version: core.service_version() })
+}
+
+/// Checks that this user can create the data directory, or write to it and to the data in it.
+fn check_writable(path: &Path) -> Result<(), StorageError> {
+    let failed = |path: &Path, error| StorageError::Io(format!("cannot write to {}: {error}", path.display()));
+    if let Err(NotPrivate::Io(path, error)) = private_dir::rehearse(path, false) {
+        return Err(failed(&path, error));
+    }
+    for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
+        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
+            check_writable(&path)?;
+        } else if !path.to_string_lossy().ends_with(crate::archive::SNAPSHOT_SUFFIX) {
+            private_dir::check_writable(&path).map_err(|error| failed(&path, error))?;
+        }
+    }
+    Ok(())
+}
