@@ -244,6 +244,8 @@ mutations! {
     OwnExpiryIgnored "own-expiry-ignored" "§5.11"
         "A session expires by the expiry time of the cluster, not by that of its client";
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
+    KeepAliveBacksOff "keep-alive-backs-off" "§5.11"
+        "A client waits longer than its session lasts before it repeats a keep-alive";
     UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
     RepeatedUpdatesNotPassed "repeated-updates-not-passed" "§5.11"
         "A follower passes on only those session updates that were sent to it alone";
@@ -391,6 +393,16 @@ thread_local! {
 pub fn set(mutation: Option<Mutation>) {
     ACTIVE.set(mutation);
     network_roles::mutation::set(mutation.and_then(in_the_network));
+    r2p2::mutation::set(mutation.and_then(in_the_transport));
+}
+
+/// The corresponding mutation of the crate `r2p2`, if the mistake is made there.
+fn in_the_transport(mutation: Mutation) -> Option<r2p2::mutation::Mutation> {
+    use r2p2::mutation::Mutation as There;
+    Some(match mutation {
+        Mutation::KeepAliveBacksOff => There::KeepAliveBacksOff,
+        _ => return None,
+    })
 }
 
 /// The corresponding mutation of the crate `network_roles`, if the mistake is made there.

@@ -5,6 +5,20 @@
 //! callers pass in datagrams and the current time. Crate `r2p2-udp` sends and receives the
 //! datagrams.
 
+/// Whether a deliberate bug is active. Always `false` without the feature `mutations`.
+#[cfg(feature = "mutations")]
+macro_rules! mutated {
+    ($mutation:ident) => {
+        crate::mutation::active() == Some(crate::mutation::Mutation::$mutation)
+    };
+}
+#[cfg(not(feature = "mutations"))]
+macro_rules! mutated {
+    ($mutation:ident) => {
+        false
+    };
+}
+
 mod address;
 pub mod client;
 mod counters;
@@ -12,6 +26,8 @@ mod digest;
 pub mod feedback;
 mod forward;
 pub mod message;
+#[cfg(feature = "mutations")]
+pub mod mutation;
 pub mod reassembly;
 mod recurring;
 mod rtt;

@@ -82,6 +82,7 @@ impl Mutation {
                 | Self::DeadLeaderBelieved
                 | Self::LeaderRemovesItself
                 | Self::SilenceTolerated
+                | Self::KeepAliveBacksOff
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays

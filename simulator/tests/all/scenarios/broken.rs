@@ -82,6 +82,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::VerifiedOutlivesTerm, messages::a_commit_notice_commits_nothing_in_a_divergent_log),
     (Mutation::DeadLeaderBelieved, elections::a_late_heartbeat_does_not_delay_the_election),
     (Mutation::SilenceTolerated, elections::a_dead_leader_is_replaced_after_silence_alone),
+    (Mutation::KeepAliveBacksOff, leases::a_short_session_survives_a_deaf_leader_after_slow_answers),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),

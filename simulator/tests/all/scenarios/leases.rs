@@ -24,6 +24,27 @@ pub(crate) fn an_idle_session_survives_a_deaf_leader() {
     assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
 }
 
+/// §5.11 [After slow answers the client repeats its keep-alive only when the session has expired.]
+/// The swarm found this with seed 18442243200650684355.
+#[test]
+pub(crate) fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
+    let expiry = Duration::from_millis(120);
+    let cluster = Scenario::cluster(5).with(|config| {
+        config.client.session_expiry = Some(expiry);
+        // A client has such a timeout after answers that took this long.
+        config.client.retransmit_min = expiry;
+    });
+    let mut s = cluster.registers();
+    let leader = s.elect();
+    s.block(Party::Client(0), Party::Node(leader));
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let session = |s: &Scenario<Registers>| s.clients().next().and_then(|client| client.core().session());
+    let first = session(&s);
+    s.run_for(expiry * 10);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!((session(&s), s.leader()), (first, Some(leader)));
+}
+
 /// §5.11 [All services pause, and the sessions of living clients expire.]
 #[test]
 pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
@@ -50,12 +71,13 @@ fn behind_a_gateway() -> Scenario<Registers> {
     s
 }
 
-/// §5.11: the sessions would expire before their clients go around the gateway.
+/// §5.11: these clients cannot go around the gateway, so no follower gets a copy of its own.
 #[test]
 pub(crate) fn idle_sessions_survive_a_leader_that_does_not_hear_the_gateway() {
     let mut s = behind_a_gateway();
     let leader = s.elect();
     s.lose("request").to(leader);
+    s.lose("request").not_from(Party::Gateway).not_to(Party::Gateway);
     s.run_for(EXPIRY);
     assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(2));
 }

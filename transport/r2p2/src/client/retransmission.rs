@@ -165,8 +165,9 @@ impl Client {
     /// Sets the operation's timer to `wait` plus jitter, or to the time when it is given up if that
     /// is earlier.
     pub(super) fn wake_after(&mut self, now: Instant, ticket: Ticket, wait: Duration) {
-        let jitter = wait / 4 * self.rng.random_range(0..1024) / 1024;
         let Some(operation) = self.operations.find(ticket) else { return };
+        let wait = if matches!(operation.role, Role::Update { .. }) { wait.min(self.update_wait_max()) } else { wait };
+        let jitter = wait / 4 * self.rng.random_range(0..1024) / 1024;
         let retransmits = !matches!(operation.role, Role::Plain { .. }) || self.config.plain_retransmit;
         let end = operation.give_up;
         self.arm(ticket, if retransmits { end.min(now + wait + jitter) } else { end });

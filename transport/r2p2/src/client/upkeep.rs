@@ -101,6 +101,16 @@ impl Client {
         Some(session.used() + expiry / 4)
     }
 
+    /// Returns the longest time for which an update may wait for its retransmission.
+    ///
+    /// The retransmission timeout follows the slowest recent answers, and may exceed the expiry time
+    /// of the session. One lost keep-alive would then end the session, and so would a deaf leader,
+    /// to which followers pass only retransmissions.
+    pub(super) fn update_wait_max(&self) -> Duration {
+        let expiry = self.config.session_expiry.filter(|_| !mutated!(KeepAliveBacksOff));
+        expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
+    }
+
     /// Sends what is due for the open session.
     pub(super) fn keep_up(&mut self, now: Instant) {
         if let Current::Open(client) = self.current

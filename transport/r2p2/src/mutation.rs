@@ -1,0 +1,28 @@
+//! Deliberate bugs in the endpoints, which show that the simulator finds them. This module exists
+//! only with the cargo feature `mutations`. Only test builds enable it.
+//!
+//! Crate `hovercraft-core` names and describes these bugs together with those of the nodes, and
+//! activates them.
+
+use std::cell::Cell;
+
+/// A deliberate bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Mutation {
+    /// A client waits longer than its session lasts before it repeats a keep-alive.
+    KeepAliveBacksOff,
+}
+
+thread_local! {
+    static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) };
+}
+
+/// Activates a mutation in this thread, or deactivates it.
+pub fn set(mutation: Option<Mutation>) {
+    ACTIVE.set(mutation);
+}
+
+/// Returns the mutation that is active in this thread.
+pub fn active() -> Option<Mutation> {
+    ACTIVE.get()
+}
