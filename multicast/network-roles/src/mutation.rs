@@ -51,6 +51,8 @@ pub enum Mutation {
     RouterBelievesAnybody,
     /// The router does not send waiting requests to free workers.
     RouterIdles,
+    /// The router removes a worker when an earlier process at its address leaves.
+    RouterBelievesOldProcess,
 }
 
 thread_local! {

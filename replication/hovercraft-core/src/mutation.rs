@@ -181,6 +181,8 @@ mutations! {
         "The router keeps sending requests to a worker that has become silent";
     RouterBelievesAnybody "router-believes-anybody" "§9"
         "The router returns credits on feedback from any address";
+    RouterBelievesOldProcess "router-believes-old-process" "§9"
+        "The router removes a worker when an earlier process at its address leaves";
     RouterIdles "router-idles" "§9" "The router keeps requests waiting although a worker is free";
     // Messages from unknown addresses.
     AggregatorCountsStrangers "aggregator-counts-strangers" "§8"
@@ -429,6 +431,7 @@ fn in_the_network(mutation: Mutation) -> Option<network_roles::mutation::Mutatio
         Mutation::RouterTearsRequests => There::RouterTearsRequests,
         Mutation::RouterKeepsSilent => There::RouterKeepsSilent,
         Mutation::RouterBelievesAnybody => There::RouterBelievesAnybody,
+        Mutation::RouterBelievesOldProcess => There::RouterBelievesOldProcess,
         Mutation::RouterIdles => There::RouterIdles,
         _ => return None,
     })

@@ -68,7 +68,8 @@ impl Routing {
                 self.passed.remove(&rpc);
             }
         }
-        if answered.is_some_and(|answered| answered.leaves) {
+        let epoch = self.workers.get(&from).map(|worker| worker.epoch);
+        if answered.is_some_and(|answered| answered.leaves && Some(answered.epoch) == epoch) {
             self.workers.remove(&from);
             self.forget(from);
         }

@@ -300,7 +300,10 @@ impl Injector {
             world.resume(id);
             world.set_disk_fault(id, None);
             world.spare(id);
-            if (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none() {
+            // A worker whose crash is still due may have told the router that it leaves. A real
+            // process always ends after that.
+            let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
+            if (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none() || is_stopping {
                 self.restart(world, id);
             }
         }

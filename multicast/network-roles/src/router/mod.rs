@@ -284,9 +284,9 @@ impl Router {
         let mut returned = |_, held: Held<WorkerRef>| workers.relieve(held.owner);
         let has_it = |owner: &WorkerRef| owner.address == from || mutated!(RouterBelievesAnybody);
         self.credits.feedback(from, packet, has_it, &mut returned);
-        if answered.is_some_and(|answered| answered.leaves)
+        if let Some(leaving) = answered.filter(|answered| answered.leaves)
             && self.config.servers.is_empty()
-            && self.workers.remove(from)
+            && self.workers.remove(from, leaving.epoch)
         {
             tracing::info!(worker = %from, "worker left");
             self.counters.workers_left += 1;

@@ -92,9 +92,12 @@ impl Workers {
         worker.map(|worker| worker.heard = worker.heard.max(now)).is_some()
     }
 
-    pub(super) fn remove(&mut self, address: Address) -> bool {
+    /// Removes the worker at `address` if it has registered with `epoch`, and returns whether it
+    /// has. The last message of a process may arrive after the first one of its successor.
+    pub(super) fn remove(&mut self, address: Address, epoch: u64) -> bool {
         let before = self.all.len();
-        self.all.retain(|worker| worker.me.address != address);
+        let is_sender = |worker: &Worker| worker.epoch == epoch || mutated!(RouterBelievesOldProcess);
+        self.all.retain(|worker| worker.me.address != address || !is_sender(worker));
         self.all.len() < before
     }
 

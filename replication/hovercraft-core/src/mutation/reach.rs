@@ -83,6 +83,7 @@ impl Mutation {
                 | Self::LeaderRemovesItself
                 | Self::SilenceTolerated
                 | Self::KeepAliveBacksOff
+                | Self::RouterBelievesOldProcess
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays

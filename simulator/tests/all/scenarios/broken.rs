@@ -7,7 +7,7 @@ use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
     aggregator, bodies, changes, clients, clusters, divergence, elections, fast_path, keys, leaders, leases, members,
-    messages, moves, multicast, old_copies, overload, paths, plain, reads, upkeep,
+    messages, moves, multicast, old_copies, overload, paths, plain, reads, routers, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -83,6 +83,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::DeadLeaderBelieved, elections::a_late_heartbeat_does_not_delay_the_election),
     (Mutation::SilenceTolerated, elections::a_dead_leader_is_replaced_after_silence_alone),
     (Mutation::KeepAliveBacksOff, leases::a_short_session_survives_a_deaf_leader_after_slow_answers),
+    (Mutation::RouterBelievesOldProcess, routers::a_worker_stays_although_its_last_process_leaves_late),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),
