@@ -314,6 +314,10 @@ mutations! {
     DeadLeaderBelieved "dead-leader-believed" "§7.3"
         "A late message makes a node believe that a dead leader lives";
     DeafLeaderStays "deaf-leader-stays" "§7.1" "A leader that does not hear clients goes on leading";
+    DeafTransfersNeverPause "deaf-transfers-never-pause" "§7.1"
+        "Each leader that seems deaf hands over at once";
+    DeafTransfersUntold "deaf-transfers-untold" "§7.1"
+        "Each node counts only its own transfers for deafness";
     DeafLeaderAnswersAlone "deaf-leader-answers-alone" "§7.8"
         "Followers never answer retransmissions, although the leader may not hear the clients";
     StuckLeaderStays "stuck-leader-stays" "§7.7" "A leader whose disk hangs goes on leading";

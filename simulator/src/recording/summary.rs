@@ -179,6 +179,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             format!("term {term}: commit {} ({})", said.commit, each.collect::<Vec<_>>().join(", "))
         }
         Message::Probe(padding) | Message::Probed(padding) => format!("{padding} bytes of padding"),
+        Message::Deaf(count) => format!("term {term}: transfer {count} for deafness"),
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),

@@ -72,6 +72,9 @@ pub enum Message {
     Probe(u16),
     /// Answer to a Probe.
     Probed(u16),
+    /// A leader hands over because it is deaf to clients. The value is the number of recent
+    /// transfers for that reason, this one included.
+    Deaf(u8),
     /// A node that received direct reads asks the leader after which entry it may execute them.
     ReadIndex(ReadIndex),
     /// Answer to a ReadIndex.
@@ -248,6 +251,7 @@ impl Message {
             Self::Located(_) => "located",
             Self::Probe(_) => "probe",
             Self::Probed(_) => "probed",
+            Self::Deaf(_) => "deaf",
             Self::ReadIndex(_) => "read_index",
             Self::ReadPlace(_) => "read_place",
             Self::Behind(_) => "behind",
@@ -313,6 +317,7 @@ impl Message {
                 to.u16(*padding);
                 to.bytes(&vec![0; usize::from(*padding)]);
             }
+            Self::Deaf(count) => to.u8(*count),
             Self::Probed(padding) => to.u16(*padding),
             Self::ReadIndex(question) => {
                 to.u64(question.process);
@@ -418,6 +423,7 @@ impl Message {
             kind::LOCATE => Self::Locate(from.u64()?),
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
             kind::PROBE => Self::Probe(from.padding()?),
+            kind::DEAF => Self::Deaf(from.u8()?),
             kind::PROBED => Self::Probed(from.u16()?),
             kind::READ_INDEX => Self::ReadIndex(ReadIndex { process: from.u64()?, number: from.number()? }),
             kind::READ_PLACE => Self::ReadPlace(ReadPlace {
@@ -464,6 +470,7 @@ impl Message {
             Self::Located(_) => kind::LOCATED,
             Self::Probe(_) => kind::PROBE,
             Self::Probed(_) => kind::PROBED,
+            Self::Deaf(_) => kind::DEAF,
             Self::ReadIndex(_) => kind::READ_INDEX,
             Self::ReadPlace(_) => kind::READ_PLACE,
             Self::Behind(_) => kind::BEHIND,

@@ -296,6 +296,7 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         any::<u64>().prop_map(Message::Locate),
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
+        any::<u8>().prop_map(Message::Deaf),
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {
             let at = Address::new(ip, 7400);
             let addresses = Addresses { peers: at, requests: at, group_requests: has_group.then_some(at) };

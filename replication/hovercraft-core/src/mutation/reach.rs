@@ -84,6 +84,8 @@ impl Mutation {
                 | Self::SilenceTolerated
                 | Self::KeepAliveBacksOff
                 | Self::RouterBelievesOldProcess
+                | Self::DeafTransfersNeverPause
+                | Self::DeafTransfersUntold
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays

@@ -216,6 +216,8 @@ r2p2::counters! {
     elections_won,
     /// Leader transfers begun because client multicast did not reach this node.
     leadership_transferred_multicast_lost,
+    /// Times that this leader seemed deaf, and stayed because another leader had just handed over.
+    leadership_transfers_postponed,
     /// Leader transfers begun because the disk or the service of this node hung.
     leadership_transferred_hang,
     /// Internal datagrams received.

@@ -110,6 +110,7 @@ mod settings;
 mod snapshots;
 mod status;
 mod timeouts;
+mod transfer_pause;
 mod upkeep;
 
 use std::collections::BTreeSet;
@@ -173,6 +174,7 @@ pub struct Node {
     /// State as the leader; `None` in any other role.
     leading: Option<Leading>,
     following: Following,
+    transfer_pause: transfer_pause::TransferPause,
     /// Appends that wait for an earlier one or for a body.
     pending_appends: PendingAppends,
     persistence: Persistence,
@@ -257,6 +259,7 @@ impl Node {
             election: Election::default(),
             leading: None,
             following: Following::new(config.timing.applied_report),
+            transfer_pause: Default::default(),
             pending_appends: PendingAppends::new(config.limits.held),
             persistence: Persistence::new(config.durable, stored.hard_state, stored.number),
             execution,

@@ -149,6 +149,7 @@ impl Node {
             Message::Vote(vote) => self.handle_vote(now, from, term, &vote),
             Message::VoteReply(reply) => self.handle_vote_reply(now, from, term, &reply),
             Message::TimeoutNow => self.handle_timeout_now(now, from, term),
+            Message::Deaf(count) => self.transfer_pause.note(now, self.config.timing.deaf_window, count),
             Message::Fetch(fetch) => self.handle_fetch(from, &fetch),
             Message::Bodies(bodies) => self.handle_bodies(now, from, bodies),
             Message::Hint(hint) => self.handle_hint(now, from, term, &hint),

@@ -84,6 +84,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::SilenceTolerated, elections::a_dead_leader_is_replaced_after_silence_alone),
     (Mutation::KeepAliveBacksOff, leases::a_short_session_survives_a_deaf_leader_after_slow_answers),
     (Mutation::RouterBelievesOldProcess, routers::a_worker_stays_although_its_last_process_leaves_late),
+    (Mutation::DeafTransfersNeverPause, keys::two_clients_change_the_leader_ever_more_rarely),
+    (Mutation::DeafTransfersUntold, keys::two_clients_change_the_leader_ever_more_rarely),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),

@@ -218,6 +218,33 @@ pub(crate) fn one_client_cannot_change_the_leader() {
     }
 }
 
+/// §7.1 [Two clients send only to followers, and each new leader hands over at once.]
+#[test]
+pub(crate) fn two_clients_change_the_leader_ever_more_rarely() {
+    let window = Duration::from_millis(50);
+    let cluster = Scenario::cluster(3).with(|config| {
+        (config.node.digest_key, config.node.timing.deaf_window) = (DigestKey::new([7; 16]), window);
+    });
+    let mut s = cluster.registers();
+    let mut leader = s.elect();
+    let mut clients = [2, 3].map(|number| Client::open(&mut s, number, 0));
+    let mut changes = Vec::new();
+    for seq in 1..3_000 {
+        for client in &mut clients {
+            let request = client.request(client.session, seq, &Get(1).encode());
+            s.send_raw(client.at, request_address(leader % 3 + 1), request);
+        }
+        s.run_for(Duration::from_millis(1));
+        if let Some(next) = s.leader().filter(|next| *next != leader) {
+            leader = next;
+            changes.push(s.now());
+        }
+    }
+    let pauses: Vec<_> = changes.windows(2).map(|two| two[1].since(two[0]).div_duration_f64(window) as u32).collect();
+    assert!(matches!(pauses[..], [15..=18, 31..=34]), "pauses of {pauses:?} windows");
+    assert!(s.counters(leader).leadership_transfers_postponed > 0);
+}
+
 #[test]
 fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
     let mut s = Scenario::cluster(3).registers();

@@ -9,6 +9,7 @@ use r2p2::wire::ClientKey;
 use r2p2::{Instant, Recurring};
 
 use crate::id::{LogIndex, MemberId};
+use crate::message::Message;
 use crate::node::Node;
 
 /// Signs that a leader should hand over leadership.
@@ -23,6 +24,8 @@ pub(super) struct Health {
     by_hint: BTreeMap<u32, u64>,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
+    /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
+    postponed: Recurring,
     /// The last follower that has hinted at a request or retransmission that this leader missed.
     hinter: Option<MemberId>,
     /// The applied index, and since when committed entries have waited behind it.
@@ -115,7 +118,7 @@ impl Health {
 
 impl Node {
     /// Hands leadership to a follower that hears the clients, if this leader learns of most
-    /// requests from followers.
+    /// requests from followers, and the pause after the last such transfer has ended.
     pub(in crate::node) fn watch_for_deafness(&mut self, now: Instant) {
         let window = self.config.timing.deaf_window;
         let has_keys = self.config.has_keys() && !mutated!(OneClientBelieved);
@@ -123,12 +126,31 @@ impl Node {
         let Some(hinter) = hinter.filter(|_| !mutated!(DeafLeaderStays)) else {
             return;
         };
+        let pause = self.transfer_pause.remaining(now, window);
+        if !pause.is_zero() && !mutated!(DeafTransfersNeverPause) {
+            self.counters.leadership_transfers_postponed += 1;
+            if self.leading.as_mut().is_some_and(|leading| leading.health.postponed.occurs(now)) {
+                tracing::warn!(
+                    node = %self.config.me.node(),
+                    ?pause,
+                    "most requests reach this leader only through followers, which delays them; an earlier leader has \
+                     handed over for the same reason, so this one waits; to hand over now, run `hovercraft cluster \
+                     transfer`"
+                );
+            }
+            return;
+        }
         tracing::warn!(
             node = %self.config.me.node(),
             to = %hinter.node(),
             "client multicast does not reach this leader; transferring leadership"
         );
         self.counters.leadership_transferred_multicast_lost += 1;
+        // Any member may be a later leader, and multicast may be what has failed.
+        let deaf = Message::Deaf(self.transfer_pause.begin(now, window));
+        for peer in self.roster.peers().to_vec().into_iter().filter(|_| !mutated!(DeafTransfersUntold)) {
+            self.send(peer.node(), self.consensus.term(), &deaf);
+        }
         self.start_transfer(now, hinter);
     }
 
