@@ -135,7 +135,7 @@ fn append() -> Append {
             session: Some(Session { client: 7, seq: number, first_unacked: 1 }),
             identity: Digest(u128::from(number)),
             body_len: 24,
-            key: 0,
+            ..RequestHead::NONE
         };
         let entry = Entry {
             kind: EntryKind::Request,

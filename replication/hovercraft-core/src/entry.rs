@@ -1,7 +1,7 @@
 //! Log entries: [`Entry`], a record of 80 bytes without the request's body (protocol.md §1
 //! "entry").
 
-use r2p2::wire::Session;
+use r2p2::wire::{ClientKey, Extensions, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
@@ -63,6 +63,8 @@ pub struct RequestHead {
     /// The client's session and the operation's seq, if the client has a session. `client == 0`
     /// asks to open one.
     pub session: Option<Session>,
+    /// Nonce of a request without a session, which every answer repeats; 0 if it has none.
+    pub nonce: u64,
     /// Identity of the request: a keyed hash over the body and the fields listed at [`identity`].
     pub identity: Digest,
     /// Length of the body in bytes.
@@ -75,7 +77,28 @@ pub struct RequestHead {
 impl RequestHead {
     /// Head of an entry that has no request.
     pub const NONE: Self =
-        Self { client: Address::NONE, rid: 0, session: None, identity: Digest(0), body_len: 0, key: 0 };
+        Self { client: Address::NONE, rid: 0, session: None, nonce: 0, identity: Digest(0), body_len: 0, key: 0 };
+
+    /// Returns the head of a request from `client` that has these extensions. Identity and length
+    /// of the body are 0.
+    #[inline]
+    pub fn new(client: Address, rid: u16, extensions: &Extensions) -> Self {
+        let session = extensions.session;
+        let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
+        Self { client, rid, session, nonce, key: extensions.key.map_or(0, |key| key.number), ..Self::NONE }
+    }
+
+    /// Returns the extensions that name this request in an answer (protocol.md §3.5).
+    pub fn name(&self) -> Extensions {
+        let entry_index = (self.nonce != 0).then_some(self.nonce);
+        Extensions { session: self.session, entry_index, key: ClientKey::of_answer(self.key), ..Extensions::default() }
+    }
+
+    /// Returns the number that tells this request from others of its address if it has no session:
+    /// its nonce, or else its rid.
+    pub fn number(&self) -> u64 {
+        if self.nonce == 0 { self.rid.into() } else { self.nonce }
+    }
 
     /// Whether this request asks to open a session.
     pub fn opens_session(&self) -> bool {
@@ -88,13 +111,13 @@ impl RequestHead {
 ///
 /// With a session the hash covers (client id, seq, body), so all retransmissions of an *operation*
 /// have the same identity. Without a session, and while opening one, it covers the client's address
-/// and the request id or nonce instead. Two clients that send the same bytes are thus two requests.
-/// The client's key is always covered. [A client sends the next operation of another client's
-/// session, and the real one counts as a copy of it.]
+/// and [`RequestHead::number`] or the nonce of the opening instead. Two clients that send the same
+/// bytes are thus two requests. The client's key is always covered. [A client sends the next
+/// operation of another client's session, and the real one counts as a copy of it.]
 pub fn identity(
     key: &DigestKey,
     client: Address,
-    rid: u16,
+    number: u64,
     session: Option<&Session>,
     owner: u32,
     body: &[u8],
@@ -109,7 +132,7 @@ pub fn identity(
         None => r2p2::digest_of(key, [0; 3], &client.to_bytes()).0 as u64 >> 2,
     };
     let scope = match session {
-        None => (SESSIONLESS | address(), u64::from(rid)),
+        None => (SESSIONLESS | address(), number),
         Some(session) if session.client == 0 => (OPEN | address(), session.seq),
         Some(session) => (session.client, session.seq),
     };
@@ -229,7 +252,7 @@ pub(crate) const HEAD_LEN: usize = 68;
 const _: () = assert!(1 + 1 + 2 + HEAD_LEN + 8 == ENTRY_LEN);
 
 pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
-    let session = head.session.unwrap_or(Session { client: 0, seq: 0, first_unacked: 0 });
+    let session = head.session.unwrap_or(Session { client: 0, seq: head.nonce, first_unacked: 0 });
     let mut bytes = [0; HEAD_LEN];
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
@@ -255,6 +278,7 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
         client: Address::v6(ip.into(), u16_at(2)),
         body_len: u32_at(20),
         session,
+        nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
         key: u32_at(24),
     }
@@ -275,6 +299,7 @@ mod tests {
                 client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
                 rid: 0xabcd,
                 session: Some(Session { client: 7, seq: 9, first_unacked: 8 }),
+                nonce: 0,
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
                 key: 0x0102_0304,

@@ -248,6 +248,10 @@ mutations! {
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
     KeepAliveBacksOff "keep-alive-backs-off" "§5.11"
         "A client waits longer than its session lasts before it repeats a keep-alive";
+    NoncesIgnored "nonces-ignored" "§3.5"
+        "A client without a session takes any packet with the rid of its request for the answer";
+    UpdateNumbersIgnored "update-numbers-ignored" "§3.5"
+        "A client takes the answer to an earlier keep-alive for that to the present one";
     UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
     RepeatedUpdatesNotPassed "repeated-updates-not-passed" "§5.11"
         "A follower passes on only those session updates that were sent to it alone";
@@ -406,6 +410,8 @@ pub fn set(mutation: Option<Mutation>) {
 fn in_the_transport(mutation: Mutation) -> Option<r2p2::mutation::Mutation> {
     use r2p2::mutation::Mutation as There;
     Some(match mutation {
+        Mutation::UpdateNumbersIgnored => There::UpdateNumbersIgnored,
+        Mutation::NoncesIgnored => There::NoncesIgnored,
         Mutation::KeepAliveBacksOff => There::KeepAliveBacksOff,
         _ => return None,
     })

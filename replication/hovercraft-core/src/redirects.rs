@@ -62,14 +62,15 @@ impl Redirects {
 
 #[cfg(test)]
 mod tests {
-    use r2p2::wire::{ClientKey, write_drop_for};
+    use r2p2::wire::{ClientKey, Extensions, write_drop_for};
 
     use super::*;
 
     #[test]
     fn redirects_belong_to_a_key_and_are_bounded() {
         let (mut all, named) = (Redirects::default(), Address::new([10, 0, 0, 1], 1));
-        let port = |all: &Redirects, key| all.destination(named, &write_drop_for(1, ClientKey::of_answer(key))).port();
+        let refusal = |key| write_drop_for(1, &Extensions { key: ClientKey::of_answer(key), ..Extensions::default() });
+        let port = |all: &Redirects, key| all.destination(named, &refusal(key)).port();
         let past = REDIRECTS_MAX as u32 + 1;
         assert!((1..past).all(|key| all.set(Redirect { key, named, port: 2 })));
         assert_eq!([1, past].map(|key| port(&all, key)), [2, 1]);

@@ -35,6 +35,8 @@ pub struct SessionUpdate {
     pub address: Address,
     /// The client's request id, repeated in the answer.
     pub rid: u16,
+    /// The client's number for this update, repeated in the answer. It has 31 bits.
+    pub number: u32,
 }
 
 const HEAD_LEN: usize = 8;
@@ -51,7 +53,7 @@ impl Upkeep {
             to.put_slice(&update.address.ipv6().octets());
             to.put_u16(update.address.port());
             to.put_u16(update.rid);
-            to.put_u32(u32::from(update.closes));
+            to.put_u32(update.number << 1 | u32::from(update.closes));
             to.put_u32(update.key);
         }
         to.into()
@@ -75,8 +77,8 @@ impl SessionUpdate {
         let ip = bytes.try_get_u128().ok()?.into();
         let address = Address::v6(ip, bytes.try_get_u16().ok()?);
         let (rid, flags, key) = (bytes.try_get_u16().ok()?, bytes.try_get_u32().ok()?, bytes.try_get_u32().ok()?);
-        let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX && flags <= 1;
-        is_valid.then_some(Self { client, key, acknowledged, closes: flags == 1, address, rid })
+        let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX;
+        is_valid.then_some(Self { client, key, acknowledged, closes: flags & 1 == 1, address, rid, number: flags >> 1 })
     }
 }
 
@@ -90,7 +92,7 @@ mod tests {
 
     fn update(client: u64) -> SessionUpdate {
         let address = Address::v4(Ipv4Addr::new(10, 0, 0, 7), 4000);
-        SessionUpdate { client, key: 7, acknowledged: 3, closes: client == 2, address, rid: 9 }
+        SessionUpdate { client, key: 7, acknowledged: 3, closes: client == 2, address, rid: 9, number: u32::MAX >> 1 }
     }
 
     #[test]

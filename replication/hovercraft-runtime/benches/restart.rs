@@ -79,7 +79,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         session: Some(r2p2::wire::Session { client: 1, seq: 1, first_unacked: 1 }),
         identity: Digest(1),
         body_len: body as u32,
-        key: 0,
+        ..RequestHead::NONE
     };
     let kind = EntryKind::Request;
     let entry = Entry { kind, read_only: false, replier: NodeId(1), request, time: Instant::ZERO };

@@ -21,7 +21,7 @@ pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body
     if found != expected {
         return Err(Violation::BodyMissing { node, index, expected, found });
     }
-    let named = identity(key, request.client, request.rid, request.session.as_ref(), request.key, body);
+    let named = identity(key, request.client, request.number(), request.session.as_ref(), request.key, body);
     if named == request.identity { Ok(()) } else { Err(Violation::BodyWrong { node, index }) }
 }
 
@@ -43,8 +43,14 @@ mod tests {
         let mut entry = write(1);
         let request = &mut entry.request;
         request.body_len = body.len() as u32;
-        request.identity =
-            identity(&DigestKey::default(), request.client, request.rid, request.session.as_ref(), request.key, body);
+        request.identity = identity(
+            &DigestKey::default(),
+            request.client,
+            request.number(),
+            request.session.as_ref(),
+            request.key,
+            body,
+        );
         entry
     }
 

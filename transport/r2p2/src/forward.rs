@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 use crate::Address;
-use crate::wire::{ClientKey, Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy};
+use crate::wire::{Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, MessageType, Packet, Policy};
 
 /// Size in bytes of one allocation. Packets are slices of it, so that most packets need no
 /// allocation.
@@ -58,9 +58,9 @@ impl Forwarder {
         Some(buffer.split().freeze())
     }
 
-    /// Returns a DROP of the request `rid` of a client with this key, with the same bytes as
-    /// [`write_drop_for`](crate::wire::write_drop_for).
-    pub fn write_drop(&mut self, rid: u16, key: Option<ClientKey>) -> Bytes {
+    /// Returns a DROP of the request `rid`, which has the extensions `request`. It has the same
+    /// bytes as [`write_drop_for`](crate::wire::write_drop_for).
+    pub fn write_drop(&mut self, rid: u16, request: &Extensions) -> Bytes {
         let header = Header {
             kind: MessageType::Drop,
             policy: Policy::Fixed,
@@ -68,7 +68,7 @@ impl Forwarder {
             last: true,
             rid,
             order: 1,
-            extensions: Extensions { key, ..NONE },
+            extensions: request.echo(),
         };
         let header_len = header.header_len();
         let buffer = self.room(header_len + DROP.len());
@@ -93,7 +93,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::wire::{Session, write_drop, write_drop_for};
+    use crate::wire::{ClientKey, Session, write_drop, write_drop_for};
 
     const CLIENT: Address = Address::v4(Ipv4Addr::new(10, 0, 0, 1), 8080);
 
@@ -153,11 +153,11 @@ mod tests {
     #[test]
     fn packets_share_one_allocation() {
         let mut forwarder = Forwarder::new();
-        assert_eq!(forwarder.write_drop(0x1234, None), write_drop(0x1234));
-        let key = ClientKey::of_answer(7);
-        assert_eq!(forwarder.write_drop(0x1234, key), write_drop_for(0x1234, key));
-        let first = forwarder.write_drop(1, None);
-        let second = forwarder.write_drop(2, None);
+        assert_eq!(forwarder.write_drop(0x1234, &NONE), write_drop(0x1234));
+        let request = Extensions { key: ClientKey::of_answer(7), entry_index: Some(9), ..NONE };
+        assert_eq!(forwarder.write_drop(0x1234, &request), write_drop_for(0x1234, &request));
+        let first = forwarder.write_drop(1, &NONE);
+        let second = forwarder.write_drop(2, &NONE);
         assert_eq!(first.as_ptr().wrapping_add(first.len()), second.as_ptr());
     }
 }

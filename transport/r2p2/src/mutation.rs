@@ -11,6 +11,10 @@ use std::cell::Cell;
 pub enum Mutation {
     /// A client waits longer than its session lasts before it repeats a keep-alive.
     KeepAliveBacksOff,
+    /// A client without a session takes any packet with the rid of its request for the answer.
+    NoncesIgnored,
+    /// A client takes the answer to an earlier keep-alive for that to the present one.
+    UpdateNumbersIgnored,
 }
 
 thread_local! {

@@ -278,7 +278,7 @@ impl Gateway {
                 }
                 _ = self.refused.insert(now, operation, ());
             }
-            let packet = self.forwarder.write_drop(header.rid, header.extensions.key);
+            let packet = self.forwarder.write_drop(header.rid, &header.extensions);
             self.outputs.push_back(Output::Send { to: To::One(from), packet });
             return;
         }

@@ -47,7 +47,7 @@ mod tests;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use r2p2::wire::{Answered, ClientKey, HEADER_LEN, Header, MessageType, Packet, Policy};
+use r2p2::wire::{Answered, Extensions, HEADER_LEN, Header, MessageType, Packet, Policy};
 use r2p2::{Address, Forwarder};
 use r2p2::{Instant, reassembly::Reject};
 
@@ -134,9 +134,9 @@ impl Router {
             self.credits.forget_sender(gone);
         }
         self.send_waiting(now);
-        while let Some((rpc, key)) = self.waiting.pop_old(now) {
+        while let Some((rpc, extensions)) = self.waiting.pop_old(now) {
             self.counters.requests_refused_waited_too_long += 1;
-            self.refuse(rpc, key);
+            self.refuse(rpc, &extensions);
         }
     }
 
@@ -198,7 +198,7 @@ impl Router {
         let Some(bytes) = bytes else {
             self.counters.packets_refused_not_forwardable += 1;
             if !self.config.servers.is_empty() {
-                self.refuse(rpc, header.extensions.key);
+                self.refuse(rpc, &header.extensions);
             }
             return;
         };
@@ -221,7 +221,7 @@ impl Router {
             Err(Full::Requests | Full::Bytes) => {
                 self.counters.requests_refused_full += 1;
                 self.waiting.remove(&rpc);
-                self.refuse(rpc, header.extensions.key);
+                self.refuse(rpc, &header.extensions);
             }
         }
     }
@@ -260,8 +260,8 @@ impl Router {
     }
 
     /// Sends a DROP. The request was never forwarded, so it is certainly not executed.
-    fn refuse(&mut self, rpc: RpcId, key: Option<ClientKey>) {
-        let packet = self.forwarder.write_drop(rpc.rid, key);
+    fn refuse(&mut self, rpc: RpcId, request: &Extensions) {
+        let packet = self.forwarder.write_drop(rpc.rid, request);
         self.transmits.push_back(Transmit { from: None, to: rpc.client, packet });
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::wire::{ClientKey, Header, Packet};
+use r2p2::wire::{Extensions, Header, Packet};
 
 use crate::credit::{ExpiringMap, RpcId};
 
@@ -83,15 +83,14 @@ impl Waiting {
         }
     }
 
-    /// Removes the oldest request if it has waited too long, and returns it with the key of its
-    /// client.
-    pub(super) fn pop_old(&mut self, now: Instant) -> Option<(RpcId, Option<ClientKey>)> {
+    /// Removes the oldest request if it has waited too long, and returns it with its extensions.
+    pub(super) fn pop_old(&mut self, now: Instant) -> Option<(RpcId, Extensions)> {
         let (rpc, request) =
             self.requests.oldest().filter(|_| self.requests.next_end().is_some_and(|end| end <= now))?;
         let packet = request.packets.first().and_then(|packet| Packet::new_checked(&packet[..]).ok());
-        let key = packet.and_then(|packet| Header::parse(&packet).ok()?.extensions.key);
+        let extensions = packet.and_then(|packet| Header::parse(&packet).ok()).map(|header| header.extensions);
         self.remove(&rpc);
-        Some((rpc, key))
+        Some((rpc, extensions.unwrap_or_default()))
     }
 
     pub(super) fn next_old(&self) -> Option<Instant> {

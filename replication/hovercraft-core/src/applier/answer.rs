@@ -45,20 +45,19 @@ impl Answer<'_> {
         counters: &mut ApplierCounters,
         send: &mut dyn FnMut(Address, Bytes),
     ) {
-        let key = ClientKey::of_answer(request.key);
         let extensions = match (request.session, self.status) {
             (None, Some(_)) => {
                 counters.replies_withheld += 1;
                 return;
             }
-            (None, None) => Extensions { key, ..Extensions::default() },
+            (None, None) => request.name(),
             (Some(_), status) => Extensions {
                 session: request.session,
                 entry_index: self.index,
                 status,
                 epoch: Some(epoch),
                 cluster: cluster.is_complete().then_some(cluster.0),
-                key,
+                key: ClientKey::of_answer(request.key),
                 ..Extensions::default()
             },
         };
@@ -74,7 +73,7 @@ pub(super) fn drop_request(
     counters: &mut ApplierCounters,
     send: &mut dyn FnMut(Address, Bytes),
 ) {
-    send(request.client, write_drop_for(request.rid, ClientKey::of_answer(request.key)));
+    send(request.client, write_drop_for(request.rid, &request.name()));
     counters.drops_sent += 1;
 }
 

@@ -284,7 +284,7 @@ mod tests {
                 session: None,
                 identity: Digest(1),
                 body_len: u32::try_from(body.len()).unwrap(),
-                key: 0,
+                ..RequestHead::NONE
             };
             let kind = EntryKind::Request;
             let entry = Entry { kind, read_only: false, replier: NodeId(9), request, time: Instant::ZERO };

@@ -128,7 +128,7 @@ impl<S: StateMachine> Applier<S> {
                 self.sessions.close(update.client);
             }
             if entry.replier == self.me {
-                let session = Session { client: update.client, seq: 0, first_unacked: update.acknowledged };
+                let session = Session { client: update.client, seq: 0, first_unacked: update.number.into() };
                 let request = RequestHead {
                     client: update.address,
                     rid: update.rid,

@@ -147,12 +147,14 @@ prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
         session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())), key in any::<u32>(),
+        nonce in any::<u64>(),
     ) -> RequestHead {
         RequestHead {
             client: Address::v4(Ipv4Addr::from(ip), port),
             rid,
             session: session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked }),
             identity: Digest(identity),
+            nonce: if session.is_none() { nonce } else { 0 },
             body_len: 0,
             key,
         }

@@ -86,6 +86,8 @@ impl Mutation {
                 | Self::RouterBelievesOldProcess
                 | Self::DeafTransfersNeverPause
                 | Self::DeafTransfersUntold
+                | Self::NoncesIgnored
+                | Self::UpdateNumbersIgnored
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays

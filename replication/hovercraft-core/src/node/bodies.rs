@@ -119,7 +119,7 @@ impl Node {
     }
 
     pub(super) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
-        identity(&self.config.digest_key, head.client, head.rid, head.session.as_ref(), head.key, body)
+        identity(&self.config.digest_key, head.client, head.number(), head.session.as_ref(), head.key, body)
     }
 
     pub(super) fn body_in_log(&self, identity: &Digest) -> Option<Bytes> {

@@ -10,7 +10,7 @@ use super::Node;
 use super::output::{AdminRequest, Output};
 use crate::applier::{Committed, Work};
 use crate::config::{Mode, NodeConfig, Timing};
-use crate::entry::{Entry, EntryKind, RequestHead, identity};
+use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{LogIndex, NodeId};
 use crate::message::NUMBER_MAX;
 use crate::service::Class;
@@ -32,11 +32,11 @@ impl Node {
         while let Some(event) = self.server.poll_event() {
             match event {
                 ServerEvent::Request(request) => self.handle_request(now, request),
-                ServerEvent::Handshake { from, rid, key } => {
+                ServerEvent::Handshake { from, rid, extensions } => {
                     // Exactly one node must acknowledge: a leader that has lately heard a quorum
                     // (§3.2).
                     if self.acknowledges_handshakes(now) {
-                        self.server.acknowledge(from, rid, key);
+                        self.server.acknowledge(from, rid, &extensions);
                     } else {
                         self.counters.handshakes_unacknowledged += 1;
                     }
@@ -51,13 +51,7 @@ impl Node {
             let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
             let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
             if self.leading.is_some() || self.config.mode == Mode::Unreplicated || answers_alone {
-                let head = RequestHead {
-                    client: request.from,
-                    rid: request.head.rid,
-                    session: request.head.extensions.session,
-                    key: request.head.extensions.key.map_or(0, |key| key.number),
-                    ..RequestHead::NONE
-                };
+                let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
                 self.refuse_request(&head, Some(ReplyStatus::TooLarge));
             }
         }
@@ -110,26 +104,12 @@ impl Node {
             return;
         }
         let is_update = session.is_some_and(|session| session.client != 0 && session.seq == 0);
+        let mut head = RequestHead::new(from, message.rid, &message.extensions);
+        head.body_len = message.body.len() as u32;
         if !is_update && self.is_direct_read(&message) {
-            let request = RequestHead {
-                client: from,
-                rid: message.rid,
-                session,
-                body_len: message.body.len() as u32,
-                key,
-                ..RequestHead::NONE
-            };
-            self.take_read(now, request, message.body);
-            return;
+            return self.take_read(now, head, message.body);
         }
-        let head = RequestHead {
-            client: from,
-            rid: message.rid,
-            session,
-            identity: identity(&self.config.digest_key, from, message.rid, session.as_ref(), key, &message.body),
-            body_len: message.body.len() as u32,
-            key,
-        };
+        head.identity = self.identity_of(&head, &message.body);
         if is_update {
             return self.take_session_update(now, via, head, message.body);
         }
@@ -374,7 +354,7 @@ impl Node {
                 let limit = (self.request_max as u64).to_be_bytes();
                 self.respond(head, extensions, if status == ReplyStatus::TooLarge { &limit } else { &[] });
             }
-            _ => self.outbox.send_to_client(head.client, write_drop_for(head.rid, ClientKey::of_answer(head.key))),
+            _ => self.outbox.send_to_client(head.client, write_drop_for(head.rid, &head.name())),
         }
     }
 

@@ -200,12 +200,13 @@ impl Node {
     /// Takes an update of a session: a request with seq 0. A follower passes a retransmission, or a
     /// copy for itself alone, to the leader, which may be deaf to clients.
     pub(super) fn take_session_update(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
-        let RequestHead { client: address, rid, key, session: Some(Session { client, .. }), .. } = head else { return };
+        let RequestHead { client: address, rid, key, session: Some(session), .. } = head else { return };
+        let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
         let Some((acknowledged, closes)) = parse_update(&body).filter(|_| client < NUMBER_MAX) else {
             self.counters.requests_refused_invalid_session += 1;
             return;
         };
-        let update = SessionUpdate { client, key, acknowledged, closes, address, rid };
+        let update = SessionUpdate { client, key, acknowledged, closes, address, rid, number };
         if self.config.mode == Mode::Unreplicated {
             self.execute_upkeep(now, &Upkeep { clock: None, updates: vec![update] });
         } else if self.leading.is_none() {

@@ -190,6 +190,7 @@ impl ClientOptions {
             request_max: self.request_max,
             reply_max: self.reply_max,
             digest_key: self.digest_key,
+            nonce_seed: (self.keys != KeySource::Insecure).then(crate::entropy::draw),
             ..ClientConfig::default()
         };
         let seal_len = if self.keys == KeySource::Insecure { 0 } else { r2p2::wire::SEAL_LEN };

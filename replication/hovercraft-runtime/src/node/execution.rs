@@ -178,7 +178,7 @@ mod tests {
             session: None,
             identity: Digest(1),
             body_len: 0,
-            key: 0,
+            ..RequestHead::NONE
         };
         let mut backlog = Backlog::default();
         for _ in 0..=QUEUE_FOR_ANSWERS_MAX {

@@ -7,7 +7,7 @@ use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
     aggregator, bodies, changes, clients, clusters, divergence, elections, fast_path, keys, leaders, leases, members,
-    messages, moves, multicast, old_copies, overload, paths, plain, reads, routers, upkeep,
+    messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -86,6 +86,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::RouterBelievesOldProcess, routers::a_worker_stays_although_its_last_process_leaves_late),
     (Mutation::DeafTransfersNeverPause, keys::two_clients_change_the_leader_ever_more_rarely),
     (Mutation::DeafTransfersUntold, keys::two_clients_change_the_leader_ever_more_rarely),
+    (Mutation::NoncesIgnored, recordings::no_recorded_packet_completes_a_request_behind_a_router),
+    (Mutation::UpdateNumbersIgnored, recordings::no_recorded_answer_extends_a_lease),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),

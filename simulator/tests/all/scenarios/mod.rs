@@ -181,6 +181,7 @@ mod overload;
 mod paths;
 mod plain;
 mod reads;
+mod recordings;
 mod routers;
 mod strangers;
 mod upkeep;

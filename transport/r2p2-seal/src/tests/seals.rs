@@ -224,7 +224,8 @@ fn a_gateway_passes_requests_on_that_it_cannot_read() {
     forged[60] ^= 1;
     assert_eq!(open(&mut gateway, NOW, 0, CLIENT, &forged), None);
     // Its refusals are no answers of nodes.
-    let refusal = r2p2::wire::write_drop_for(7, ClientKey::of_answer(1 << 28 | 5));
+    let refused = Extensions { key: ClientKey::of_answer(1 << 28 | 5), ..Default::default() };
+    let refusal = r2p2::wire::write_drop_for(7, &refused);
     let refusal = gateway.seal(at(NOW), 0, CLIENT, &refusal, false).unwrap();
     let with = |key| {
         let accepted = vec![Accepted::Key(Box::new(key))];

@@ -15,19 +15,11 @@ impl Client {
     pub(super) fn handle_response(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
         let session = header.extensions.session;
         let operation = self.rids.find(header.rid).and_then(|ticket| Some((ticket, self.operations.find(ticket)?)));
-        // Two clusters may have sessions with the same id.
-        let of_other_cluster =
-            self.cluster != 0 && header.extensions.cluster.is_some_and(|cluster| cluster != self.cluster);
-        let belongs = operation.filter(|_| !of_other_cluster).is_some_and(|(_, operation)| match operation.role {
-            Role::Held => false,
-            Role::Open { nonce } => session.is_some_and(|session| session.seq == nonce),
-            Role::Session { client, seq } => session.is_some_and(|s| (s.client, s.seq) == (client, seq)),
-            Role::Update { client, .. } => session.is_some_and(|s| (s.client, s.seq) == (client, 0)),
-            Role::Plain { .. } => session.is_none(),
-            Role::Admin { nonce, .. } => session.is_none() && header.extensions.entry_index == Some(nonce),
-        });
+        let is_of_cluster = session.is_none() || self.is_of_cluster(&header.extensions);
+        let belongs =
+            is_of_cluster && operation.is_some_and(|(_, operation)| operation.role.is_named_in(&header.extensions));
         let Some((ticket, _)) = operation.filter(|_| belongs) else {
-            if header.extensions.admin && self.paths.probe_answered(header.rid, from) {
+            if header.extensions.admin && self.paths.probe_answered(header, from) {
                 return;
             }
             let ended = session.and_then(|s| Some(self.sessions.get(&s.client)?.has_taken(s.seq)));
@@ -46,6 +38,19 @@ impl Client {
         }
     }
 
+    /// Returns whether a message about a session is from the cluster of this client. Two clusters
+    /// may have sessions with the same id, and so may a cluster and the one that has replaced it.
+    pub(super) fn is_of_cluster(&self, message: &Extensions) -> bool {
+        self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
+    }
+
+    /// Returns the operation to which an ACK or a DROP belongs. Without a seal, it has only a rid.
+    fn addressee(&self, header: &Header) -> Option<Ticket> {
+        let ticket = self.rids.find(header.rid)?;
+        let role = self.operations.find(ticket)?.role;
+        (self.config.nonce_seed.is_none() || role.is_named_in(&header.extensions)).then_some(ticket)
+    }
+
     /// Processes a complete answer to the operation `ticket`.
     fn handle_answer(&mut self, now: Instant, from: Address, ticket: Ticket, answer: Message) {
         if let Some(epoch) = answer.extensions.epoch
@@ -58,6 +63,7 @@ impl Client {
         }
         let Some(operation) = self.operations.find(ticket) else { return };
         let admin = matches!(operation.role, Role::Admin { .. });
+        let entry_index = answer.extensions.entry_index.filter(|_| operation.role.nonce().is_none());
         let waits = matches!(operation.role, Role::Update { .. });
         if operation.attempts == 1 && !operation.backing_off && !admin && !waits {
             self.rtt.sample(now.since(operation.first_sent));
@@ -106,7 +112,7 @@ impl Client {
             }
             Some(ReplyStatus::NotLeader) => return,
         };
-        self.end(ticket, outcome, answer.extensions.entry_index.filter(|_| !admin), Some(from));
+        self.end(ticket, outcome, entry_index, Some(from));
     }
 
     fn handle_not_leader(&mut self, now: Instant, ticket: Ticket) {
@@ -129,7 +135,7 @@ impl Client {
     }
 
     pub(super) fn handle_drop(&mut self, now: Instant, header: &Header) {
-        let ticket = self.rids.find(header.rid);
+        let ticket = self.addressee(header);
         let Some((ticket, operation)) = ticket.and_then(|ticket| Some((ticket, self.operations.find_mut(ticket)?)))
         else {
             self.counters.drops_ignored += 1;
@@ -154,22 +160,23 @@ impl Client {
     /// Sends the remaining packets of a multi-packet request without a session to the server that
     /// acknowledged the first packet.
     pub(super) fn handle_ack(&mut self, from: Address, header: &Header) {
-        let ticket = self.rids.find(header.rid);
+        let ticket = self.addressee(header);
         let Some(operation) = ticket.and_then(|ticket| self.operations.find_mut(ticket)) else {
             self.counters.acks_ignored += 1;
             return;
         };
-        let Role::Plain { handshake: waiting @ true } = &mut operation.role else {
+        let Role::Plain { nonce, handshake: waiting @ true } = &mut operation.role else {
             self.counters.acks_ignored += 1;
             return;
         };
         *waiting = false;
         self.counters.acks += 1;
+        let extensions = Extensions { entry_index: *nonce, ..Extensions::default() };
         let head = MessageHead {
             kind: MessageType::Request,
             policy: self.config.policy.unwrap_or(operation.kind.policy()),
             rid: operation.rid,
-            extensions: Extensions::default(),
+            extensions,
         };
         let transmits = &mut self.transmits;
         let mut emit = |packet: Bytes| transmits.push_back((Target::Address(from), packet));

@@ -113,6 +113,11 @@ pub struct ClientConfig {
     /// Whether the nodes are on other machines. The client then probes from the start and while all
     /// is well, and not only after timeouts, because switches and NATs may be in the way.
     pub remote: bool,
+    /// For a client whose packets are sealed: a number that no earlier client with its key has used,
+    /// so draw it at random. All nonces of the client derive from it. Requests without a session
+    /// then have a nonce too, and the client ignores every packet that does not name its request
+    /// (protocol.md §3.5). This requires servers with the R2P2 extensions.
+    pub nonce_seed: Option<u64>,
     /// Key of the digest on multi-packet requests. The servers must use the same key.
     pub digest_key: DigestKey,
     /// Limits for multi-packet replies.
@@ -148,6 +153,7 @@ impl Default for ClientConfig {
             unicast_after: 2,
             probing: None,
             remote: false,
+            nonce_seed: None,
             digest_key: DigestKey::default(),
             // One incomplete reply for each operation in flight, because a single server may send
             // them all.

@@ -7,6 +7,7 @@ mod config;
 mod counters;
 mod group_loss;
 mod inbox;
+mod nonces;
 mod operations;
 mod outcome;
 mod paths;
@@ -38,6 +39,7 @@ pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
 use group_loss::GroupLoss;
+use nonces::Nonces;
 use operations::{Operations, Role};
 use paths::Paths;
 use readers::Readers;
@@ -77,10 +79,11 @@ use upkeep::Upkeep;
 ///
 /// # Without sessions
 ///
-/// In this mode the client works with any R2P2 server and sends no extensions. Servers cannot
-/// recognise duplicates, so the client retransmits only if `plain_retransmit` is set. Of a
-/// multi-packet request it sends the first packet, and the others to the server that acknowledges
-/// it (protocol.md §3.2). After a DROP of the only copy, the operation ends as not executed.
+/// In this mode the client works with any R2P2 server and sends no extensions, unless it has a
+/// [`nonce_seed`](ClientConfig::nonce_seed). Servers cannot recognise duplicates, so the client
+/// retransmits only if `plain_retransmit` is set. Of a multi-packet request it sends the first
+/// packet, and the others to the server that acknowledges it (protocol.md §3.2). After a DROP of
+/// the only copy, the operation ends as not executed.
 ///
 /// # Example
 ///
@@ -108,8 +111,7 @@ pub struct Client {
     in_flight: usize,
     /// Number of operations with [`Role::Admin`].
     admin_in_flight: usize,
-    /// Nonce of the last admin request. It begins at the seed.
-    admin_nonce: u64,
+    nonces: Nonces,
     rids: Rids,
     /// Timers of the operations, as (`wake`, ticket).
     timers: BTreeSet<(Instant, Ticket)>,
@@ -158,7 +160,7 @@ impl Client {
             held: BTreeSet::new(),
             in_flight: 0,
             admin_in_flight: 0,
-            admin_nonce: seed,
+            nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
             rids: Rids::new(rng.random()),
             timers: BTreeSet::new(),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
@@ -226,8 +228,8 @@ impl Client {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.admin_max });
         }
-        self.admin_nonce = self.admin_nonce.wrapping_add(1);
-        let ticket = self.add(now, Role::Admin { node, nonce: self.admin_nonce }, Kind::Read, body);
+        let nonce = self.nonces.take();
+        let ticket = self.add(now, Role::Admin { node, nonce }, Kind::Read, body);
         self.admin_in_flight += 1;
         self.send_first(now, ticket);
         Ok(ticket)

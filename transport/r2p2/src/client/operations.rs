@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::outcome::{Kind, Ticket};
-use crate::wire::Digest;
+use crate::wire::{Digest, Extensions};
 use crate::{Address, Instant};
 
 /// Limit on the number of operations that exist at the same time.
@@ -54,14 +54,47 @@ pub(super) enum Role {
     Held,
     /// Request for a session. It has no completion.
     Open { nonce: u64 },
-    /// Update of a session. It has no completion.
-    Update { client: u64, acknowledged: u64, closes: bool },
+    /// Update of a session. It has no completion. `number` tells it from the other updates.
+    Update { client: u64, number: u32, acknowledged: u64, closes: bool },
     /// In flight within a session.
     Session { client: u64, seq: u64 },
     /// In flight without a session. `handshake`: the first packet waits for an ACK.
-    Plain { handshake: bool },
+    Plain { nonce: Option<u64>, handshake: bool },
     /// Admin request to a single node. The node repeats the nonce in place of an entry index.
     Admin { node: Address, nonce: u64 },
+}
+
+impl Role {
+    /// Returns the nonce of a request that has no session.
+    pub(super) const fn nonce(self) -> Option<u64> {
+        match self {
+            Self::Plain { nonce, .. } => nonce,
+            Self::Admin { nonce, .. } => Some(nonce),
+            Self::Held | Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
+        }
+    }
+
+    /// Returns whether a packet with these extensions names this request. The rid does not: it
+    /// recurs, so an attacker can have recorded an answer for each rid.
+    #[inline]
+    pub(super) fn is_named_in(self, answer: &Extensions) -> bool {
+        let Some(session) = answer.session else {
+            return match self {
+                Self::Plain { nonce: None, .. } => true,
+                Self::Plain { .. } if mutated!(NoncesIgnored) => true,
+                _ => self.nonce().is_some_and(|nonce| answer.entry_index == Some(nonce)),
+            };
+        };
+        match self {
+            Self::Open { nonce } => session.seq == nonce,
+            Self::Session { client, seq } => (session.client, session.seq) == (client, seq),
+            Self::Update { client, number, .. } => {
+                (session.client, session.seq) == (client, 0)
+                    && (session.first_unacked == u64::from(number) || mutated!(UpdateNumbersIgnored))
+            }
+            Self::Held | Self::Plain { .. } | Self::Admin { .. } => false,
+        }
+    }
 }
 
 /// Destination of a copy.

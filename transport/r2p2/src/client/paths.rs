@@ -13,7 +13,7 @@ use super::Client;
 use super::config::ClientConfig;
 use super::outcome::Target;
 use crate::message::{MessageHead, write_packets};
-use crate::wire::{Extensions, MessageType, Policy, Session};
+use crate::wire::{Extensions, Header, MessageType, Policy, Session};
 use crate::{Address, Instant};
 
 /// Least time between two probes to the group, and the time that a node has to answer one.
@@ -28,8 +28,8 @@ const OPEN_EVERY: Duration = Duration::from_secs(10);
 pub(super) struct Paths {
     /// The nodes that get copies.
     unreached: Vec<Address>,
-    /// The rid of the last probe to the group.
-    rid: Option<u16>,
+    /// Rid and nonce of the last probe to the group.
+    probe: Option<(u16, Option<u64>)>,
     /// The nodes that have not answered it.
     awaited: Vec<Address>,
     /// Requests since that probe.
@@ -64,8 +64,8 @@ impl Paths {
     }
 
     /// Handles an answer that belongs to no operation. Returns whether it is that of a probe.
-    pub(super) fn probe_answered(&mut self, rid: u16, from: Address) -> bool {
-        if self.rid != Some(rid) {
+    pub(super) fn probe_answered(&mut self, answer: &Header, from: Address) -> bool {
+        if self.probe != Some((answer.rid, answer.extensions.entry_index)) {
             return false;
         }
         self.awaited.retain(|node| *node != from);
@@ -115,20 +115,21 @@ impl Client {
         if !paths.unreached.is_empty() || paths.requests >= REQUESTS_MIN {
             paths.awaited.clone_from(&self.config.nodes);
             (paths.requests, paths.probe_at) = (0, now + INTERVAL);
-            self.paths.rid = self.send_probe(Target::Group, None);
+            self.paths.probe = self.send_probe(Target::Group, None);
         }
     }
 
-    fn send_probe(&mut self, target: Target, session: Option<Session>) -> Option<u16> {
+    fn send_probe(&mut self, target: Target, session: Option<Session>) -> Option<(u16, Option<u64>)> {
         let request = &self.config.probing.as_ref()?.request;
         // Nodes of other clusters may receive the same multicast address.
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
-        let extensions = Extensions { admin: true, cluster, session, ..Extensions::default() };
+        let entry_index = self.config.nonce_seed.map(|_| self.nonces.take());
+        let extensions = Extensions { admin: true, cluster, session, entry_index, ..Extensions::default() };
         let head =
             MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: self.rids.skip()?, extensions };
         write_packets(&head, request, self.config.packet_max, &mut |packet| self.transmits.push_back((target, packet)))
             .ok()?;
         self.counters.probes_sent += 1;
-        Some(head.rid)
+        Some((head.rid, entry_index))
     }
 }

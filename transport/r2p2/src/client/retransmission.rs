@@ -54,12 +54,11 @@ impl Client {
                 let expiry = self.config.session_expiry.map_or(0, |expiry| expiry.as_nanos() as u64);
                 Some(wire::Session { client: 0, seq: nonce, first_unacked: expiry })
             }
-            Role::Update { client, .. } => Some(wire::Session { client, seq: 0, first_unacked: 0 }),
+            Role::Update { client, number, .. } => Some(wire::Session { client, seq: 0, first_unacked: number.into() }),
             Role::Session { client, seq } => self.sessions.get(&client).map(|session| session.extension(seq)),
             Role::Held | Role::Plain { .. } | Role::Admin { .. } => None,
         };
-        let entry_index = if let Role::Admin { nonce, .. } = operation.role { Some(nonce) } else { None };
-        let admin = entry_index.is_some();
+        let (entry_index, admin) = (operation.role.nonce(), matches!(operation.role, Role::Admin { .. }));
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0 && session.is_some());
         let mut head = MessageHead {
             kind: MessageType::Request,
@@ -81,7 +80,7 @@ impl Client {
             transmits.extend(each.chain(also).map(|node| (node, Bytes::copy_from_slice(&packet))));
         };
         let written = match &mut operation.role {
-            Role::Plain { handshake } if several_packets => {
+            Role::Plain { handshake, .. } if several_packets => {
                 *handshake = true;
                 write_first_packet(&head, &operation.body, self.config.packet_max, &mut emit)
             }

@@ -134,7 +134,8 @@ impl Session {
 
 impl Client {
     pub(super) fn ask_for_session(&mut self, now: Instant) {
-        let role = Role::Open { nonce: self.rng.random() };
+        // A caller may give two clients the same seed, to repeat a run.
+        let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
         // The request ends when no held operation needs the session any longer; see `end`.
         let operation = Operation::new(role, Kind::Write, Bytes::new(), now, Instant::FAR_FUTURE);
         let ticket = self.operations.insert(operation);

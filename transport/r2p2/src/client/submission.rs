@@ -95,7 +95,9 @@ impl Client {
                     let seq = self.sessions.get_mut(&client).map_or(0, Session::take_seq);
                     Role::Session { client, seq }
                 }
-                Current::Open(_) | Current::Opening(_) | Current::Closed => Role::Plain { handshake: false },
+                Current::Open(_) | Current::Opening(_) | Current::Closed => {
+                    Role::Plain { nonce: self.config.nonce_seed.map(|_| self.nonces.take()), handshake: false }
+                }
             };
         }
         self.send_copy(now, ticket);

@@ -124,7 +124,7 @@ impl Client {
         let acknowledged = self.upkeep.inbox.taken();
         self.upkeep.is_asked_again = false;
         let body = [&acknowledged.to_be_bytes()[..], &[u8::from(closes)]].concat();
-        let role = Role::Update { client, acknowledged, closes };
+        let role = Role::Update { client, number: self.nonces.take_update(), acknowledged, closes };
         let operation = Operation::new(role, Kind::Write, body.into(), now, now + self.config.give_up);
         if !self.awaits_answers() {
             self.heard = now;
@@ -138,7 +138,7 @@ impl Client {
     /// Processes the answer to an update.
     pub(super) fn handle_updated(&mut self, ticket: Ticket, answer: &Message) {
         let Some(operation) = self.operations.find(ticket) else { return };
-        let Role::Update { client, acknowledged, closes } = operation.role else { return };
+        let Role::Update { client, acknowledged, closes, .. } = operation.role else { return };
         let sent = operation.first_sent;
         if answer.extensions.status == Some(ReplyStatus::Expired) && !closes {
             self.counters.sessions_expired += 1;
@@ -172,7 +172,7 @@ impl Client {
 
     /// Processes a packet with a message of the service.
     pub(super) fn handle_event(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
-        let is_of_cluster = header.extensions.cluster.is_none_or(|cluster| [0, cluster].contains(&self.cluster));
+        let is_of_cluster = self.is_of_cluster(&header.extensions);
         let session =
             header.extensions.session.filter(|session| is_of_cluster && Some(session.client) == self.session());
         let Some(session) = session else {

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::message::{Message, MessageHead, TooLong, write_packets};
 use crate::reassembly::{Progress, Reassembler, ReassemblyCounters, Reject};
-use crate::wire::{ClientKey, Extensions, Feedback, Header, MessageType, Packet, Policy};
+use crate::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
 use crate::{Address, Instant};
 
 use crate::wire::write_ack_for;
@@ -81,7 +81,6 @@ pub enum Via {
 
 /// Event for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub enum ServerEvent {
     /// A complete request.
     Request(IncomingRequest),
@@ -100,8 +99,8 @@ pub enum ServerEvent {
         from: Address,
         /// The client's number for the request.
         rid: u16,
-        /// The client's key.
-        key: Option<ClientKey>,
+        /// Extensions of the first packet.
+        extensions: Extensions,
     },
 }
 
@@ -216,10 +215,10 @@ impl Server {
         self.transmits.pop_front()
     }
 
-    /// Asks `from`, a client with this key, for the remaining packets of its request `rid`, as
-    /// response to [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
+    /// Asks `from` for the remaining packets of its request `rid`, as response to
+    /// [`ServerEvent::Handshake`]. Has no effect if the request was acknowledged within
     /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX).
-    pub fn acknowledge(&mut self, from: Address, rid: u16, key: Option<ClientKey>) {
+    pub fn acknowledge(&mut self, from: Address, rid: u16, extensions: &Extensions) {
         if self.acknowledged.is_recent(self.now, (from, rid)) {
             return;
         }
@@ -229,8 +228,7 @@ impl Server {
         }
         self.acknowledged.insert(self.now, (from, rid));
         self.counters.acks_sent += 1;
-        let key = key.and_then(|key| ClientKey::of_answer(key.number));
-        self.transmits.push_back((from, write_ack_for(rid, key)));
+        self.transmits.push_back((from, write_ack_for(rid, extensions)));
     }
 
     /// Sets whether the caller may acknowledge first packets received through the group. The
@@ -285,7 +283,7 @@ pub const fn response_head(rid: u16, extensions: Extensions) -> MessageHead {
 /// Divides the answer to the request `rid` into packets; see [`write_packets`] for arguments and
 /// errors.
 ///
-/// `extensions` must repeat the request's session, and must be empty if the request had no
+/// `extensions` must repeat the request's session or nonce, and must be empty if the request had no
 /// extensions.
 pub fn write_response(
     rid: u16,
@@ -371,11 +369,11 @@ impl Server {
     }
 
     fn shake_hands(&mut self, via: Via, from: Address, header: &Header) {
-        let (rid, key) = (header.rid, header.extensions.key);
+        let Header { rid, extensions, .. } = *header;
         match via {
-            Via::Unicast => self.acknowledge(from, rid, key),
+            Via::Unicast => self.acknowledge(from, rid, &extensions),
             Via::Group => {
-                if self.push_event(ServerEvent::Handshake { from, rid, key }) {
+                if self.push_event(ServerEvent::Handshake { from, rid, extensions }) {
                     self.counters.handshakes_received += 1;
                 }
             }

@@ -95,10 +95,13 @@ fn the_caller_decides_on_handshakes_through_the_group() {
     let mut world = World::default();
     let (body, packets) = large(7);
     world.receive(Via::Group, &packets[0]);
-    assert_eq!(world.0.poll_event(), Some(ServerEvent::Handshake { from: CLIENT, rid: 7, key: None }));
+    assert_eq!(
+        world.0.poll_event(),
+        Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: Extensions::default() })
+    );
     world.assert_quiet();
-    world.0.acknowledge(CLIENT, 7, None);
-    world.0.acknowledge(CLIENT, 7, None);
+    world.0.acknowledge(CLIENT, 7, &Extensions::default());
+    world.0.acknowledge(CLIENT, 7, &Extensions::default());
     assert_eq!(world.acks(), [(CLIENT, write_ack(7))]);
     world.receive(Via::Group, &packets[0]);
     world.assert_quiet();
@@ -117,7 +120,10 @@ fn an_unanswered_group_handshake_is_reported_again() {
     let (_, packets) = large(7);
     for _ in 0..2 {
         world.receive(Via::Group, &packets[0]);
-        assert_eq!(world.0.poll_event(), Some(ServerEvent::Handshake { from: CLIENT, rid: 7, key: None }));
+        assert_eq!(
+            world.0.poll_event(),
+            Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: Extensions::default() })
+        );
     }
 }
 
@@ -405,8 +411,8 @@ proptest! {
             if wait.is_multiple_of(7) {
                 server.handle_timeout(now);
                 while let Some(event) = server.poll_event() {
-                    if let ServerEvent::Handshake { from, rid, key } = event {
-                        server.acknowledge(from, rid, key);
+                    if let ServerEvent::Handshake { from, rid, extensions } = event {
+                        server.acknowledge(from, rid, &extensions);
                     }
                 }
                 while server.poll_transmit().is_some() {}

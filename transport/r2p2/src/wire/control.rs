@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 
-use super::{ClientKey, Extensions, HEADER_LEN, Header, MessageType, ParseError, Policy};
+use super::{Extensions, HEADER_LEN, Header, MessageType, ParseError, Policy};
 use crate::Address;
 
 /// Body of a FEEDBACK: a server tells a gateway or router that it has answered a request, which
@@ -63,22 +63,22 @@ impl fmt::Display for Feedback {
 
 /// Returns an ACK, which asks a client for the remaining packets of the request `rid`.
 pub fn write_ack(rid: u16) -> Bytes {
-    write_ack_for(rid, None)
+    write_ack_for(rid, &Extensions::default())
 }
 
-/// Returns an ACK for a client with this key.
-pub fn write_ack_for(rid: u16, key: Option<ClientKey>) -> Bytes {
-    write_control(MessageType::Ack, Policy::Fixed, rid, key, b"ACK")
+/// Returns an ACK of the request `rid`, which has the extensions `request`.
+pub fn write_ack_for(rid: u16, request: &Extensions) -> Bytes {
+    write_control(MessageType::Ack, Policy::Fixed, rid, request.echo(), b"ACK")
 }
 
 /// Returns a DROP, which tells a client that the request `rid` was not accepted.
 pub fn write_drop(rid: u16) -> Bytes {
-    write_drop_for(rid, None)
+    write_drop_for(rid, &Extensions::default())
 }
 
-/// Returns a DROP for a client with this key.
-pub fn write_drop_for(rid: u16, key: Option<ClientKey>) -> Bytes {
-    write_control(MessageType::Drop, Policy::Fixed, rid, key, b"DROP")
+/// Returns a DROP of the request `rid`, which has the extensions `request`.
+pub fn write_drop_for(rid: u16, request: &Extensions) -> Bytes {
+    write_control(MessageType::Drop, Policy::Fixed, rid, request.echo(), b"DROP")
 }
 
 /// Returns a FEEDBACK packet with one item. For an IPv4 client it has the format of the C
@@ -87,7 +87,7 @@ pub fn write_feedback(feedback: &Feedback) -> Bytes {
     let mut payload = [0; Feedback::LEN];
     feedback.emit(&mut payload);
     let payload = feedback.client.ipv4().map_or_else(|| payload.to_vec(), |ip| [&payload[..4], &ip.octets()].concat());
-    write_control(MessageType::Feedback, Policy::LoadBalanced, feedback.rid, None, &payload)
+    write_control(MessageType::Feedback, Policy::LoadBalanced, feedback.rid, Extensions::default(), &payload)
 }
 
 /// Returns a FEEDBACK packet with one extension and `body_len` zero bytes, which the caller
@@ -111,8 +111,7 @@ pub(super) fn feedback_with(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> 
     packet
 }
 
-fn write_control(kind: MessageType, policy: Policy, rid: u16, key: Option<ClientKey>, payload: &[u8]) -> Bytes {
-    let extensions = Extensions { key, ..Extensions::default() };
+fn write_control(kind: MessageType, policy: Policy, rid: u16, extensions: Extensions, payload: &[u8]) -> Bytes {
     let header = Header { kind, policy, first: true, last: true, rid, order: 1, extensions };
     let mut packet = vec![0; header.header_len() + payload.len()];
     header.emit(&mut packet);

@@ -33,7 +33,8 @@ use crate::Address;
 pub struct Extensions {
     /// The client's operation that this message belongs to.
     pub session: Option<Session>,
-    /// Index of the log entry at which the request was executed.
+    /// Index of the log entry at which the request was executed. In a request without a session it
+    /// is a nonce instead, which every answer repeats.
     pub entry_index: Option<u64>,
     /// Status of an answer, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,
@@ -110,8 +111,14 @@ pub struct Session {
     pub client: u64,
     /// Number of the operation within the session.
     pub seq: u64,
-    /// The client has an answer to all operations below this seq, or has given them up.
+    /// The client has an answer to all operations below this seq, or has given them up. An update
+    /// of the session, which has seq 0, has its number here.
     pub first_unacked: u64,
+}
+
+impl Session {
+    /// Highest number of a session update. The log has 31 bits for it.
+    pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
 }
 
 /// Origin of a forwarded packet.
@@ -179,6 +186,16 @@ pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
 impl Extensions {
+    /// Returns the extensions of an ACK or a DROP for the request that has these extensions. They
+    /// name that request, so that a recorded packet does not count for another one with its rid
+    /// (protocol.md §3.5).
+    pub fn echo(&self) -> Self {
+        let key = self.key.and_then(|key| ClientKey::of_answer(key.number));
+        // Without a key anyone can write a DROP, so the session would only add bytes.
+        let session = self.session.filter(|_| key.is_some());
+        Self { session, entry_index: self.entry_index, key, ..Self::default() }
+    }
+
     /// Length of a header with every extension, in bytes.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
         + 10 * PREFIX_LEN

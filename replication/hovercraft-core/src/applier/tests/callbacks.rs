@@ -99,6 +99,7 @@ impl Node {
             closes,
             address: super::client(),
             rid: 3,
+            number: 0,
         };
         let body = Upkeep { clock: None, updates: updates.iter().map(update).collect() }.emit();
         self.apply(millis, replier, Entry { kind: EntryKind::Upkeep, ..Entry::term_start() }, body).unwrap();

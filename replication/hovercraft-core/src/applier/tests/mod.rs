@@ -181,7 +181,14 @@ impl Group {
         let session = session.map(|(client, seq, first_unacked)| Session { client, seq, first_unacked });
         let body = Bytes::copy_from_slice(body.as_bytes());
         let identity = identity(&DigestKey::default(), client(), 5, session.as_ref(), 0, &body);
-        let request = RequestHead { client: client(), rid: 5, session, identity, body_len: body.len() as u32, key: 0 };
+        let request = RequestHead {
+            client: client(),
+            rid: 5,
+            session,
+            identity,
+            body_len: body.len() as u32,
+            ..RequestHead::NONE
+        };
         let read_only = Text::classify(&body) == Class::Read;
         let entry = Entry { kind: EntryKind::Request, read_only, replier: NodeId(replier), request, time: self.time };
         (entry, body)

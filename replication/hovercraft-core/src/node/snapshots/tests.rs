@@ -73,7 +73,7 @@ fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
 /// again, they would be executed twice.
 #[test]
 fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
-    let head = RequestHead { client: SESSIONLESS, rid: 5, session: None, identity: Digest(5), body_len: 1, key: 0 };
+    let head = RequestHead { client: SESSIONLESS, rid: 5, identity: Digest(5), body_len: 1, ..RequestHead::NONE };
     let entry = Entry { kind: EntryKind::Request, request: head, ..Entry::term_start() };
     let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
     let hard_state = HardState { term: 2, vote: None };

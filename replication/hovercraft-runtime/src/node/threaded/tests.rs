@@ -132,7 +132,7 @@ fn committed(index: LogIndex) -> Committed {
         session: None,
         identity: Digest(index.into()),
         body_len: 1,
-        key: 0,
+        ..RequestHead::NONE
     };
     let kind = EntryKind::Request;
     let entry = Entry { kind, read_only: false, replier: NodeId(2), request, time: Instant::ZERO };

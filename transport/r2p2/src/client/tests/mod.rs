@@ -6,6 +6,7 @@ mod lossy_network;
 mod matching;
 mod node_changes;
 mod pair;
+mod recordings;
 mod retransmission;
 mod routing;
 mod sessions;

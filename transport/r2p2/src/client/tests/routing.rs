@@ -121,16 +121,18 @@ fn after_not_leader_the_group_gets_the_operation_with_the_same_seq() {
 fn admin_requests_go_only_to_their_node() {
     let mut world = World::new(sticky());
     let ticket = world.client.submit_admin(world.now, NODES[2], "status".into()).unwrap();
+    // The nonces follow the seed.
+    let nonce = 8;
     for _ in 0..4 {
         let sent = world.only_sent();
         assert_eq!(sent.target, Target::Address(NODES[2]));
         assert_eq!(sent.head.policy, Policy::Fixed);
-        let entry_index = Some(world.client.admin_nonce);
+        let entry_index = Some(nonce);
         assert_eq!(sent.head.extensions, Extensions { admin: true, entry_index, ..Extensions::default() });
         world.fire("retransmit request");
     }
     let sent = world.only_sent();
-    for entry_index in [Some(!world.client.admin_nonce), None] {
+    for entry_index in [Some(!nonce), None] {
         let extensions = Extensions { entry_index, ..sent.head.extensions };
         world.answer_with(&sent, NODES[2], MessageHead { extensions, ..reply(&sent) }, b"recorded answer");
     }

@@ -1,0 +1,41 @@
+//! Numbers that name the requests which have no seq (protocol.md §3.5).
+
+use crate::wire::Session;
+
+/// Source of the nonces of one client, and of the numbers of its session updates.
+#[derive(Debug)]
+pub(super) struct Nonces {
+    last: u64,
+    last_update: u32,
+}
+
+impl Nonces {
+    /// Creates a source whose nonces follow `seed`.
+    pub(super) const fn new(seed: u64) -> Self {
+        Self { last: seed, last_update: 0 }
+    }
+
+    /// Returns the next nonce. It is never 0, which nodes take for none.
+    pub(super) fn take(&mut self) -> u64 {
+        self.last = self.last.wrapping_add(1).max(1);
+        self.last
+    }
+
+    /// Returns the number of the next session update.
+    pub(super) const fn take_update(&mut self) -> u32 {
+        self.last_update = (self.last_update + 1) & Session::UPDATE_NUMBER_MAX;
+        self.last_update
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_wrap_within_their_ranges() {
+        let mut nonces = Nonces { last: u64::MAX - 1, last_update: Session::UPDATE_NUMBER_MAX - 1 };
+        assert_eq!([(); 3].map(|()| nonces.take()), [u64::MAX, 1, 2]);
+        assert_eq!([(); 2].map(|()| nonces.take_update()), [Session::UPDATE_NUMBER_MAX, 0]);
+    }
+}
