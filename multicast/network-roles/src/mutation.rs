@@ -53,6 +53,10 @@ pub enum Mutation {
     RouterIdles,
     /// The router removes a worker when an earlier process at its address leaves.
     RouterBelievesOldProcess,
+    /// The gateway ignores a new request that has the id of a refused one.
+    GatewayKeepsRefusedIds,
+    /// The router takes a new request with the id of a waiting one for a copy.
+    RouterKeepsReplacedRequests,
 }
 
 thread_local! {

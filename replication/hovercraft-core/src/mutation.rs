@@ -183,6 +183,10 @@ mutations! {
         "The router returns credits on feedback from any address";
     RouterBelievesOldProcess "router-believes-old-process" "§9"
         "The router removes a worker when an earlier process at its address leaves";
+    GatewayKeepsRefusedIds "gateway-keeps-refused-ids" "§9"
+        "The gateway ignores a new request that has the id of a refused one";
+    RouterKeepsReplacedRequests "router-keeps-replaced-requests" "§9"
+        "The router takes a new request with the id of a waiting one for a copy";
     RouterIdles "router-idles" "§9" "The router keeps requests waiting although a worker is free";
     // Messages from unknown addresses.
     AggregatorCountsStrangers "aggregator-counts-strangers" "§8"
@@ -302,6 +306,16 @@ mutations! {
     ReplaysAnswered "replays-answered" "§7.5"
         "A restarted node answers the requests from before its restart again";
     LogNotSearched "log-not-searched" "§7.1" "A node gives other nodes no bodies from its log";
+    PlainReadsRemembered "plain-reads-remembered" "§3.3"
+        "A sessionless read with the id of an earlier one is taken for a copy";
+    OvertakenReadHinted "overtaken-read-hinted" "§3.3"
+        "A follower takes the late copy of an ordered sessionless read for a new request";
+    PlainCountedByPort "plain-counted-by-port" "§3.3"
+        "Only newer requests from the same port make a node forget a sessionless write";
+    PlainReadsUncounted "plain-reads-uncounted" "§3.3"
+        "Newer reads do not make a node forget a sessionless write";
+    AcknowledgedIdsKept "acknowledged-ids-kept" "§3.2"
+        "A new request with the id of a complete one gets no ACK";
     PlainHintIgnored "plain-hint-ignored" "§3.3"
         "The leader ignores a repeated sessionless request that only a follower has received";
     HintsNotSent "hints-not-sent" "§7.1"
@@ -410,6 +424,7 @@ pub fn set(mutation: Option<Mutation>) {
 fn in_the_transport(mutation: Mutation) -> Option<r2p2::mutation::Mutation> {
     use r2p2::mutation::Mutation as There;
     Some(match mutation {
+        Mutation::AcknowledgedIdsKept => There::AcknowledgedIdsKept,
         Mutation::UpdateNumbersIgnored => There::UpdateNumbersIgnored,
         Mutation::NoncesIgnored => There::NoncesIgnored,
         Mutation::KeepAliveBacksOff => There::KeepAliveBacksOff,
@@ -442,6 +457,8 @@ fn in_the_network(mutation: Mutation) -> Option<network_roles::mutation::Mutatio
         Mutation::RouterKeepsSilent => There::RouterKeepsSilent,
         Mutation::RouterBelievesAnybody => There::RouterBelievesAnybody,
         Mutation::RouterBelievesOldProcess => There::RouterBelievesOldProcess,
+        Mutation::GatewayKeepsRefusedIds => There::GatewayKeepsRefusedIds,
+        Mutation::RouterKeepsReplacedRequests => There::RouterKeepsReplacedRequests,
         Mutation::RouterIdles => There::RouterIdles,
         _ => return None,
     })

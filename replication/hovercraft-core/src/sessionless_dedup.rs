@@ -1,27 +1,37 @@
 //! Deduplication of sessionless requests before they are ordered.
 //!
-//! Every node remembers the sessionless requests that have been ordered, so that neither this
-//! leader nor the next orders a late copy (protocol.md §1 "identity", §3.3). This never influences
-//! the execution of entries. A client that needs exactly-once semantics uses a session.
+//! Every node remembers the sessionless writes that have been ordered, so that neither this leader
+//! nor the next orders a late copy (protocol.md §1 "identity", §3.3). This never influences the
+//! execution of entries. A client that needs exactly-once semantics uses a session.
+//!
+//! A copy cannot be told from a new request with the same RPC id and body, and a new request that
+//! is taken for a copy gets no answer. So a read, which may be executed twice, is never remembered.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
 use crate::digest_map::{DigestMap, digest_map};
+use crate::entry::Entry;
 
-/// When a sessionless request is forgotten.
+/// Time for which a follower expects the client's copy of a read whose entry has come first.
+const OVERTAKEN_FOR: Duration = Duration::from_millis(100);
+/// Maximum number of such reads. The oldest is forgotten, and its copy may be executed again.
+const OVERTAKEN_MAX: usize = 4096;
+
+/// When a sessionless write is forgotten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SessionlessDedupLimits {
-    /// R: number of newer requests of the same address and port after which a request is forgotten.
-    /// It is less than 65 536, after which the client's RPC id may name a new request with the same
-    /// body.
+    /// R: number of newer requests from the same IP address after which a write is forgotten. It is
+    /// less than 65 536, after which the client's RPC id may name a new request with the same body.
+    /// Reads and all ports count, because the C client has one counter for all of them.
     pub newer_max: u64,
-    /// T: time after which a request is forgotten. It is longer than the unordered set keeps
-    /// bodies, so that a late copy there is recognised.
+    /// T: time after which a write is forgotten. It is longer than the unordered set keeps bodies,
+    /// so that a late copy there is recognised.
     pub age_max: Duration,
-    /// Maximum number of requests remembered in total.
+    /// Maximum number of writes remembered in total.
     pub count_max: usize,
 }
 
@@ -31,18 +41,29 @@ impl Default for SessionlessDedupLimits {
     }
 }
 
-/// The sessionless requests that were ordered recently.
+/// The sessionless writes that were ordered recently.
 #[derive(Debug)]
 pub struct SessionlessDedup {
     limits: SessionlessDedupLimits,
-    /// For each request, its number among those of the same client address.
+    /// For each write, its number among the requests of the same host.
     known: DigestMap<u64>,
     oldest_first: VecDeque<(Instant, Address, Digest, u64)>,
-    clients: BTreeMap<Address, Client>,
+    /// The hosts of which a write is remembered.
+    hosts: BTreeMap<HostKey, Host>,
+    /// Reads whose entries have arrived before the client's copy, with the time of the entry.
+    overtaken: DigestMap<Instant>,
+    overtaken_oldest_first: VecDeque<(Instant, Digest)>,
+}
+
+/// An IP address, and a port that is 0 except for a deliberate mistake.
+type HostKey = (IpAddr, u16);
+
+fn host_of(client: Address) -> HostKey {
+    (client.ip(), if mutated!(PlainCountedByPort) { client.port() } else { 0 })
 }
 
 #[derive(Debug, Default)]
-struct Client {
+struct Host {
     requests: u64,
     remembered: usize,
 }
@@ -50,29 +71,59 @@ struct Client {
 impl SessionlessDedup {
     /// Creates an empty memory.
     pub fn new(limits: SessionlessDedupLimits) -> Self {
-        Self { limits, known: digest_map(), oldest_first: VecDeque::new(), clients: BTreeMap::new() }
+        Self {
+            limits,
+            known: digest_map(),
+            oldest_first: VecDeque::new(),
+            hosts: BTreeMap::new(),
+            overtaken: digest_map(),
+            overtaken_oldest_first: VecDeque::new(),
+        }
     }
 
-    /// Remembers that this request has been ordered.
+    /// Notes the entry of a sessionless request.
+    pub fn ordered(&mut self, now: Instant, entry: &Entry) {
+        if !entry.read_only || mutated!(PlainReadsRemembered) {
+            self.remember(now, entry.request.client, entry.request.identity);
+        } else if let Some(host) = self.hosts.get_mut(&host_of(entry.request.client)) {
+            host.requests += u64::from(!mutated!(PlainReadsUncounted));
+        }
+    }
+
+    /// Remembers that this write has been ordered.
     pub fn remember(&mut self, now: Instant, client: Address, identity: Digest) {
-        let entry = self.clients.entry(client).or_default();
-        entry.requests += 1;
-        entry.remembered += 1;
-        let number = entry.requests;
+        let host = self.hosts.entry(host_of(client)).or_default();
+        host.requests += 1;
+        host.remembered += 1;
+        let number = host.requests;
         self.known.insert(identity, number);
         self.oldest_first.push_back((now, client, identity, number));
         self.forget(now);
     }
 
-    /// Whether this request is known to have been ordered.
+    /// Whether this request is a write that is known to have been ordered.
     pub fn knows(&mut self, now: Instant, client: Address, identity: &Digest) -> bool {
         self.forget(now);
-        if mutated!(PlainCopyOrdered) {
-            return false;
+        !mutated!(PlainCopyOrdered) && self.known.get(identity).is_some_and(|number| self.is_recent(client, *number))
+    }
+
+    /// Notes that the entry of a read has reached this follower before the client's copy. If that
+    /// copy counted as a new request, the follower would make the leader order the read again.
+    pub fn expect_copy(&mut self, now: Instant, identity: Digest) {
+        if self.overtaken_oldest_first.len() == OVERTAKEN_MAX
+            && let Some((at, oldest)) = self.overtaken_oldest_first.pop_front()
+            && self.overtaken.get(&oldest) == Some(&at)
+        {
+            self.overtaken.remove(&oldest);
         }
-        let Some(number) = self.known.get(identity) else { return false };
-        let requests = self.clients.get(&client).map_or(0, |client| client.requests);
-        requests - number < self.limits.newer_max
+        self.overtaken.insert(identity, now);
+        self.overtaken_oldest_first.push_back((now, identity));
+    }
+
+    /// Whether this request is the copy that [`Self::expect_copy`] has announced. Only one is.
+    pub fn take_expected(&mut self, now: Instant, identity: &Digest) -> bool {
+        self.overtaken.remove(identity).is_some_and(|at| now.since(at) < OVERTAKEN_FOR)
+            && !mutated!(OvertakenReadHinted)
     }
 
     /// Forgets a request, because another leader has replaced its entry. It counts as not ordered.
@@ -80,22 +131,30 @@ impl SessionlessDedup {
         self.known.remove(identity);
     }
 
-    /// The newest requests, at most `count`, oldest first, each with its age.
+    /// The newest writes, at most `count`, oldest first, each with its age.
     pub fn newest(&self, now: Instant, count: usize) -> impl Iterator<Item = (Address, Digest, Duration)> {
         let skipped = self.oldest_first.len().saturating_sub(count);
         let newest = self.oldest_first.iter().skip(skipped);
-        let known = newest.filter(|(_, _, identity, number)| self.known.get(identity) == Some(number));
+        let known = newest.filter(|(_, client, identity, number)| {
+            self.known.get(identity) == Some(number) && self.is_recent(*client, *number)
+        });
         known.map(move |(at, client, identity, _)| (*client, *identity, now.since(*at)))
     }
 
-    /// Number of requests remembered.
+    /// Number of writes remembered.
     pub fn len(&self) -> usize {
         self.oldest_first.len()
     }
 
-    /// Whether no request is remembered.
+    /// Whether no write is remembered.
     pub fn is_empty(&self) -> bool {
         self.oldest_first.is_empty()
+    }
+
+    /// Whether so few requests have followed the one with this number that its id cannot be in use
+    /// again.
+    fn is_recent(&self, client: Address, number: u64) -> bool {
+        self.hosts.get(&host_of(client)).is_some_and(|host| host.requests - number < self.limits.newer_max)
     }
 
     fn forget(&mut self, now: Instant) {
@@ -107,10 +166,10 @@ impl SessionlessDedup {
             if self.known.get(&identity) == Some(&number) {
                 self.known.remove(&identity);
             }
-            if let Some(entry) = self.clients.get_mut(&client) {
-                entry.remembered -= 1;
-                if entry.remembered == 0 {
-                    self.clients.remove(&client);
+            if let Some(host) = self.hosts.get_mut(&host_of(client)) {
+                host.remembered -= 1;
+                if host.remembered == 0 {
+                    self.hosts.remove(&host_of(client));
                 }
             }
         }
@@ -139,12 +198,12 @@ mod tests {
     }
 
     #[test]
-    fn another_clients_requests_do_not_count() {
+    fn another_hosts_requests_do_not_count() {
         let mut memory =
             SessionlessDedup::new(SessionlessDedupLimits { newer_max: 3, ..SessionlessDedupLimits::default() });
         memory.remember(Instant::ZERO, CLIENT, Digest(1));
         for id in 2..=9 {
-            memory.remember(Instant::ZERO, Address::v4(Ipv4Addr::LOCALHOST, 2), Digest(id));
+            memory.remember(Instant::ZERO, Address::new([10, 0, 0, 2], 1), Digest(id));
         }
         assert!(memory.knows(Instant::ZERO, CLIENT, &Digest(1)));
     }
@@ -159,7 +218,7 @@ mod tests {
         assert!(memory.knows(Instant::from_nanos(9), CLIENT, &Digest(1)));
         assert!(!memory.knows(Instant::from_nanos(10), CLIENT, &Digest(1)));
         assert!(memory.is_empty());
-        assert!(memory.clients.is_empty());
+        assert!(memory.hosts.is_empty());
     }
 
     #[test]
@@ -182,6 +241,14 @@ mod tests {
         let listed: Vec<_> = memory.newest(Instant::from_nanos(10), 3).collect();
         let age = Duration::from_nanos;
         assert_eq!(listed, [(CLIENT, Digest(2), age(8)), (CLIENT, Digest(4), age(6))]);
+    }
+
+    #[test]
+    fn one_copy_of_an_overtaken_read_is_expected_within_the_limits() {
+        let mut memory = SessionlessDedup::new(SessionlessDedupLimits::default());
+        (0..=OVERTAKEN_MAX as u128).for_each(|id| memory.expect_copy(Instant::ZERO, Digest(id)));
+        assert_eq!([0, 1, 1].map(|id| memory.take_expected(Instant::ZERO, &Digest(id))), [false, true, false]);
+        assert!(!memory.take_expected(Instant::ZERO + OVERTAKEN_FOR, &Digest(2)));
     }
 
     #[test]

@@ -38,6 +38,9 @@ pub(crate) fn found_in_logs<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -
     })
 }
 
+/// Length in bytes up to which an answer certainly has only one packet.
+const UNMIXED_MAX: usize = 1024;
+
 /// Returns the last calls in the log that shows a mistake, or else in the first log.
 pub(crate) fn evidence<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Vec<String> {
     let all = logs.all();
@@ -58,10 +61,13 @@ pub(crate) fn judge<M: StateMachine>(
     if logs.iter().any(|log| log.finding.is_some()) {
         return Verdict::Clean;
     }
-    // A worker without a log executes copies that the network has made. The parts of two long
-    // answers to a sessionless client may then be mixed.
-    let may_mix = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
-    let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix);
+    // A worker without a log executes copies that the network has made, and every node executes
+    // copies of sessionless reads. The parts of two long answers may then be mixed.
+    let executes_copies = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
+    let is_long =
+        |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);
+    let may_mix = |operation: &Operation| executes_copies || operation.is_read && is_long(operation);
+    let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix(operation));
     if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidAnswer { what });
     }

@@ -100,7 +100,7 @@ impl Admission {
         } else if says(MessageType::Request) {
             self.passes(now, limit, rpc, operation)
         } else if says(MessageType::Drop) {
-            self.refuses(now, operation, header.first && header.last)
+            self.refuses(now, operation, header.first && header.last || header.wants_ack())
         } else if self.refused.contains_key(&operation) {
             // A gateway that was paused forgets refusals only after it has read what had arrived.
             Ok(())

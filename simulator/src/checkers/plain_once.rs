@@ -1,13 +1,14 @@
-//! A request without a session is ordered once, however many copies of it are in the network. Nodes
-//! remember such requests for a while, and so does the next leader (protocol.md §3.3).
+//! A write without a session is ordered once, however many copies of it are in the network. Nodes
+//! remember such writes for a while, and so does the next leader (protocol.md §3.3).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::entry::{Entry, EntryKind};
 use hovercraft_core::sessionless_dedup::SessionlessDedupLimits;
-use r2p2::{Address, Digest, Instant};
+use r2p2::{Digest, Instant};
 
 use super::{Result, Violation, bound};
 
@@ -18,15 +19,15 @@ pub struct PlainOnce {
     newer_max: u64,
     executed: LogIndex,
     last: BTreeMap<Digest, Executed>,
-    /// Number of executed requests of every client address and port.
-    requests: BTreeMap<Address, u64>,
+    /// Number of executed requests of every IP address.
+    requests: BTreeMap<IpAddr, u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Executed {
     index: LogIndex,
     time: Instant,
-    /// Position among the requests of the same client address and port.
+    /// Position among the requests of the same IP address.
     number: u64,
 }
 
@@ -47,7 +48,7 @@ impl PlainOnce {
     /// Checks an entry that a node has executed. Only the first execution at each index counts.
     ///
     /// # Errors
-    /// The same sessionless request was executed recently.
+    /// The same sessionless write was executed recently.
     pub fn applied(&mut self, index: LogIndex, entry: &Entry) -> Result {
         if index <= self.executed {
             return Ok(());
@@ -57,10 +58,10 @@ impl PlainOnce {
             return Ok(());
         }
         let (identity, time) = (entry.request.identity, entry.time);
-        let requests = self.requests.entry(entry.request.client).or_default();
+        let requests = self.requests.entry(entry.request.client.ip()).or_default();
         *requests += 1;
         let number = *requests;
-        let before = self.last.insert(identity, Executed { index, time, number });
+        let before = if entry.read_only { None } else { self.last.insert(identity, Executed { index, time, number }) };
         bound(&mut self.last);
         bound(&mut self.requests);
         let is_remembered = |before: &Executed| {

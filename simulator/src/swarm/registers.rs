@@ -121,6 +121,8 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     } else {
         8
     };
+    // Every node executes copies of a sessionless read.
+    let reply_len = if !client.has_session && matches!(request, Request::Get(_)) { 8 } else { reply_len };
     let reminds = if client.details.random_bool(options.reminders) { REMINDS } else { 0 };
     let pads = if options.large_states { PADS } else { 0 };
     tagged(&request, len_min, reply_len, value | reminds | pads).into()

@@ -256,7 +256,7 @@ fn a_request_longer_than_the_limit_is_refused() {
 
 #[test]
 fn a_sessionless_client_is_answered_once_in_the_c_format() {
-    for (policy, request, expected) in [(2, Request::Add(1, 7), 7), (3, Request::Get(1), 7)] {
+    for (policy, request, copies) in [(2, Request::Add(1, 7), 2), (3, Request::Get(1), 1)] {
         let mut world = cluster(3, |_| {});
         world.elect();
         if policy == 3 {
@@ -265,14 +265,13 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
         let me = "10.9.9.9:777".parse().unwrap();
         let mut packet = vec![0xcc, 8, policy, 0xc0, 0xab, 0xcd, 0, 1];
         packet.extend_from_slice(&request.encode());
-        // A copy made by the network is not a second request.
-        world.send_raw_to_group(me, packet.clone().into());
-        world.send_raw_to_group(me, packet.into());
+        // A copy of a write is not a second request. A copy of a read is (protocol.md §3.3).
+        (0..copies).for_each(|_| world.send_raw_to_group(me, packet.clone().into()));
         world.run_for(Duration::from_millis(50));
         let answers = world.mailbox(me);
         assert_eq!(answers.len(), 1, "{answers:?}");
         assert_eq!(answers[0][..8], [0xcc, 8, 0x11, 0xc0, 0xab, 0xcd, 0, 1]);
-        assert_eq!(decode_reply(&answers[0][8..]), Some(expected));
+        assert_eq!(decode_reply(&answers[0][8..]), Some(7));
         converge(&mut world);
     }
 }

@@ -272,7 +272,8 @@ impl Gateway {
             return;
         } else if !self.admit(now, rpc, operation) {
             self.counters.requests_refused += 1;
-            if !(header.first && header.last) {
+            // No packet follows one that waits for an ACK, but a new request with its id may.
+            if !(header.first && header.last) && (!header.wants_ack() || mutated!(GatewayKeepsRefusedIds)) {
                 if self.refused.is_full() {
                     self.refused.pop_oldest();
                 }

@@ -53,14 +53,22 @@ impl Waiting {
     }
 
     /// Queues a packet. `order` is its index in the request.
+    ///
+    /// Other bytes under the same index belong to a new request, whose client has given up the
+    /// waiting one and uses its id again. The new request takes the place of the old one.
     pub(super) fn push(&mut self, now: Instant, rpc: RpcId, order: u16, packet: Bytes) -> Result<(), Full> {
         let bytes = self.bytes + packet.len();
         if bytes > self.bytes_max {
             return Err(Full::Bytes);
         }
         if let Some(request) = self.requests.get_mut(&rpc) {
-            if request.orders.contains(&order) {
-                return Err(Full::Copy);
+            if let Some(at) = request.orders.iter().position(|known| *known == order) {
+                if request.packets[at] == packet || mutated!(RouterKeepsReplacedRequests) {
+                    return Err(Full::Copy);
+                }
+                let replaced = std::mem::replace(&mut request.packets[at], packet);
+                self.bytes = bytes - replaced.len();
+                return Ok(());
             }
             request.orders.push(order);
             request.packets.push(packet);

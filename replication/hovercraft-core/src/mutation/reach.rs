@@ -88,6 +88,13 @@ impl Mutation {
                 | Self::DeafTransfersUntold
                 | Self::NoncesIgnored
                 | Self::UpdateNumbersIgnored
+                | Self::PlainReadsRemembered
+                | Self::OvertakenReadHinted
+                | Self::PlainCountedByPort
+                | Self::PlainReadsUncounted
+                | Self::AcknowledgedIdsKept
+                | Self::GatewayKeepsRefusedIds
+                | Self::RouterKeepsReplacedRequests
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays

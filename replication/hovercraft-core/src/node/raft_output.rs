@@ -83,7 +83,10 @@ impl Node {
         }
         let identity = entry.request.identity;
         if entry.request.session.is_none() {
-            self.sessionless.remember(now, entry.request.client, identity);
+            self.sessionless.ordered(now, &entry);
+            if entry.read_only && self.unordered.get(&identity).is_none_or(|waiting| waiting.is_ordered) {
+                self.sessionless.expect_copy(now, identity);
+            }
         }
         self.fetcher.done(&identity);
         let waiting = if mutated!(OrderedStaysUnordered) {

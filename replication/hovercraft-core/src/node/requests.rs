@@ -198,10 +198,12 @@ impl Node {
             // new copy replaces it.
             self.unordered.take(&head.identity);
         }
-        // While a sessionless request is remembered, the same bytes are a copy of it. After that
-        // they are a new request, even if the log still has the old one.
+        // While a sessionless write is remembered, the same bytes are a copy of it. After that they
+        // are a new request, even if the log still has the old one.
         if head.session.is_none() {
-            if self.sessionless.knows(now, head.client, &head.identity) {
+            if self.sessionless.knows(now, head.client, &head.identity)
+                || self.leading.is_none() && self.sessionless.take_expected(now, &head.identity)
+            {
                 self.counters.requests_duplicate += 1;
                 return;
             }

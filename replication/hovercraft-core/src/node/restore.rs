@@ -66,7 +66,7 @@ pub(super) fn restore(now: Instant, config: &NodeConfig, stored: &Stored) -> Res
         }
         before = term;
         if entry.is_request() && entry.request.session.is_none() {
-            restored.sessionless.remember(now, entry.request.client, entry.request.identity);
+            restored.sessionless.ordered(now, &entry);
         }
         restored.log.append(LogRecord { term, entry, body: Bytes::clone(body), at: now });
     }

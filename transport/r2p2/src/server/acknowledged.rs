@@ -1,7 +1,11 @@
 //! Recently acknowledged RPC ids. They prevent a second ACK, which would abort a client of the C
 //! implementation.
+//!
+//! A client that uses an id again must get an ACK too. So an id is forgotten early when its request
+//! is complete, and the same host has then completed one with another id.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
 
 use crate::reassembly::COPY_AGE_MAX;
 use crate::{Address, Instant};
@@ -13,6 +17,8 @@ type RpcId = (Address, u16);
 pub(super) struct Acknowledged {
     limit: usize,
     at: BTreeMap<RpcId, Instant>,
+    /// For each host, the id in `at` whose request was completed last.
+    completed: BTreeMap<IpAddr, RpcId>,
     /// Acknowledgements in order of time. An id may occur several times. Only the time in `at` is
     /// valid.
     oldest_first: VecDeque<(Instant, RpcId)>,
@@ -20,7 +26,7 @@ pub(super) struct Acknowledged {
 
 impl Acknowledged {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { limit, at: BTreeMap::new(), oldest_first: VecDeque::new() }
+        Self { limit, at: BTreeMap::new(), completed: BTreeMap::new(), oldest_first: VecDeque::new() }
     }
 
     pub(super) fn is_recent(&self, now: Instant, id: RpcId) -> bool {
@@ -29,8 +35,23 @@ impl Acknowledged {
 
     pub(super) fn insert(&mut self, now: Instant, id: RpcId) {
         self.at.insert(id, now);
+        self.forget_completion(id);
         self.oldest_first.push_back((now, id));
         self.forget(now);
+    }
+
+    /// Notes that the request with this id is complete, whether it needed an ACK or not.
+    #[inline]
+    pub(super) fn complete(&mut self, id: RpcId) {
+        if self.at.is_empty() || mutated!(AcknowledgedIdsKept) {
+            return;
+        }
+        if let Some(earlier) = self.completed.remove(&id.0.ip()).filter(|earlier| *earlier != id) {
+            self.at.remove(&earlier);
+        }
+        if self.at.contains_key(&id) {
+            self.completed.insert(id.0.ip(), id);
+        }
     }
 
     /// Removes ids that are too old, and the oldest ones beyond the limit.
@@ -42,7 +63,14 @@ impl Acknowledged {
             self.oldest_first.pop_front();
             if self.at.get(&id) == Some(&at) {
                 self.at.remove(&id);
+                self.forget_completion(id);
             }
+        }
+    }
+
+    fn forget_completion(&mut self, id: RpcId) {
+        if self.completed.get(&id.0.ip()) == Some(&id) {
+            self.completed.remove(&id.0.ip());
         }
     }
 }
@@ -81,6 +109,20 @@ mod tests {
         assert!(!acknowledged.is_recent(Instant::ZERO, (CLIENT, 0)));
         assert!(acknowledged.is_recent(Instant::ZERO, (CLIENT, 1)));
         assert_eq!((acknowledged.at.len(), acknowledged.oldest_first.len()), (2, 2));
+    }
+
+    #[test]
+    fn an_id_is_free_when_its_request_and_a_later_one_of_its_host_are_complete() {
+        let mut acknowledged = Acknowledged::new(8);
+        let [first, incomplete, later] = [(CLIENT, 1), (CLIENT, 2), (Address::v4(Ipv4Addr::LOCALHOST, 2), 3)];
+        [first, incomplete, later].into_iter().for_each(|id| acknowledged.insert(Instant::ZERO, id));
+        acknowledged.complete(first);
+        acknowledged.complete((Address::new([10, 0, 0, 1], 1), 4));
+        assert!(acknowledged.is_recent(Instant::ZERO, first));
+        acknowledged.complete(later);
+        assert_eq!([first, incomplete, later].map(|id| acknowledged.is_recent(Instant::ZERO, id)), [false, true, true]);
+        acknowledged.forget(Instant::ZERO + COPY_AGE_MAX * 2);
+        assert!(acknowledged.completed.is_empty());
     }
 
     #[test]

@@ -49,7 +49,8 @@ pub const TOO_LONG_MAX: usize = 64;
 /// An RPC id is acknowledged once, and again only if its first packet is repeated after
 /// [`COPY_AGE_MAX`](crate::reassembly::COPY_AGE_MAX). A second ACK aborts a client of the C
 /// implementation, which never retransmits. A client that retransmits must get another ACK if the
-/// first one was lost.
+/// first one was lost. The id is free earlier when its request and a later one of the same host are
+/// complete.
 ///
 /// The caller has to recognise duplicates of complete requests.
 #[derive(Debug)]
@@ -325,6 +326,7 @@ impl Server {
         }
         match self.reassembler.advance(self.now, from, header, body) {
             Ok(Progress::Complete(message)) => {
+                self.acknowledged.complete((from, header.rid));
                 if self.push_event(ServerEvent::Request(IncomingRequest { from, via, message })) {
                     self.counters.requests_received += 1;
                 }

@@ -199,17 +199,18 @@ impl Node {
         let Some((index, record)) = log.find(identity).and_then(|index| Some((index, log.get(index)?))) else {
             return true;
         };
+        let follower = self.leading.as_ref().and_then(|leading| leading.follower(by));
+        let has_applied = follower.is_some_and(|follower| follower.applied >= index);
         if record.entry.request.session.is_none() {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
-            return !self.sessionless.knows(now, record.entry.request.client, identity) && !mutated!(PlainHintIgnored);
+            // No node remembers a read, but the Hint may be older than the follower's entry.
+            let is_copy = self.sessionless.knows(now, record.entry.request.client, identity);
+            return !is_copy && (has_applied || !record.entry.read_only) && !mutated!(PlainHintIgnored);
         }
         // The entry has left the follower's log, and its client still retransmits. A Hint about a
         // young entry does not show that: the follower may have sent it just before the Append
         // arrived.
-        let follower = self.leading.as_ref().and_then(|leading| leading.follower(by));
-        follower.is_some_and(|follower| follower.applied >= index)
-            && now.since(record.at) >= self.config.timing.order_age_max
-            && !mutated!(DeafLeaderAnswersAlone)
+        has_applied && now.since(record.at) >= self.config.timing.order_age_max && !mutated!(DeafLeaderAnswersAlone)
     }
 }
 
