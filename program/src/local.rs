@@ -117,7 +117,7 @@ impl LocalCluster {
                         report.node
                     ));
                 }
-                // A long log takes its time, and an operator can only skip an entry while nodes run.
+                // A long log takes its time, and only running nodes can skip an entry.
                 if report.halted.is_some() || older.is_some_and(|older| older.applied < report.applied) {
                     deadline = clock.now() + START_PATIENCE;
                 }

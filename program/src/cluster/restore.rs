@@ -132,7 +132,7 @@ fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     }
 }
 
-/// Loads a backup into the service `name`, or with `None` into any. Returns the name of the service.
+/// Loads a backup into the service `name`, or with `None` into any. Returns its name.
 fn load(
     name: Option<&str>,
     config: &ClusterConfig,

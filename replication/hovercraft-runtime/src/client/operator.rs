@@ -484,7 +484,7 @@ pub enum OperatorError {
     },
     /// The time limit has passed after a leader may have begun the change.
     #[error("the change was not confirmed in time, and may still take effect: {0}")]
-    Undecided(Box<OperatorError>),
+    Undecided(Box<Self>),
     /// Some members are not ready yet.
     #[error("not ready after {patience:?}: {}", reasons.join("; "))]
     Unready {

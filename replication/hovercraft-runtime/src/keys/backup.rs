@@ -78,8 +78,8 @@ impl Keys {
         write().map_err(|source| BackupSignatureError::Io { path, source })
     }
 
-    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file, before
-    /// anything in them is interpreted.
+    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file,
+    /// before anything in them is interpreted.
     ///
     /// # Errors
     /// If a snapshot is not signed with this key, or if another user could change it after the

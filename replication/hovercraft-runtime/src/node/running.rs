@@ -51,8 +51,8 @@ impl RunningNode {
         self.standing.role_changes()
     }
 
-    /// Whether this node is ready: it has its vote, knows a leader, and has executed everything that
-    /// was committed up to a second ago. `hovercraft cluster wait` waits for the same.
+    /// Whether this node is ready: it has its vote, knows a leader, and has executed everything
+    /// that was committed up to a second ago. `hovercraft cluster wait` waits for the same.
     pub fn caught_up(&self) -> bool {
         self.standing.caught_up()
     }
