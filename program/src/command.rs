@@ -2,12 +2,14 @@
 //!
 //! [`Program::command`](crate::Program::command) adds such a command to a program.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Outcome, SubmitError};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, SubmitError};
+use hovercraft_runtime::cluster::{ClusterConfig, limit_look_ups};
+use r2p2::Instant;
+use r2p2_udp::Clock;
 
 pub use crate::logging::start as start_logging;
 pub use crate::output::{EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, say, say_bytes, tell, to_hex};
@@ -46,14 +48,22 @@ impl ClusterArgs {
     /// # Errors
     /// There is no cluster, or its configuration is invalid.
     pub fn load(&self) -> Result<ClusterConfig, Failure> {
-        ClusterConfig::load(&find_config(self.config.as_deref())?).map_err(Failure::usage)
+        load_config(&find_config(self.config.as_deref())?)
+    }
+
+    /// Reads the configuration, and looks up its host names for at most `patience`.
+    ///
+    /// # Errors
+    /// As for [`load`](Self::load).
+    pub fn load_within(&self, patience: Duration) -> Result<ClusterConfig, Failure> {
+        limit_look_ups(patience, || self.load())
     }
 }
 
 impl ClientArgs {
     /// Options of a client of the cluster.
     pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
-        Ok(ClientOptions { give_up: self.timeout, ..self.cluster.load()?.client_options() })
+        Ok(ClientOptions { give_up: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
     }
 
     /// Connects to the cluster.
@@ -69,7 +79,10 @@ impl ClientArgs {
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
+        let clock = Clock::new();
         let mut options = self.options()?;
+        // The look-ups of names count towards the time limit.
+        options.give_up = (Instant::ZERO + self.timeout).since(clock.now()).max(Duration::from_millis(1));
         change(&mut options);
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
@@ -94,6 +107,7 @@ impl Connection {
         };
         Err(match outcome {
             Outcome::Ok(reply) => return Ok(reply),
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Failure::new(refusal).means("The command was not sent."),
             Outcome::Unknown if kind == Kind::Read => {
                 self.unknown("The command only reads, so nothing was changed.")
             }
@@ -135,11 +149,31 @@ impl Connection {
         self.client.next_event(patience).map_err(|error| Failure::new(format!("the socket has failed: {error}")))
     }
 
-    fn unknown(&self, means: &str) -> Failure {
-        Failure::new(format!("no reply within {:?}: the outcome is unknown", self.timeout))
-            .means(means)
-            .todo("Check with `hovercraft status` that a majority of the nodes is running, or wait longer with --timeout SECONDS.")
+    /// Why the client gets no replies, as far as it can see.
+    pub fn obstacle(&self) -> Obstacle {
+        self.client.obstacle()
     }
+
+    fn unknown(&self, means: &str) -> Failure {
+        match self.obstacle() {
+            Obstacle::Key(refusal) => Failure::new(refusal).means(means),
+            obstacle => Failure::new(format!("no reply within {:?}: the outcome is unknown", self.timeout))
+                .means(means)
+                .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
+        }
+    }
+}
+
+/// Reads the configuration of a command that acts as a client, and warns if its key expires soon.
+pub(crate) fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
+    let config = ClusterConfig::load(path).map_err(Failure::usage)?;
+    // A pipe can be read only once. The client reports all errors, including an expired key.
+    let source = config.key_source();
+    let keys = source.path().filter(|path| path.is_file()).and_then(|_| source.load().ok().flatten());
+    if let Some(warning) = keys.filter(|keys| keys.check_expiry().is_ok()).and_then(|keys| keys.take_warning()) {
+        tell(format_args!("warning: {warning}"));
+    }
+    Ok(config)
 }
 
 /// Parses a timeout in seconds.

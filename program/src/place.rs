@@ -4,8 +4,10 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use hovercraft_runtime::trusted::{self, own_uid};
 
 use crate::output::Failure;
 use crate::words::program_name;
@@ -33,15 +35,8 @@ impl ClusterFiles {
                 .means("The cluster keeps its configuration and logs there.")
                 .todo("Choose another directory with --dir DIRECTORY.")
         };
-        let created = match DirBuilder::new().mode(0o700).create(path) {
-            Ok(()) => true,
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => false,
-            Err(error) => return Err(cannot("create", error)),
-        };
-        let metadata = fs::symlink_metadata(path).map_err(|error| cannot("inspect", error))?;
-        if !metadata.is_dir() || metadata.uid() != own_uid() {
-            return Err(cannot("use", io::Error::other("it is not a directory that you own")));
-        }
+        let created = !trusted::check(path).map_err(|error| cannot("use", error))?;
+        trusted::create_directory(path).map_err(|error| cannot("create", error))?;
         let lock = File::open(path).map_err(|error| cannot("open", error))?;
         // SAFETY: the descriptor is open.
         if unsafe { libc::flock(lock.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
@@ -150,11 +145,6 @@ pub(crate) fn create_private(path: &Path) -> io::Result<File> {
     // A file of an earlier cluster may have other permissions.
     _ = fs::remove_file(path);
     File::options().write(true).create_new(true).mode(0o600).open(path)
-}
-
-pub(crate) fn own_uid() -> u32 {
-    // SAFETY: has no preconditions and cannot fail.
-    unsafe { libc::getuid() }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use clap::Subcommand;
 use hovercraft_program::command::{
     ClientArgs, Connection, EXIT_FAILED, Failure, from_hex, has_stdout_failed, say, say_bytes, tell, to_hex,
 };
-use hovercraft_runtime::client::{Event, Kind};
+use hovercraft_runtime::client::{Event, Kind, Obstacle};
 use serde_json::{Value, json};
 
 use crate::kv::{Change, CodecError, Request, Response};
@@ -116,8 +116,8 @@ enum KvCommand {
     ///
     /// Each line has a word (set, del or expired), the key, and the new value after `set`. Changes
     /// are printed in the order in which the cluster has executed them. Exit code 1 if some are
-    /// missing, because the cluster could not reach this process for a minute, or because it did
-    /// not keep up.
+    /// missing, because this process has had no contact with the cluster for a minute, or because
+    /// it did not keep up.
     Watch {
         /// Only keys with this prefix [default: all keys].
         #[arg(default_value = "")]
@@ -325,7 +325,18 @@ impl Store {
                         .means("There were more changes than this process has read.")
                         .todo(SCAN));
                 }
+                Some(Event::ContactLost { silence }) => {
+                    return Err(Failure::new(format!(
+                        "the watch has lost the cluster: {}",
+                        self.connection.obstacle()
+                    ))
+                    .means(format!("No node has confirmed it for {} s, so changes may be missing.", silence.as_secs()))
+                    .todo(SCAN));
+                }
                 Some(Event::SessionEnded) => {
+                    if let Obstacle::Key(refusal) = self.connection.obstacle() {
+                        return Err(Failure::new(refusal).means("The watch has ended, and later changes are missing."));
+                    }
                     return Err(Failure::new("the cluster has ended the watch, and later changes are missing")
                         .means(format!(
                             "It could not reach this process for {WATCH_EXPIRY:?}, or it has too many clients."

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use hovercraft_program::command::{Failure, say};
+use hovercraft_runtime::trusted;
 
 /// The files of a new project. They belong to a project with the name `book`, which the system
 /// tests build and use.
@@ -50,8 +51,8 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     for (name, text) in FILES {
         let file = path.join(name);
         let directory = file.parent().unwrap_or(&path);
-        fs::create_dir_all(directory).map_err(|error| cannot(directory, error))?;
-        fs::write(&file, fill(text, &args.name, &library)).map_err(|error| cannot(&file, error))?;
+        trusted::create_directory(directory).map_err(|error| cannot(directory, error))?;
+        trusted::write(&file, fill(text, &args.name, &library)).map_err(|error| cannot(&file, error))?;
     }
     say(format_args!("created {}; start with:\n\n  cd {0}\n  cargo run -- up", path.display()));
     Ok(ExitCode::SUCCESS)

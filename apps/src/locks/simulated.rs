@@ -173,6 +173,7 @@ impl Actor {
                     self.claim.handle_event(now, &decode(&body).expect("the event is valid"))
                 }
                 Event::Missed { .. } | Event::SessionEnded => self.claim.check(now),
+                Event::ContactLost { .. } => {}
             }
         }
         if self.released.is_some() {

@@ -143,6 +143,9 @@ impl Problem {
             Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Dropped) => {
                 Self::new(StatusCode::SERVICE_UNAVAILABLE, "the cluster does not accept requests", "try again")
             }
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => {
+                Self::new(StatusCode::SERVICE_UNAVAILABLE, "the cluster refuses the key", refusal.to_string())
+            }
             Outcome::TooLarge { limit } => Self::too_long(format!("the cluster accepts {limit} bytes")),
             Outcome::ServiceError(message) if message == KEY_REUSED => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused", KEY_REUSED)

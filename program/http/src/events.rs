@@ -66,7 +66,7 @@ impl Stream {
                         }
                     },
                     Some(Event::Missed { count }) => event("missed", None, count.to_string().as_bytes()),
-                    Some(Event::SessionEnded) | None => break,
+                    Some(Event::SessionEnded | Event::ContactLost { .. }) | None => break,
                 },
                 () = tokio::time::sleep(COMMENT_EVERY) => Bytes::from_static(b":\n\n"),
                 _ = self.stopping.changed() => break,

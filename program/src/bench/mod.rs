@@ -22,6 +22,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
+use hovercraft_runtime::trusted;
 use measure::machine::Machine;
 use serde_json::{Value, json};
 
@@ -75,10 +76,10 @@ fn document(machine: &Machine, results: Value) -> Value {
 fn write(path: &Path, text: &str) -> Result<(), Failure> {
     let write = || {
         if let Some(directory) = path.parent() {
-            std::fs::create_dir_all(directory)?;
+            trusted::create_directory(directory)?;
         }
         let new = path.with_extension("new");
-        std::fs::write(&new, text)?;
+        trusted::write(&new, text)?;
         std::fs::rename(&new, path)
     };
     write().map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))

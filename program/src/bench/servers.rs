@@ -29,7 +29,7 @@ impl Server {
     pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Self, Failure> {
         let program = command.get_program().to_owned();
         let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
-        fs::create_dir_all(directory).map_err(cannot)?;
+        hovercraft_runtime::trusted::create_directory(directory).map_err(cannot)?;
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
         processes::die_with_us(&mut command);
         placement.on_node_cores(|| command.spawn())?.map(Self).map_err(cannot)
@@ -59,7 +59,7 @@ pub(super) struct Scratch(PathBuf);
 impl Scratch {
     pub(super) fn new() -> Result<Self, Failure> {
         let path = std::env::temp_dir().join(format!("hovercraft-peers-{}", std::process::id()));
-        fs::create_dir_all(&path)
+        hovercraft_runtime::trusted::create_directory(&path)
             .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))?;
         Ok(Self(path))
     }

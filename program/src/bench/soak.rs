@@ -155,7 +155,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// Reads the samples of a `soak.json`.
 fn read(path: &Path) -> Result<Vec<Sample>, Failure> {
     let cannot = |why: String| Failure::usage(format!("cannot read the samples in {}: {why}", path.display()));
-    let text = std::fs::read_to_string(path).map_err(|error| cannot(error.to_string()))?;
+    let text = hovercraft_runtime::trusted::read_to_string(path).map_err(|error| cannot(error.to_string()))?;
     let mut document: Value = serde_json::from_str(&text).map_err(|error| cannot(error.to_string()))?;
     let samples = document.pointer_mut("/results/samples").map(Value::take).unwrap_or_default();
     serde_json::from_value(samples).map_err(|error| cannot(error.to_string()))

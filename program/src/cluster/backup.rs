@@ -9,7 +9,6 @@ use hovercraft_core::snapshot::Archive as _;
 use hovercraft_runtime::archive::FileArchive;
 use hovercraft_runtime::backups::{Backup, latest};
 use hovercraft_runtime::client::{BackupError, Copied};
-use hovercraft_runtime::keys::check_backup_path;
 use hovercraft_runtime::storage::Safety;
 use r2p2_udp::wall_time;
 use serde_json::json;
@@ -42,7 +41,6 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    check_backup_path(&args.directory).map_err(Failure::new)?;
     let mut archive = FileArchive::open(&args.directory, Safety::Synced).map_err(Failure::new)?;
     let earlier = archive.list();
     let shows = std::io::stderr().is_terminal();

@@ -456,10 +456,11 @@ fn keep_logs(args: &Args, cluster: &LocalCluster, failure: Failure) -> Failure {
 }
 
 fn copy_logs(cluster: &LocalCluster, directory: &std::path::Path) {
-    _ = std::fs::create_dir_all(directory);
+    _ = hovercraft_runtime::trusted::create_directory(directory);
     for process in cluster.nodes.iter().chain(&cluster.aggregator).chain(&cluster.gateway) {
         if let Some(name) = process.log().file_name() {
-            _ = std::fs::copy(process.log(), directory.join(name));
+            let log = std::fs::read(process.log());
+            _ = log.and_then(|log| hovercraft_runtime::trusted::write(&directory.join(name), log));
         }
     }
 }

@@ -2,10 +2,10 @@
 //! directory.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hovercraft_runtime::trusted;
 use serde::Serialize;
 
 use crate::output::grouped;
@@ -113,14 +113,14 @@ impl Report {
 
     /// Writes both files, and returns the path of the HTML report.
     pub(crate) fn write(&mut self, directory: &Path) -> io::Result<PathBuf> {
-        fs::create_dir_all(directory)?;
+        trusted::create_directory(directory)?;
         let html = directory.join("report.html");
         self.report = Some(html.clone());
         let mut value = serde_json::to_value(&*self).map_err(io::Error::other)?;
         value["timeline_step_ms"] = STEP_MS.into();
         value["timeline"] = self.timeline.clone().into();
-        fs::write(directory.join("report.json"), serde_json::to_string_pretty(&value)?)?;
-        fs::write(&html, self.to_html())?;
+        trusted::write(&directory.join("report.json"), serde_json::to_string_pretty(&value)?)?;
+        trusted::write(&html, self.to_html())?;
         Ok(html)
     }
 
@@ -238,6 +238,8 @@ fn escaped(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn report() -> Report {

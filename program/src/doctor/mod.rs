@@ -105,9 +105,13 @@ fn keys(config: &ClusterConfig) -> Option<Finding> {
     Some(match &source {
         // The configuration warns about it.
         KeySource::Insecure => return None,
-        KeySource::Own { path, .. } | KeySource::File(path) => match source.peek() {
+        KeySource::Own(path) | KeySource::File(path) => match source.peek() {
             Ok(None) => Severity::Ok.of("keys", format!("the first process creates {}", path.display())),
-            Ok(Some(_)) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
+            Ok(Some(keys)) => match (keys.check_expiry(), keys.warning()) {
+                (Err(error), _) => Critical.of("keys", error),
+                (Ok(()), Some(warning)) => Warning.of("keys", warning),
+                (Ok(()), None) => Severity::Ok.of("keys", format!("{} is valid and private", path.display())),
+            },
             Err(error) => Critical.of("keys", error),
         },
     })

@@ -1,6 +1,5 @@
 //! `sim replay --html` and `--pcap`: files that show a run.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use simulator::page::{self, About};
@@ -68,5 +67,6 @@ impl RecordingArgs {
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    fs::write(path, bytes).map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
+    hovercraft_runtime::trusted::write(path, bytes)
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }

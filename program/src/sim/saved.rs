@@ -32,7 +32,7 @@ impl Saved {
     pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
         let (path, overrides) = (path.to_owned(), overrides.to_string());
         let shown = path.display().to_string();
-        let text = match std::fs::read_to_string(&path) {
+        let text = match hovercraft_runtime::trusted::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let seed = seed.unwrap_or(new_seed);
@@ -120,7 +120,8 @@ impl Saved {
             "failed": self.failed,
         });
         let part = self.path.with_extension("part");
-        let written = std::fs::write(&part, format!("{json:#}\n")).and_then(|()| std::fs::rename(&part, &self.path));
+        let written = hovercraft_runtime::trusted::write(&part, format!("{json:#}\n"))
+            .and_then(|()| std::fs::rename(&part, &self.path));
         written.map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }
 }

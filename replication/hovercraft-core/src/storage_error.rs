@@ -58,6 +58,9 @@ pub enum StorageError {
         /// The group of that node.
         expected_group: u32,
     },
+    /// Another user of the machine can change the data. The text names the file and the remedy.
+    #[error("{0}")]
+    Untrusted(String),
     /// The directory contains files, but no node's data.
     #[error("{} holds files and no node's data; choose an empty directory as `data_dir`", .0.display())]
     NotAStore(PathBuf),

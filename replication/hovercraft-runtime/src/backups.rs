@@ -93,7 +93,7 @@ pub(crate) fn label_path(snapshot: &Path) -> PathBuf {
 
 fn read_label(snapshot: &Path) -> Result<Option<Label>, StorageError> {
     let (path, mut bytes) = (label_path(snapshot), Vec::new());
-    match File::open(&path).and_then(|file| file.take(LABEL_LEN_MAX).read_to_end(&mut bytes)) {
+    match crate::trusted::open(&path).and_then(|file| file.take(LABEL_LEN_MAX).read_to_end(&mut bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|error| io_error(&error))?,
     };

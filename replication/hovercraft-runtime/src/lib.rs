@@ -17,9 +17,9 @@ pub mod log_output;
 pub mod metrics;
 mod network;
 pub mod node;
-mod private_dir;
 pub mod roles;
 pub mod storage;
 pub mod telemetry;
+pub mod trusted;
 
 pub use bind::BindError;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::private_dir::own_uid;
+use crate::trusted::own_uid;
 
 /// Type of request and answer in sock_diag(7).
 const SOCK_DIAG_BY_FAMILY: u16 = 20;

@@ -9,6 +9,6 @@
 pub use hovercraft_runtime::client::{AsyncClient, Subscription};
 #[doc(inline)]
 pub use hovercraft_runtime::client::{
-    Client, ClientOptions, Completion, ConnectError, Event, Kind, NotExecuted, Outcome, PipelinedClient, StatusError,
-    SubmitError, Ticket, status,
+    Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, NotExecuted, Obstacle, Outcome,
+    PipelinedClient, StatusError, SubmitError, Ticket, status,
 };

@@ -198,7 +198,10 @@ fn write(page: &str) -> Option<PathBuf> {
     let directory = target.map_or_else(std::env::temp_dir, |target| target.join("simulator"));
     let name = test_name().unwrap_or_else(|| "run".to_owned()).replace("::", ".");
     let path = directory.join(format!("{name}.html"));
-    std::fs::create_dir_all(&directory).and_then(|()| std::fs::write(&path, page)).ok().map(|()| path)
+    std::fs::create_dir_all(&directory).ok()?;
+    // Among the temporary files, another user may have put a link in its place.
+    _ = std::fs::remove_file(&path);
+    std::io::Write::write_all(&mut std::fs::File::create_new(&path).ok()?, page.as_bytes()).ok().map(|()| path)
 }
 
 /// Name of the test that this thread runs.

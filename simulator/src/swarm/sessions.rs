@@ -111,7 +111,7 @@ impl Sessions {
             sent.get(at).is_some_and(|message| is_displaced || message.len() > Limits::default().reply_max)
         };
         match event {
-            Event::SessionEnded => {}
+            Event::SessionEnded | Event::ContactLost { .. } => {}
             Event::Message { number, body } if *number == *taken as u64 + 1 && sent.get(*taken) == Some(body) => {
                 *taken += 1
             }

@@ -264,7 +264,9 @@ impl<M: StateMachine> Workload<M> {
             Outcome::ReplyGone => options.reply_cache_bytes_max >= ENOUGH_FOR_ALL_REPLIES,
             // Another node may still order the request.
             Outcome::NotExecuted(NotExecuted::Dropped) => options.mode != Mode::Unreplicated && !options.has_frontend(),
-            Outcome::Expired | Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent) => false,
+            Outcome::Expired
+            | Outcome::Unknown
+            | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Key(_)) => false,
         };
         if is_wrong {
             self.invalid_answer.get_or_insert_with(|| {

@@ -183,13 +183,17 @@ fn nothing_is_written_through_the_link_of_another_user() {
     }
     // SAFETY: the call has no preconditions and cannot fail.
     let uid = unsafe { libc::getuid() };
-    symlink(&target, format!("{temporary}/hovercraft-{uid}")).expect("the link can be created");
+    let link = format!("{temporary}/hovercraft-{uid}");
+    symlink(&target, &link).expect("the link can be created");
+    if std::os::unix::fs::lchown(&link, Some(uid + 1), None).is_err() {
+        return eprintln!("nothing_is_written_through_the_link_of_another_user is skipped, because it needs root");
+    }
     let path = scratch.path("config.toml");
     let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
     let result = run_in(temporary.as_ref(), ["node", "--id", "1", "--config", &path]);
     assert!(result.code.is_some_and(|code| code != 0), "{result:?}");
-    assert!(result.stderr.contains("is a link") || result.stderr.contains("or is a link"), "{result:?}");
+    assert!(result.stderr.contains("is a link of another user"), "{result:?}");
     assert_eq!(std::fs::read_dir(&target).expect("the directory is there").count(), 0);
 }
 

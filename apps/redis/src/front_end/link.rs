@@ -9,6 +9,7 @@ use bytes::Bytes;
 use hovercraft_core::service::encode;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient, Ticket};
 use hovercraft_runtime::keys::KeySource;
+use hovercraft_runtime::trusted;
 use network_roles::gateway::Pace;
 use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
@@ -22,7 +23,7 @@ use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE
 const SESSION_EXPIRY: Duration = Duration::from_secs(20);
 /// Time after which a request without an answer has an unknown outcome. A server may be silent for
 /// so long.
-const GIVE_UP: Duration = Duration::from_secs(300);
+pub(super) const GIVE_UP: Duration = Duration::from_secs(300);
 /// Limits on the commands and bytes in flight. The last part may exceed them.
 const COMMANDS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 1 << 20;
@@ -37,7 +38,8 @@ const READ_PARTS_MIN: usize = 16;
 /// The file cannot be read.
 pub fn password(key_file: &Path) -> io::Result<String> {
     let explain = |error| io::Error::other(format!("cannot read the key file {}: {error}", key_file.display()));
-    let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", &std::fs::read(key_file).map_err(explain)?]);
+    let text = trusted::read_to_string(key_file).map_err(explain)?;
+    let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
@@ -86,6 +88,8 @@ impl Link {
             // A read without an entry has the time of the last entry, and could return an expired
             // key.
             direct_reads: false,
+            // Clients that wait or listen connect again, and all commands get the new rights.
+            keeps_session: false,
             ..options.clone()
         };
         Ok(Self {

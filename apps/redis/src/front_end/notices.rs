@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{Event, Outcome};
+use hovercraft_runtime::client::{Event, Obstacle, Outcome};
 
 use super::connection::{Connection, Input, OUTPUT_MAX, Phase};
-use super::link::Sent;
+use super::link::{GIVE_UP, Sent};
 use super::session::database;
 use super::stream::KEPT_MAX;
 use super::{FrontEnd, PROBE, PROBE_EVERY};
@@ -26,12 +26,19 @@ impl FrontEnd {
             }
         }
         while let Some(event) = self.links[link].client.poll_event() {
-            let Event::Message { body, .. } = event else {
-                self.lose_messages(link);
-                continue;
-            };
-            let notices = self.links[link].assemble(&body).unwrap_or_default();
-            self.handle_all(link, &notices);
+            match (event, self.links[link].client.obstacle()) {
+                (Event::Message { body, .. }, _) => {
+                    let notices = self.links[link].assemble(&body).unwrap_or_default();
+                    self.handle_all(link, &notices);
+                }
+                // The servers pause. They publish nothing meanwhile, and the session outlives that.
+                (Event::ContactLost { silence }, Obstacle::NoReply) if silence < GIVE_UP => {}
+                (Event::ContactLost { .. }, obstacle) | (Event::SessionEnded, obstacle @ Obstacle::Key(_)) => {
+                    tracing::warn!(user = self.links[link].user, "this front end has lost the cluster: {obstacle}");
+                    self.lose_messages(link, &format!("{UNKNOWN} ({obstacle})"));
+                }
+                (Event::Missed { .. } | Event::SessionEnded, _) => self.lose_messages(link, UNKNOWN),
+            }
         }
         Ok(())
     }
@@ -48,9 +55,15 @@ impl FrontEnd {
             // A long partition ends the session. The next one repeats these reads.
             Outcome::Expired if !sent.is_write => return sent.parts.iter().for_each(|(id, _)| self.done(*id, 0, b"")),
             outcome if !sent.is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
-                "not executed: the cluster does not answer; check `hovercraft status`".into()
+                format!("not executed: {}", self.links[link].client.obstacle())
             }
-            _ => return sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
+            _ => {
+                let error = match self.links[link].client.obstacle() {
+                    Obstacle::NoReply => UNKNOWN.to_owned(),
+                    obstacle => format!("{UNKNOWN} ({obstacle})"),
+                };
+                return sent.parts.iter().for_each(|(id, _)| self.abandon(*id, &error));
+            }
         };
         self.answer_all(sent, &write::error(format!("ERR {error}")));
     }
@@ -59,7 +72,7 @@ impl FrontEnd {
     fn conclude_merged(&mut self, sent: &Sent, notices: &[u8]) {
         match Notice::parse_all(notices).find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. })) {
             Some((_, reply)) => self.answer_all(sent, reply),
-            None => sent.parts.iter().for_each(|(id, _)| self.abandon(*id)),
+            None => sent.parts.iter().for_each(|(id, _)| self.abandon(*id, UNKNOWN)),
         }
     }
 
@@ -71,7 +84,7 @@ impl FrontEnd {
 
     /// Closes the connections that may have missed a message. Their clients connect and subscribe
     /// again.
-    fn lose_messages(&mut self, link: usize) {
+    fn lose_messages(&mut self, link: usize, error: &str) {
         tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
         self.links[link].pieces = None;
         let unaffected = self.links[link].without_messages();
@@ -79,12 +92,12 @@ impl FrontEnd {
             it.user == Some(link) && ((it.phase != Phase::Idle && !unaffected.contains(&it.id)) || it.is_subscribed())
         };
         let ids: Vec<_> = self.connections.iter().filter(|it| waits(it)).map(|it| it.id).collect();
-        ids.into_iter().for_each(|id| self.abandon(id));
+        ids.into_iter().for_each(|id| self.abandon(id, error));
     }
 
-    fn abandon(&mut self, id: u64) {
+    fn abandon(&mut self, id: u64, error: &str) {
         self.end_script(id, b"");
-        self.with(id, |_, connection| connection.fail(UNKNOWN));
+        self.with(id, |_, connection| connection.fail(error));
     }
 
     fn handle_all(&mut self, link: usize, notices: &[u8]) {

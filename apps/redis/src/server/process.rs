@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
+use hovercraft_runtime::trusted;
+
 use super::batch::{Batch, Replies};
 use super::dump::{self, Dump};
 use crate::resp::{read, write};
@@ -61,6 +63,7 @@ impl Installation {
                        `apt install redis-server` or `dnf install valkey`";
         let program =
             std::path::absolute(programs.find(|path| path.is_file()).ok_or_else(|| io::Error::other(missing))?)?;
+        trusted::check(&program)?;
         // SAFETY: the name is a C string, and the new descriptor has no other owner.
         let mut module = unsafe {
             match libc::memfd_create(c"hovercraft-redis".as_ptr(), libc::MFD_CLOEXEC) {
@@ -113,6 +116,7 @@ fn private_directory(parent: &Path) -> io::Result<PathBuf> {
     let explain = |error: io::Error| {
         io::Error::new(error.kind(), format!("cannot create {}: {error}; set TMPDIR", path.display()))
     };
+    trusted::check(&path).map_err(explain)?;
     DirBuilder::new().mode(0o700).create(&path).map_err(explain)?;
     Ok(path)
 }

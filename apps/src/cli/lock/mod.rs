@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use hovercraft::service::{decode, encode};
 use hovercraft_program::command::{ClusterArgs, Failure, Table, is_ignored, say, tell};
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, Obstacle, Outcome, PipelinedClient};
 use libc::c_int;
 use r2p2::Instant;
-use r2p2_udp::Waker;
+use r2p2_udp::{Clock, Waker};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use signal_hook::iterator::Signals;
 
@@ -39,6 +39,9 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 ///
 /// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait
 /// for the longest lease before you use it again.
+///
+/// A process that waits for the lock gives up when the cluster has not answered for the time of the
+/// lease, and for at least 10 seconds (`client.operation_timeout_ms`).
 ///
 /// Processes that COMMAND leaves in the background continue without the lock.
 #[derive(clap::Args, Debug)]
@@ -84,6 +87,8 @@ const TERMINATE_AT: u32 = 4;
 const KILL_AT: u32 = 20;
 /// Time limit for the reply to the request that gives back the lock.
 const RELEASE_PATIENCE: Duration = Duration::from_secs(3);
+/// The same for a place in the queue. It is short, because it prolongs the time of `--wait`.
+const WITHDRAWAL_PATIENCE: Duration = Duration::from_millis(250);
 /// Longest session expiry that a client can choose.
 const SESSION_EXPIRY_MAX: Duration = Duration::from_secs(120);
 
@@ -102,7 +107,10 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
-    let config = args.cluster.load()?;
+    let clock = Clock::new();
+    let limit = args.wait.filter(|wait| !wait.is_zero());
+    let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
+    let looked_up = clock.now().since(Instant::ZERO);
     let (Some(name), false) = (args.name, args.list) else { return list(&config.client_options()) };
     let options = ClientOptions {
         session_expiry: Some(args.lease.min(SESSION_EXPIRY_MAX)),
@@ -115,8 +123,8 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let mut holder = Holder::connect(&options, claim)?;
     let started = holder.client.now();
     let limits = Limits {
-        first_reply: started + config.client_options().give_up,
-        free: args.wait.filter(|_| may_wait).map_or(Instant::FAR_FUTURE, |wait| started + wait),
+        silence: config.client_options().give_up,
+        free: limit.map_or(Instant::FAR_FUTURE, |wait| started + wait.saturating_sub(looked_up)),
     };
     let result = holder.run(&args.command, &limits);
     if let Err(stop) = &result {
@@ -143,11 +151,11 @@ fn owner() -> String {
     format!("{host}, pid {}", std::process::id())
 }
 
-/// Times at which the wait for the lock ends.
+/// Limits on the wait for the lock.
 struct Limits {
-    /// If the cluster has not answered at all.
-    first_reply: Instant,
-    /// If the lock is not free.
+    /// Time for which the cluster may be silent.
+    silence: Duration,
+    /// Time at which the wait ends if the lock is not free.
     free: Instant,
 }
 
@@ -171,6 +179,10 @@ struct Holder {
     signals: Receiver<c_int>,
     /// Whether the lock service has answered.
     has_reply: bool,
+    /// Since when the cluster owes an answer, if the client has noticed that.
+    silent_since: Option<Instant>,
+    /// Whether the last request has ended without a reply.
+    has_failed: bool,
 }
 
 impl Holder {
@@ -179,7 +191,7 @@ impl Holder {
             .map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
         let signals =
             receive_signals(client.waker()).map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
-        Ok(Self { client, claim, signals, has_reply: false })
+        Ok(Self { silent_since: Some(client.now()), client, claim, signals, has_reply: false, has_failed: false })
     }
 
     /// Waits for the lock, and runs the command. A signal that ends the wait has the same effect as
@@ -198,16 +210,15 @@ impl Holder {
                 return Ok(ExitStatus::from_raw(signal));
             }
             let now = self.client.now();
-            if now >= limits.free {
-                return Err(busy());
+            if self.is_confirmed() && !self.has_failed {
+                self.silent_since = None;
             }
-            if !self.has_reply && now >= limits.first_reply {
-                return Err(Failure::new("the cluster does not answer")
-                    .means("The command was not started.")
-                    .todo("Check with `hovercraft status` that a majority of the nodes is running.")
-                    .into());
+            let end = self.silent_since.map_or(limits.free, |since| limits.free.min(since + limits.silence));
+            match self.silent_since {
+                _ if now < end => self.turn(end)?,
+                Some(_) => return Err(no_answer(self.client.obstacle()).means("The command was not started.").into()),
+                None => return Err(busy()),
             }
-            self.turn(if self.has_reply { limits.free } else { limits.free.min(limits.first_reply) })?;
         };
         let mut command = RunningCommand::start(words, token).map_err(|error| Stop {
             code: EXIT_NOT_STARTED,
@@ -220,6 +231,11 @@ impl Holder {
             command.kill();
         }
         result.map_err(Stop::from)
+    }
+
+    /// Whether the service has answered, and the session certainly exists.
+    fn is_confirmed(&self) -> bool {
+        self.has_reply && self.client.session_until().is_some_and(|until| self.client.now() < until)
     }
 
     /// Renews the lease until the command has ended. After an error the command must be killed.
@@ -244,7 +260,7 @@ impl Holder {
             if now >= kill {
                 return Err(Failure::new("the lock is lost, and the command was killed")
                     .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
-                    .todo("Check the cluster with `hovercraft status`, or use a longer --lease."));
+                    .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.obstacle())));
             }
             if now >= terminate && !is_terminated {
                 tell("the cluster does not renew the lease of the lock: sending SIGTERM to the command");
@@ -270,6 +286,7 @@ impl Holder {
                     self.claim.handle_event(now, &decode(&body).map_err(|_| other_service())?);
                 }
                 Some(Event::Missed { .. } | Event::SessionEnded) => self.claim.check(now),
+                Some(Event::ContactLost { silence }) => _ = self.silent_since.get_or_insert(now - silence),
                 None => {}
             }
             return Ok(());
@@ -277,9 +294,15 @@ impl Holder {
         for completion in self.client.wait(patience).map_err(failed)? {
             let reply = match completion.outcome {
                 Outcome::Ok(reply) => Some(decode(&reply).map_err(|_| other_service())?),
-                Outcome::ServiceError(_) => return Err(other_service()),
-                _ => None,
+                Outcome::ServiceError(why) => return Err(service_error(&why)),
+                // A command that runs ends with its lease.
+                _ => match (self.client.obstacle(), self.claim.state()) {
+                    (Obstacle::Key(refusal), State::Waiting) => return Err(Failure::new(refusal)),
+                    _ => None,
+                },
             };
+            self.has_failed = reply.is_none();
+            self.silent_since = self.silent_since.or(Some(completion.submitted)).filter(|_| self.has_failed);
             self.has_reply |= reply.is_some();
             self.claim.handle_reply(self.client.now(), reply);
         }
@@ -289,7 +312,8 @@ impl Holder {
     /// Gives back the lock, or the place in the queue.
     fn leave(mut self) {
         let request = Request::Release { name: self.claim.name().to_owned() };
-        let end = self.client.now() + RELEASE_PATIENCE;
+        let is_held = matches!(self.claim.state(), State::Held { .. });
+        let end = self.client.now() + if is_held { RELEASE_PATIENCE } else { WITHDRAWAL_PATIENCE };
         if !self.has_reply || self.client.submit(Kind::Write, &encode(&request)).is_err() {
             return;
         }
@@ -333,11 +357,9 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     loop {
         let locks = match client.read(&Request::List { after }) {
             Outcome::Ok(Reply::Locks(locks)) => locks,
-            Outcome::Ok(_) | Outcome::ServiceError(_) => return Err(other_service()),
-            _ => {
-                return Err(Failure::new("the cluster does not answer")
-                    .todo("Check with `hovercraft status` that a majority of the nodes is running."));
-            }
+            Outcome::Ok(_) => return Err(other_service()),
+            Outcome::ServiceError(why) => return Err(service_error(&why)),
+            _ => return Err(no_answer(client.obstacle())),
         };
         after = locks.last().map(|lock| lock.name.clone());
         if after.is_none() {
@@ -348,6 +370,20 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             table.row([lock.name, lock.owner, lock.token.to_string(), lock.waiting.to_string()]);
         }
     }
+}
+
+fn no_answer(obstacle: Obstacle) -> Failure {
+    match obstacle {
+        Obstacle::Key(refusal) => Failure::new(refusal),
+        obstacle => Failure::new("the cluster does not answer").todo(format!("Cause: {obstacle}.")),
+    }
+}
+
+/// The lock service reports no errors. So the nodes have refused the request, or they run another
+/// service.
+fn service_error(why: &[u8]) -> Failure {
+    Failure::new(format!("the cluster has refused the request: {}", String::from_utf8_lossy(why)))
+        .todo("`lock` needs a key that may write, and a cluster that was started with --app locks.")
 }
 
 fn other_service() -> Failure {

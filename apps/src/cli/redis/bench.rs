@@ -55,7 +55,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
         return Err("the chart shows YCSB-E; add `e` to --workloads".into());
     }
     let directory = std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
-    fs::create_dir(&directory)?;
+    hovercraft_runtime::trusted::create_directory(&directory)?;
     let result = compare(args, &directory);
     _ = fs::remove_dir_all(&directory);
     result
@@ -79,7 +79,7 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     }
     if let Some(path) = &args.chart {
         let labels = Labels { title: "YCSB-E", x: "nodes", y: "relative to one Redis" };
-        fs::write(path, chart::lines(labels, &lines, None)?)?;
+        hovercraft_runtime::trusted::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
 }

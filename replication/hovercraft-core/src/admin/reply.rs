@@ -95,6 +95,15 @@ impl AdminReply {
         message.encode_to_vec().into()
     }
 
+    /// Returns the refusal, if `bytes` say that the sender's key does not permit the command. A node
+    /// sends that in place of any report, so check this before you decode one.
+    pub fn forbidden(bytes: &[u8]) -> Option<Refusal> {
+        match Self::decode(bytes)? {
+            Self::Refused(refusal) if refusal.reason == RefusalReason::Forbidden => Some(refusal),
+            Self::Refused(_) | Self::Accepted { .. } => None,
+        }
+    }
+
     /// Decodes a reply. Any bytes are safe; `None` if they are no reply.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let reply = ReplyMessage::decode(bytes).ok().filter(|reply| reply.version > 0)?;

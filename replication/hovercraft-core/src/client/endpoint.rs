@@ -11,11 +11,13 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, Kind, Probing, SubmitError, Target, Ticket,
+    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, KeyRefusal, Kind, Probing, SubmitError,
+    Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
 use super::directory::{Directory, Receivers};
+use super::obstacle::{Observations, Obstacle};
 use super::search::{Search, SearchCounters};
 use crate::admin::AdminCommand;
 use crate::id::NodeId;
@@ -26,6 +28,7 @@ pub struct Endpoint {
     core: Client,
     directory: Directory,
     search: Search,
+    seen: Observations,
 }
 
 /// Initial knowledge of a client about its group.
@@ -84,7 +87,7 @@ impl Endpoint {
         let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), multicast });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, ..config };
         let search = Search::new(config.sessions);
-        Self { core: Client::new(config, seed), directory, search }
+        Self { core: Client::new(config, seed), directory, search, seen: Observations::default() }
     }
 
     /// See [`Client::submit`].
@@ -152,8 +155,30 @@ impl Endpoint {
         self.core.session_until()
     }
 
+    /// Why the client gets no replies. Call this after an operation has ended without one, or after
+    /// [`Event::ContactLost`].
+    pub fn obstacle(&self, now: Instant) -> Obstacle {
+        self.core.key_refusal().map_or_else(|| self.seen.obstacle(now), Obstacle::Key)
+    }
+
+    /// See [`Client::refuse_key`].
+    pub fn refuse_key(&mut self, refusal: KeyRefusal) {
+        self.core.refuse_key(refusal);
+    }
+
+    /// See [`Client::begin_key_change`].
+    pub fn begin_key_change(&mut self) -> bool {
+        self.core.begin_key_change()
+    }
+
+    /// See [`Client::end_key_change`].
+    pub fn end_key_change(&mut self, owns_session: bool) {
+        self.core.end_key_change(owns_session);
+    }
+
     /// See [`Client::handle_datagram`].
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
+        self.seen.note_packet(now);
         self.core.handle_datagram(now, from, packet);
     }
 
@@ -176,7 +201,9 @@ impl Endpoint {
                     return EndpointOutput::Transmit { to: Recipient::Address(address), packet };
                 }
                 ClientOutput::Done(completion) => {
-                    if let Some(other) = self.search.take(now, completion, &mut self.core, &mut self.directory) {
+                    if let Some(other) =
+                        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
+                    {
                         return EndpointOutput::Done(other);
                     }
                 }

@@ -2,13 +2,17 @@
 
 mod directory;
 mod endpoint;
+mod obstacle;
 mod search;
 #[cfg(test)]
 mod tests;
 
 pub use directory::Receivers;
 pub use endpoint::{Contacts, Endpoint, EndpointOutput, Recipient};
-pub use r2p2::client::{ClientCounters, Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+pub use obstacle::Obstacle;
+pub use r2p2::client::{
+    ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
+};
 pub use search::SearchCounters;
 
 /// Number of timeouts after which a client sends to the nodes directly, because the gateway does

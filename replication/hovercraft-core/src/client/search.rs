@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::client::{Client, Completion, Outcome, Ticket};
+use r2p2::client::{Client, Completion, KeyRefusal, Outcome, Ticket};
 use r2p2::{Address, Instant};
 
 use super::directory::Directory;
-use crate::admin::{AdminCommand, MembersReport};
+use super::obstacle::Observations;
+use crate::admin::{AdminCommand, AdminReply, MembersReport};
 
 /// Time that a node has to answer before another one is asked.
 const PATIENCE: Duration = Duration::from_millis(100);
@@ -156,6 +157,7 @@ impl Search {
         completion: Completion,
         core: &mut Client,
         directory: &mut Directory,
+        seen: &mut Observations,
     ) -> Option<Completion> {
         if self.asked.remove(&completion.ticket).is_none() {
             return Some(completion);
@@ -164,10 +166,16 @@ impl Search {
             self.counters.unanswered += 1;
             return None;
         };
+        // Every key may ask for the members, unless it is revoked.
+        if AdminReply::forbidden(report).is_some() {
+            core.refuse_key(KeyRefusal::Revoked);
+            return None;
+        }
         let Some(report) = MembersReport::decode(report) else {
             self.counters.unreadable += 1;
             return None;
         };
+        seen.note_report(now, report.leader.is_some());
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
             return None;

@@ -69,6 +69,7 @@ impl FileArchive {
     /// # Errors
     /// As for [`open`](Self::open).
     pub fn inspect(path: &Path) -> Result<Self, StorageError> {
+        crate::storage::check_trusted(path)?;
         let (directory, names) = match path.file_name().filter(|_| path.is_file()) {
             Some(name) => (parent(path), vec![name.to_string_lossy().into_owned()]),
             None => (path, data_in(path)?),
@@ -87,6 +88,7 @@ impl FileArchive {
 
     fn open_with(path: &Path, safety: Safety, steps: Steps) -> Result<Self, StorageError> {
         create_directory(path, safety)?;
+        crate::storage::check_trusted(path)?;
         let mut archive =
             Self { path: path.to_owned(), safety, kept: Vec::new(), reading: None, receiving: None, steps };
         let mut is_changed = false;

@@ -23,7 +23,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::AbortHandle;
 
 use super::connection::Connection;
-use super::{ClientOptions, ConnectError, decode_event, decode_reply};
+use super::{ClientOptions, ConnectError, Obstacle, decode_event, decode_reply};
 
 /// Maximum number of events that wait in a subscription. It learns how many more there were.
 const EVENTS_MAX: usize = 1024;
@@ -103,7 +103,8 @@ impl<S: Interface> AsyncClient<S> {
     /// missed.
     ///
     /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only
-    /// waits for events. Otherwise the group ends the session after a time without operations.
+    /// waits for events, and reports [`Event::ContactLost`] if that fails. Otherwise the group ends
+    /// the session after a time without operations.
     pub fn subscribe(&self) -> Subscription<S> {
         let mut state = self.driver.shared.state();
         state.subscriptions += 1;
@@ -132,6 +133,12 @@ impl<S: Interface> AsyncClient<S> {
             driver.shared.changed.notify_one();
             _ = confirmed.await;
         }
+    }
+
+    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
+    /// without one, or after [`Event::ContactLost`].
+    pub fn obstacle(&self) -> Obstacle {
+        self.driver.shared.state().connection.obstacle()
     }
 
     /// The future owns everything that it needs, so that it can run in a task of its own.
@@ -185,13 +192,17 @@ struct Feed {
     /// Sum of the later events, for which there was no room.
     missed: u64,
     has_session_ended: bool,
+    /// The silence of [`Event::ContactLost`], if that is the last event.
+    silence: Option<Duration>,
     waker: Option<Waker>,
 }
 
 impl Feed {
     fn push(&mut self, event: Event) {
         let has_room = self.events.len() < EVENTS_MAX && self.missed == 0 && !self.has_session_ended;
+        self.silence = None;
         match event {
+            Event::ContactLost { silence } => self.silence = Some(silence),
             event if has_room => self.events.push_back(event),
             Event::Message { .. } => self.missed += 1,
             Event::Missed { count } => self.missed += count,
@@ -207,7 +218,10 @@ impl Feed {
         if self.missed > 0 {
             return Some(Event::Missed { count: std::mem::take(&mut self.missed) });
         }
-        std::mem::take(&mut self.has_session_ended).then_some(Event::SessionEnded)
+        if std::mem::take(&mut self.has_session_ended) {
+            return Some(Event::SessionEnded);
+        }
+        self.silence.take().map(|silence| Event::ContactLost { silence })
     }
 
     fn wake(&mut self) {
@@ -419,6 +433,9 @@ mod tests {
         assert_eq!(feed.take(), Some(Event::Missed { count: 5 }));
         assert_eq!((feed.take(), feed.take()), (Some(Event::SessionEnded), None));
         feed.push(message(1));
-        assert_eq!(feed.take(), Some(message(1)));
+        let lost = |seconds| Event::ContactLost { silence: Duration::from_secs(seconds) };
+        feed.push(lost(1));
+        feed.push(lost(2));
+        assert_eq!([(); 3].map(|()| feed.take()), [Some(message(1)), Some(lost(2)), None]);
     }
 }

@@ -8,7 +8,7 @@ use hovercraft_core::service::Interface;
 use r2p2::Instant;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, Outcome, SubmitError, Ticket};
 
-use super::{ClientOptions, ConnectError, PipelinedClient};
+use super::{ClientOptions, ConnectError, Obstacle, PipelinedClient};
 
 /// A client of the service `S` that runs one operation at a time. Each call returns when its
 /// operation has ended, after [`ClientOptions::give_up`] at the latest.
@@ -78,6 +78,12 @@ impl<S: Interface> Client<S> {
     /// Current time on the clock of [`session_until`](Self::session_until).
     pub fn now(&self) -> Instant {
         self.pipelined.now()
+    }
+
+    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
+    /// without one, or after [`Event::ContactLost`].
+    pub fn obstacle(&self) -> Obstacle {
+        self.pipelined.obstacle()
     }
 
     /// Counters of the client.

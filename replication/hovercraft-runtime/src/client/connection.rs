@@ -5,13 +5,14 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::{Endpoint, EndpointOutput, Recipient};
+use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::Guard;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
 
+use super::key::ClientKey;
 use super::surroundings::Surroundings;
 use super::{ClientOptions, ConnectError};
 use crate::entropy;
@@ -35,6 +36,8 @@ pub(super) struct Connection {
     datapath: Guarded<UdpDatapath>,
     clock: Clock,
     surroundings: Surroundings,
+    /// `None` if nothing is authenticated, or if the guard is not that of a client.
+    key: Option<ClientKey>,
     /// Time at which the core needs its next timeout.
     timeout: Instant,
     /// Whether the only operation is not sent yet, so that no reply can be in the socket.
@@ -48,7 +51,8 @@ pub(super) struct Connection {
 impl Connection {
     /// Opens a socket and sends nothing yet.
     pub(super) fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Self::with_guard(options, options.guard()?)
+        let (key, guard) = ClientKey::load(options)?.unzip();
+        Ok(Self { key, ..Self::with_guard(options, guard)? })
     }
 
     /// Like [`open`](Self::open), with another guard.
@@ -64,6 +68,7 @@ impl Connection {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
             datapath: Guarded::new(builder.build()?, guard),
             surroundings,
+            key: None,
             clock,
             timeout: Instant::FAR_FUTURE,
             expects_nothing: false,
@@ -76,7 +81,9 @@ impl Connection {
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
     pub(super) fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
-        let ticket = self.core.submit(self.clock.now(), kind, body)?;
+        let now = self.clock.now();
+        self.follow_key(now);
+        let ticket = self.core.submit(now, kind, body)?;
         self.expects_nothing = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
             tracer.submitted(ticket, kind);
@@ -181,6 +188,11 @@ impl Connection {
         &self.core
     }
 
+    /// Why the client gets no replies.
+    pub(super) fn obstacle(&self) -> Obstacle {
+        self.core.obstacle(self.clock.now())
+    }
+
     /// Counters of the socket.
     pub(super) fn socket_counters(&self) -> SocketCounters {
         self.datapath.counters(SOCKET)
@@ -227,14 +239,25 @@ impl Connection {
             && let Some(guard) = self.datapath.guard_mut()
         {
             guard.set_frontend(frontend);
+            self.key.iter_mut().for_each(|key| key.set_frontend(frontend));
         }
         self.drain(now)?;
         Ok(more)
     }
 
+    /// Follows the expiry of the key, and the replacement of its file.
+    fn follow_key(&mut self, now: Instant) {
+        if let Some(new) = self.key.as_mut().and_then(|key| key.follow(now, &mut self.core))
+            && let Some(guard) = self.datapath.guard_mut()
+        {
+            *guard = new;
+        }
+    }
+
     /// Carries out all pending outputs of the core.
     fn drain(&mut self, now: Instant) -> io::Result<()> {
         self.expects_nothing = false;
+        self.follow_key(now);
         loop {
             match self.core.poll_output(now) {
                 EndpointOutput::Transmit { to: Recipient::Group, packet } => {
@@ -250,7 +273,7 @@ impl Connection {
                     self.completed.push(completion);
                 }
                 EndpointOutput::Timeout(at, _) => {
-                    self.timeout = at;
+                    self.timeout = self.key.as_ref().map_or(at, |key| at.min(key.due()));
                     return self.datapath.transmit(&mut self.transmit);
                 }
             }

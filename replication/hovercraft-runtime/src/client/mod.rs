@@ -29,6 +29,7 @@ mod asynchronous;
 mod backup;
 mod blocking;
 mod connection;
+mod key;
 mod operator;
 mod pipelined;
 mod status;
@@ -48,9 +49,12 @@ use r2p2_udp::SetupError;
 pub use asynchronous::{AsyncClient, Subscription};
 pub use backup::{BackupError, Copied};
 pub use blocking::Client;
+pub use hovercraft_core::client::Obstacle;
 pub use operator::{Accepted, Operator, OperatorError};
 pub use pipelined::PipelinedClient;
-pub use r2p2::client::{ClientCounters, Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+pub use r2p2::client::{
+    ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
+};
 pub use status::{StatusError, role_status, status};
 
 use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receivers};
@@ -96,15 +100,20 @@ pub struct ClientOptions {
     /// Longest reply, in bytes.
     pub reply_max: usize,
     /// Time without any request after which the group ends the client's session (100 ms to 120 s).
-    /// The client keeps the session alive while the caller waits in one of its methods. `None` for
-    /// the expiry time of the group, without keep-alives.
+    /// The client keeps the session alive while the caller waits in one of its methods, and reports
+    /// [`Event::ContactLost`] if that fails. `None` for the expiry time of the group, without
+    /// keep-alives.
     pub session_expiry: Option<Duration>,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Key of the digests on long requests. It must be the same as that of the nodes.
     pub digest_key: DigestKey,
-    /// Where the client finds its key.
+    /// Where the client finds its key. The client reads the file again when it is replaced.
     pub keys: KeySource,
+    /// Whether the client keeps its old key for as long as that keeps a session with
+    /// [`session_expiry`](Self::session_expiry) alive. A session belongs to the name of a key, so a
+    /// key of another name would end it, together with its locks and watches.
+    pub keeps_session: bool,
     /// Seed for request ids and the jitter of retransmissions. Clients with the same IP address
     /// need different seeds. `None` draws one.
     pub seed: Option<u64>,
@@ -156,11 +165,15 @@ impl ClientOptions {
     /// # Errors
     /// Why the key file cannot be used.
     pub fn guard(&self) -> Result<Option<Guard>, KeyError> {
-        let frontend = match (self.frontend, &self.group) {
+        self.keys.load()?.map(|keys| keys.client(self.frontend_address()).map(Guard::new)).transpose()
+    }
+
+    /// Address of the gateway or router, if the client sends to one.
+    fn frontend_address(&self) -> Option<Address> {
+        match (self.frontend, &self.group) {
             (Frontend::Gateway | Frontend::Router, Group::Unicast { members }) => members.first().copied(),
             _ => None,
-        };
-        self.keys.load()?.map(|keys| keys.client(frontend).map(Guard::new)).transpose()
+        }
     }
 
     /// Returns the initial contacts. Their epoch is 0, so any membership that a node reports
@@ -246,6 +259,7 @@ fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
         },
         Event::Missed { count } => Event::Missed { count },
         Event::SessionEnded => Event::SessionEnded,
+        Event::ContactLost { silence } => Event::ContactLost { silence },
     }
 }
 

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::client::SearchCounters;
+use hovercraft_core::client::{Obstacle, SearchCounters};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, SubmitError, Ticket};
@@ -113,6 +113,12 @@ impl<S: Interface> PipelinedClient<S> {
     /// [`session_expiry`](ClientOptions::session_expiry).
     pub fn session_until(&self) -> Option<Instant> {
         self.connection.core().session_until()
+    }
+
+    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
+    /// without one, or after [`Event::ContactLost`].
+    pub fn obstacle(&self) -> Obstacle {
+        self.connection.obstacle()
     }
 
     /// Sends and receives without waiting, and returns all complete operations.

@@ -18,7 +18,7 @@ use super::sections::{
 };
 use crate::keys::KeySource;
 use crate::network::Names;
-use crate::private_dir::own_uid;
+use crate::trusted::own_uid;
 
 /// Name of the key file that the first process creates.
 const KEY_NAME: &str = "key";
@@ -255,10 +255,8 @@ impl ClusterConfig {
         match (&self.key_file, self.data_dir.as_ref().filter(|_| self.durability != Durability::Memory)) {
             (Some(path), _) => KeySource::File(path.clone()),
             // The log refers to the key, so both have to survive the same failures.
-            (None, Some(data_dir)) => KeySource::Own { path: data_dir.join(KEY_NAME), must_own: false },
-            (None, None) => {
-                KeySource::Own { path: self.runtime_dir().join(KEY_NAME), must_own: self.runtime_dir.is_none() }
-            }
+            (None, Some(data_dir)) => KeySource::Own(data_dir.join(KEY_NAME)),
+            (None, None) => KeySource::Own(self.runtime_dir().join(KEY_NAME)),
         }
     }
 

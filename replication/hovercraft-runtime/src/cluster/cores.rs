@@ -113,6 +113,7 @@ impl ClusterConfig {
             spin: self.spin(),
             digest_key: r2p2::DigestKey::default(),
             keys: self.key_source(),
+            keeps_session: true,
             seed: None,
         }
     }

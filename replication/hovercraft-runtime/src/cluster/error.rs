@@ -24,6 +24,9 @@ pub enum ConfigError {
         /// Error from the operating system.
         source: io::Error,
     },
+    /// Another user can change the file, or the path to it.
+    #[error("the configuration cannot be trusted: {0}")]
+    Untrusted(crate::trusted::Untrusted),
     /// The contents of a file are invalid.
     #[error("{}: {error}", path.display())]
     InFile {

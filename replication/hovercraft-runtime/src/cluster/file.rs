@@ -10,20 +10,25 @@ use r2p2_udp::Clock;
 use super::config::ClusterConfig;
 use super::error::ConfigError;
 use super::keys;
-use crate::network::{Names, host};
+use crate::network::{Names, host, resolver};
 
 /// Time between two attempts to look up the names of the nodes.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
+/// Time limit for all look-ups of one file, unless the caller has set one.
+const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
 
 impl ClusterConfig {
     /// Reads and validates a file.
     ///
     /// # Errors
-    /// The file cannot be read, or [`ClusterConfig::parse`] fails.
+    /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let in_file = |error| ConfigError::InFile { path: path.to_owned(), error: Box::new(error) };
-        let text = std::fs::read_to_string(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
+        let text = crate::trusted::read_to_string(path).map_err(|source| {
+            source
+                .downcast()
+                .map_or_else(|source| ConfigError::Unreadable { path: path.to_owned(), source }, ConfigError::Untrusted)
+        })?;
         Self::parse(&text).map_err(in_file)
     }
 
@@ -37,8 +42,9 @@ impl ClusterConfig {
         let clock = Clock::new();
         let end = clock.now() + patience;
         let mut has_told = false;
+        let load = || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
         loop {
-            let error = match Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config)) {
+            let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_PATIENCE), load) {
                 Ok(config) => return Ok(config),
                 Err(error) => error,
             };
@@ -93,17 +99,24 @@ impl ClusterConfig {
         }
     }
 
-    /// Parses and validates TOML. Looks up host names in addresses.
+    /// Parses and validates TOML. Looks up host names in addresses, for at most 12 s or the time of
+    /// [`limit_look_ups`](super::limit_look_ups).
     ///
     /// # Errors
     /// The first syntax error, unknown key or invalid value.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
+        resolver::within(LOOK_UP_PATIENCE, || Self::parse_and_look_up(text))
+    }
+
+    fn parse_and_look_up(text: &str) -> Result<Self, ConfigError> {
         let table: toml::Table = text.parse().map_err(|error| ConfigError::Syntax(Box::new(error)))?;
         keys::check(&table)?;
+        let names = Names::of_file(&table);
+        names.prepare();
         // Parses the text again instead of converting the table, because only then errors name the
         // line.
         let mut config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax(Box::new(error)))?;
-        config.names = Names::of_file(&table);
+        config.names = names;
         config.discover().map_err(ConfigError::LookUp)?;
         config.match_groups_to_nodes();
         let valid = config.validate();
@@ -127,5 +140,7 @@ impl ClusterConfig {
 }
 
 fn unknown(name: &str) -> ConfigError {
-    ConfigError::LookUp(format!("cannot look up the host name in `{name}`; check it with `getent hosts`"))
+    // The resolver remembers its answer while a file is read.
+    let why = host::look_up(name).err().unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
+    ConfigError::LookUp(format!("{why}; check it with `getent hosts`"))
 }

@@ -33,6 +33,7 @@ mod tests;
 
 pub use crate::network::Names;
 pub use crate::network::host::look_up;
+pub use crate::network::resolver::within as limit_look_ups;
 pub use config::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
 pub use forwarders::{GatewaySection, RouterChoice, RouterSection};

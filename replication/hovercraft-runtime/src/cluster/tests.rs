@@ -221,13 +221,13 @@ fn traffic_leaves_this_machine_only_with_a_key() {
 #[test]
 fn the_key_of_a_local_cluster_lies_beside_its_state() {
     let own = |config: &ClusterConfig| match config.key_source() {
-        KeySource::Own { path, must_own } => (path, must_own),
+        KeySource::Own(path) => path,
         other => panic!("{other:?}"),
     };
     let config = ClusterConfig::default();
-    assert_eq!(own(&config), (config.runtime_dir().join("key"), true));
+    assert_eq!(own(&config), config.runtime_dir().join("key"));
     let config = ClusterConfig { data_dir: Some("/data".into()), durability: Durability::Os, ..config };
-    assert_eq!(own(&config), ("/data/key".into(), false));
+    assert_eq!(own(&config), Path::new("/data/key"));
 }
 
 #[test]

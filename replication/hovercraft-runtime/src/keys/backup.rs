@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
@@ -13,8 +13,7 @@ use super::Keys;
 use super::file::to_hex;
 use crate::archive::{SNAPSHOT_SUFFIX, file_name};
 use crate::backups::label_path;
-use crate::private_dir::own_uid;
-use crate::storage::parent;
+use crate::trusted;
 
 /// Ending of the name of a signature, after the name of the signed file.
 const SUFFIX: &str = ".signature";
@@ -22,7 +21,7 @@ const SUFFIX: &str = ".signature";
 /// Reason why a backup is not signed or not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupSignatureError {
-    /// A file cannot be read or written.
+    /// A file cannot be read or written, or another user could change it between check and use.
     #[error("cannot access {}: {source}", path.display())]
     Io {
         /// Path of the file.
@@ -30,9 +29,6 @@ pub enum BackupSignatureError {
         /// Error from the operating system.
         source: io::Error,
     },
-    /// Another user could change the backup between its check and its use.
-    #[error("another user owns {} or can write to it; use a directory of your own, or correct it with chown and chmod", .0.display())]
-    Exposed(PathBuf),
     /// The backup is not the one that the cluster has written. The message does not say what
     /// differs.
     #[error(
@@ -59,7 +55,7 @@ impl Keys {
     /// If a file cannot be read or written, or if another user could have replaced it.
     pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
         let Some(secret) = self.backups().next() else { return Ok(()) };
-        check_backup_path(directory)?;
+        check_directory(directory)?;
         let path = directory.join(file_name(snapshot));
         with_label(path).try_for_each(|path| Self::sign_file(&secret, directory, &path))
     }
@@ -85,11 +81,9 @@ impl Keys {
     /// If a snapshot is not signed with this key, or if another user could change it after the
     /// check.
     pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
-        let directory = if path.is_file() { parent(path) } else { path };
-        check_backup_path(directory)?;
-        let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(directory)? };
+        check_directory(path)?;
+        let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(path)? };
         for path in snapshots.into_iter().flat_map(with_label) {
-            check_backup_path(&path)?;
             let signed = fs::read(signature_path(&path)).unwrap_or_default();
             let expected = self.backups().map(|secret| tag(&secret, &path)).collect::<Result<Vec<_>, _>>()?;
             if !expected.iter().any(|tag| is_equal(to_hex(tag).as_bytes(), &signed)) {
@@ -100,22 +94,8 @@ impl Keys {
     }
 }
 
-/// Checks that a part of a backup, and the link to it if there is one, belong to this user or to
-/// root. A path that does not exist passes.
-///
-/// # Errors
-/// If another user owns it, or if all users can write to it.
-pub fn check_backup_path(path: &Path) -> Result<(), BackupSignatureError> {
-    let is_exposed = |found: fs::Metadata| {
-        ![0, own_uid()].contains(&found.uid()) || !found.is_symlink() && found.mode() & 0o002 != 0
-    };
-    // With a final slash, the kernel would follow a link.
-    let both = [fs::symlink_metadata(path.components().as_path()), fs::metadata(path)];
-    if both.into_iter().flatten().any(is_exposed) {
-        Err(BackupSignatureError::Exposed(path.to_owned()))
-    } else {
-        Ok(())
-    }
+fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {
+    trusted::check_tree(directory).map_err(|source| BackupSignatureError::Io { path: directory.to_owned(), source })
 }
 
 /// A snapshot file, and its label if it has one.
@@ -144,7 +124,7 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
 
 fn tag(secret: &Secret, path: &Path) -> Result<[u8; Secret::LEN], BackupSignatureError> {
     let failed = |source| BackupSignatureError::Io { path: path.to_owned(), source };
-    let mut file = File::open(path).map_err(failed)?;
+    let mut file = trusted::open(path).map_err(failed)?;
     let (mut tagger, mut buffer) = (secret.tagger(), vec![0; 1 << 16]);
     loop {
         match file.read(&mut buffer).map_err(failed)? {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use r2p2_seal::{Gates, Key, Secret};
 use serde::{Deserialize, Serialize};
 
-use crate::private_dir::{self, NotPrivate, own_uid};
+use crate::trusted::{self, Untrusted};
 
 /// Reason why a key file cannot be used. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -47,17 +47,20 @@ pub enum KeyError {
         /// User id of its owner.
         owner: u32,
     },
-    /// The directory of the file belongs to another user.
+    /// Another user can change the file, or the path to it.
+    #[error("the key file cannot be trusted: {0}")]
+    Untrusted(Untrusted),
+    /// The key is past its date of expiry.
     #[error(
-        "{} belongs to user {owner}, or is a link, so the cluster's key would not be secret there; set `key_file` to a \
-         file of your own (`hovercraft key new`)",
+        "the key in {} has expired {since} ago, by the clock of this machine; replace the file with a new one from \
+         `hovercraft key client`",
         path.display()
     )]
-    ForeignDirectory {
-        /// The directory.
+    Expired {
+        /// Path of the file.
         path: PathBuf,
-        /// User id of its owner.
-        owner: u32,
+        /// Time since the expiry, in words.
+        since: String,
     },
     /// The file has other contents.
     #[error("{} is not a key file of this version: {why}; create one with `hovercraft key new`", path.display())]
@@ -85,6 +88,16 @@ pub enum KeyError {
         /// The file to use instead.
         remedy: &'static str,
     },
+}
+
+impl KeyError {
+    fn unreadable(path: &Path, source: io::Error) -> Self {
+        source.downcast().map_or_else(|source| Self::Unreadable { path: path.to_owned(), source }, Self::Untrusted)
+    }
+
+    pub(super) fn unwritable(path: &Path, source: io::Error) -> Self {
+        source.downcast().map_or_else(|source| Self::Unwritable { path: path.to_owned(), source }, Self::Untrusted)
+    }
 }
 
 fn with_article(noun: &str) -> String {
@@ -182,15 +195,14 @@ impl KeyFile {
 
     /// Reads a file that only this user, or root, can have written.
     pub(super) fn read(path: &Path) -> Result<Self, KeyError> {
-        let unreadable = |source| KeyError::Unreadable { path: path.to_owned(), source };
-        // The checks are about the open file, because its name may meanwhile stand for another one.
-        let file = fs::File::open(path).map_err(unreadable)?;
+        let unreadable = |source| KeyError::unreadable(path, source);
+        let file = trusted::open(path).map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
         // Kubernetes and systemd hand secrets over as read-only files of root that a group may
         // read.
         let is_handed_over = (mode, owner) == (0o440, 0);
-        if mode & 0o077 != 0 && !is_handed_over || ![0, own_uid()].contains(&owner) {
+        if mode & 0o077 != 0 && !is_handed_over {
             return Err(KeyError::Exposed { path: path.to_owned(), mode, owner });
         }
         let text = io::read_to_string(file).map_err(unreadable)?;
@@ -202,10 +214,11 @@ impl KeyFile {
 
     /// Writes a new file that only this user can read. An existing file is never replaced.
     pub(super) fn write(&self, path: &Path) -> Result<(), KeyError> {
-        let unwritable = |source| KeyError::Unwritable { path: path.to_owned(), source };
+        let unwritable = |source| KeyError::unwritable(path, source);
         // The file appears complete or not at all, so that several processes can try to create it.
         let new = path.with_extension(format!("new-{:016x}", crate::entropy::draw()));
         let write = || {
+            trusted::check(&new)?;
             let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
             file.write_all(self.to_text().as_bytes())?;
             file.sync_all()?;
@@ -233,18 +246,6 @@ impl KeyFile {
         };
         let body = toml::to_string(self).expect("a key file consists of text and small numbers");
         format!("# Key file of hovercraft. {warning}\n{body}")
-    }
-}
-
-/// Creates the private directory for a key that the first process of a user writes.
-pub(super) fn prepare_directory(path: &Path, must_own: bool) -> Result<(), KeyError> {
-    private_dir::create(path, must_own).map_err(not_private)
-}
-
-pub(super) fn not_private(error: NotPrivate) -> KeyError {
-    match error {
-        NotPrivate::Io(path, source) => KeyError::Unwritable { path, source },
-        NotPrivate::Foreign(path, owner) => KeyError::ForeignDirectory { path, owner },
     }
 }
 

@@ -13,10 +13,12 @@
 //! computed.
 
 mod backup;
+mod expiry;
 mod file;
 mod issuing;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 use std::path::{Path, PathBuf};
 
@@ -26,12 +28,14 @@ use r2p2::{Address, DigestKey};
 use r2p2_seal::{Accepted, Aggregation, Gates, GuardConfig, Key, KeyName, Purpose, Secret, SocketRole, Source};
 use r2p2_udp::wall_time;
 
-use crate::entropy;
-use file::{Hex, KeyFile, Numbered, Owner, prepare_directory};
+use crate::{entropy, trusted};
+use expiry::Expiry;
+use file::{Hex, KeyFile, Numbered, Owner};
 
-pub use backup::{BackupSignatureError, check_backup_path};
+pub use backup::BackupSignatureError;
 pub use file::KeyError;
 pub use issuing::{Rotation, create_aggregator, create_client, create_cluster, create_gateway, rotate};
+pub use watch::KeyWatch;
 
 /// Where a process finds its key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -42,16 +46,18 @@ pub enum KeySource {
     /// A key file that an administrator has created.
     File(PathBuf),
     /// A key file for the processes of this user on this machine. The first process creates it.
-    Own {
-        /// Path of the file.
-        path: PathBuf,
-        /// Whether the directory and its parent must belong to this user, because their names are
-        /// predictable.
-        must_own: bool,
-    },
+    Own(PathBuf),
 }
 
 impl KeySource {
+    /// Path of the key file. `None` if nothing is to be authenticated.
+    pub fn path(&self) -> Option<&Path> {
+        match self {
+            Self::Insecure => None,
+            Self::File(path) | Self::Own(path) => Some(path),
+        }
+    }
+
     /// Reads the keys. Returns `None` if nothing is to be authenticated.
     ///
     /// # Errors
@@ -60,10 +66,9 @@ impl KeySource {
         match self {
             Self::Insecure => Ok(None),
             Self::File(path) => Keys::read(path).map(Some),
-            Self::Own { path, must_own } => {
-                if let Some(directory) = path.parent() {
-                    prepare_directory(directory, *must_own)?;
-                }
+            Self::Own(path) => {
+                let prepared = path.parent().map_or(Ok(()), trusted::create_directory);
+                prepared.map_err(|source| KeyError::unwritable(path, source))?;
                 if !path.exists() {
                     // If another process has created the file in the meantime, that one counts.
                     match create_cluster(path) {
@@ -82,9 +87,11 @@ impl KeySource {
     /// Why `load` would fail.
     pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
         match self {
-            Self::Own { path, must_own } if !path.exists() => {
+            Self::Own(path) if !path.exists() => {
                 let directory = crate::storage::parent(path);
-                crate::private_dir::rehearse(directory, *must_own).map(|()| None).map_err(file::not_private)
+                trusted::rehearse_directory(directory)
+                    .map(|()| None)
+                    .map_err(|source| KeyError::unwritable(path, source))
             }
             _ => self.load(),
         }
@@ -94,6 +101,7 @@ impl KeySource {
 /// The keys that a process has.
 #[derive(Clone, Debug)]
 pub struct Keys {
+    path: PathBuf,
     owner: Owner,
     members: Vec<(u8, Secret)>,
     clients: Vec<(u8, Secret)>,
@@ -149,6 +157,7 @@ impl Keys {
             list.into_iter().map(|one| (one.epoch, Secret::new(one.secret.0))).collect()
         };
         let mut keys = Self {
+            path: path.to_owned(),
             owner: file.owner,
             members: numbered(file.members),
             clients: numbered(file.clients),
@@ -232,13 +241,55 @@ impl Keys {
     /// sends.
     ///
     /// # Errors
-    /// If the key file is that of a gateway.
+    /// If the key file is that of a gateway, or if the key has expired.
     pub fn client(&self, frontend: Option<Address>) -> Result<GuardConfig, KeyError> {
+        self.check_expiry()?;
         let Some(ClientKeys { request, answer, refusal }) = self.client.clone() else {
             return Err(self.wrong("client", "a key file from `hovercraft key client`"));
         };
         let accepted = [answer, refusal].map(|key| Accepted::Key(Box::new(key))).to_vec();
         Ok(GuardConfig { accepted, requests: Some(request), frontend, ..new_guard() })
+    }
+
+    /// Number of the key for requests, to which sessions belong. `None` for a network role.
+    pub(crate) fn client_number(&self) -> Option<u32> {
+        self.client.as_ref().map(|client| client.request.name.number())
+    }
+
+    fn expiry(&self) -> Option<Expiry> {
+        let at = self.client.as_ref()?.request.name.expiry;
+        (at != 0).then(|| Expiry { at: at.into(), now: wall_time() / 60_000_000 })
+    }
+
+    /// Checks that the key has not expired. Nodes ignore such a key without an answer, so only its
+    /// owner can name the cause.
+    ///
+    /// # Errors
+    /// [`KeyError::Expired`].
+    pub fn check_expiry(&self) -> Result<(), KeyError> {
+        let passed = self.expiry().filter(|expiry| expiry.has_passed());
+        passed.map_or(Ok(()), |expiry| Err(KeyError::Expired { path: self.path.clone(), since: expiry.distance() }))
+    }
+
+    /// Returns a warning if the key expires within two weeks, or has expired.
+    pub fn warning(&self) -> Option<String> {
+        let expiry = self.expiry().filter(|expiry| expiry.is_near())?;
+        Some(self.check_expiry().err().map_or_else(
+            || {
+                let (path, left) = (self.path.display(), expiry.distance());
+                format!(
+                    "the key in {path} expires in {left}; replace the file with a new one from `hovercraft key client`"
+                )
+            },
+            |error| error.to_string(),
+        ))
+    }
+
+    /// Returns the [warning](Self::warning), unless this process has already taken it today.
+    pub fn take_warning(&self) -> Option<String> {
+        let number = self.client_number()?;
+        self.expiry().filter(|expiry| expiry.is_near() && expiry.take_turn(number))?;
+        self.warning()
     }
 
     /// Configuration of the guard of an operator who asks a gateway, router or aggregator for its

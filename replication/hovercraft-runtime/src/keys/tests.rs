@@ -15,7 +15,7 @@ fn directory() -> PathBuf {
 #[test]
 fn the_first_process_creates_the_key_and_all_others_read_it() {
     let directory = directory();
-    let source = KeySource::Own { path: directory.join("own/key"), must_own: true };
+    let source = KeySource::Own(directory.join("own/key"));
     let all: Vec<_> = std::thread::scope(|scope| {
         let load = || source.load().unwrap().unwrap().members;
         let threads: Vec<_> = (0..8).map(|_| scope.spawn(load)).collect();

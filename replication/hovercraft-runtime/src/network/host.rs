@@ -4,10 +4,12 @@
 //! A name server forgets the name of a container that is down, and the others must still start. So
 //! such a name gets a [placeholder], and the node counts as one that has moved when it appears.
 
-use std::net::{IpAddr, Ipv6Addr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Deserializer, de};
+
+use super::resolver;
 
 /// Maximum number of addresses that are used of one name.
 const ADDRESSES_MAX: usize = 16;
@@ -28,9 +30,9 @@ pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
-    let found =
-        split(text)?.to_socket_addrs().map_err(|error| format!("cannot look up the host name in `{text}`: {error}"))?;
-    let mut all: Vec<Address> = found.map(Address::from).collect();
+    let (host, port) = split(text)?;
+    let found = resolver::addresses(host).map_err(|why| format!("cannot look up the host name in `{text}`: {why}"))?;
+    let mut all: Vec<Address> = found.into_iter().map(|ip| Address::new(ip, port)).collect();
     all.sort_by_cached_key(|at| (at.ip().is_loopback(), at.ip().is_ipv6(), !is_local(at.ip()), *at));
     all.dedup();
     all.truncate(ADDRESSES_MAX);

@@ -3,6 +3,7 @@
 pub(crate) mod host;
 mod names;
 mod periodic;
+pub(crate) mod resolver;
 mod role_address;
 pub(crate) mod srv;
 

@@ -88,9 +88,18 @@ impl Names {
 
     /// Returns the name for which an address is the placeholder.
     pub(crate) fn behind(&self, placeholder: Address) -> Option<&str> {
+        self.all().find(|name| host::placeholder(name) == Ok(placeholder)).map(String::as_str)
+    }
+
+    /// The addresses of nodes and roles, as the file states them.
+    fn all(&self) -> impl Iterator<Item = &String> {
         let nodes = self.nodes.iter().flat_map(|of| [&of.requests, &of.peers].into_iter().chain(&of.group_requests));
-        let mut all = nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router);
-        all.find(|name| host::placeholder(name) == Ok(placeholder)).map(String::as_str)
+        nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router)
+    }
+
+    /// Begins to look up all names at the same time, so that a slow one uses up no time of others.
+    pub(crate) fn prepare(&self) {
+        super::resolver::prepare(self.all());
     }
 
     /// Looks up the names of nodes and roles. This can take seconds.

@@ -23,7 +23,15 @@ pub(crate) fn is_service(name: &str) -> bool {
 
 /// Returns at least one target as `host:port`, in sorted order.
 pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
-    let failed = || format!("cannot look up SRV records of `{name}`; check the name with `dig SRV {name}`");
+    let failed = |why| format!("cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`");
+    let targets = super::resolver::look_up(name).map_err(failed)?;
+    super::resolver::prepare(targets.iter());
+    Ok(targets)
+}
+
+/// Asks the system for the targets, without a time limit.
+pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
+    let failed = || "the system has found none".to_owned();
     let text = CString::new(name).map_err(|_| failed())?;
     let mut answer = vec![0; u16::MAX.into()];
     // SAFETY: the name ends with a zero byte, and the call writes at most the stated length to

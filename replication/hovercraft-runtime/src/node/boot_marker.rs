@@ -9,7 +9,7 @@
 //! stopped, a restarted node then knows which members may still have the state ([`super::survey`]).
 
 use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
 use r2p2::Address;
 
-use crate::private_dir::{self, NotPrivate};
+use crate::trusted::{self, Untrusted};
 
 /// Reason why a node cannot create its boot marker.
 #[derive(Debug, thiserror::Error)]
@@ -61,18 +61,9 @@ pub enum BootMarkerError {
         /// The file.
         path: PathBuf,
     },
-    /// Another user owns the node's directory among the temporary files.
-    #[error(
-        "{} is a link or belongs to user {owner}, who could remove this node's boot marker (protocol.md §7.5); set `runtime_dir` \
-         to a directory that belongs to you",
-        path.display()
-    )]
-    ForeignDirectory {
-        /// The directory.
-        path: PathBuf,
-        /// User id of its owner.
-        owner: u32,
-    },
+    /// Another user could remove or forge the boot marker (protocol.md §7.5).
+    #[error("`runtime_dir` cannot be trusted: {0}")]
+    Untrusted(Untrusted),
 }
 
 /// The files that memory-mode processes of one node leave in a directory.
@@ -82,9 +73,6 @@ pub enum BootMarkerError {
 #[derive(Clone, Debug)]
 pub(super) struct BootMarkers {
     pub(super) directory: PathBuf,
-    /// Whether the directory must belong to this user, because its name is predictable and another
-    /// user could have created it.
-    pub(super) must_own: bool,
     pub(super) group: GroupId,
     pub(super) node: NodeId,
     /// Address of the node for messages of its peers.
@@ -100,6 +88,16 @@ impl BootMarkers {
         self.directory.join(format!("{}.members", self.prefix()))
     }
 
+    /// Creates the directory if it is missing, and checks that no other user can have written the
+    /// files of this node. The directory itself may be a sticky one.
+    pub(super) fn prepare(&self) -> Result<(), BootMarkerError> {
+        let directory = &self.directory;
+        trusted::create_directory(directory).map_err(failed("use the directory", directory))?;
+        let files = fs::read_dir(directory).map_err(failed("read", directory))?.flatten();
+        let mut own = files.filter(|file| file.file_name().to_string_lossy().starts_with(&self.prefix()));
+        own.try_for_each(|file| trusted::check(&file.path()).map(drop).map_err(failed("read", &file.path())))
+    }
+
     /// Returns the highest incarnation that has a marker.
     pub(super) fn last_incarnation(&self) -> Option<Incarnation> {
         let prefix = format!("{}-incarnation-", self.prefix());
@@ -112,7 +110,7 @@ impl BootMarkers {
     /// Creates the marker of `incarnation`, and the directory if it is missing.
     pub(super) fn create(&self, incarnation: Incarnation, boot_id: u64) -> Result<(), BootMarkerError> {
         let directory = &self.directory;
-        private_dir::create(directory, self.must_own).map_err(not_private)?;
+        self.prepare()?;
         let path = directory.join(format!("{}-incarnation-{}.lived", self.prefix(), incarnation.0));
         let mut file = match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => file,
@@ -137,15 +135,19 @@ impl BootMarkers {
 
     /// Checks that a marker could be created and that the membership can be read. Changes no file.
     pub(super) fn rehearse(&self) -> Result<(), BootMarkerError> {
-        private_dir::rehearse(&self.directory, self.must_own).map_err(not_private)?;
+        trusted::rehearse_directory(&self.directory).map_err(failed("use the directory", &self.directory))?;
+        if self.directory.exists() {
+            self.prepare()?;
+        }
         self.membership().map(|_| ())
     }
 
     /// Returns the newest membership that an earlier process of this node has known.
     pub(super) fn membership(&self) -> Result<Option<Membership>, BootMarkerError> {
         let path = self.membership_path();
-        match fs::read(&path) {
-            Ok(bytes) => match Membership::parse(&bytes) {
+        let mut bytes = Vec::new();
+        match trusted::open(&path).and_then(|mut file| file.read_to_end(&mut bytes)) {
+            Ok(_) => match Membership::parse(&bytes) {
                 Some(membership) => Ok(Some(membership)),
                 None => Err(BootMarkerError::DamagedMembership { path }),
             },
@@ -160,7 +162,9 @@ impl BootMarkers {
         let path = self.membership_path();
         let new = path.with_extension("members-new");
         let write = || {
-            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+            // A killed process may have left the file.
+            _ = fs::remove_file(&new);
+            let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
             file.write_all(&membership.emit())?;
             file.sync_all()?;
             fs::rename(&new, &path)
@@ -169,16 +173,13 @@ impl BootMarkers {
     }
 }
 
-fn not_private(error: NotPrivate) -> BootMarkerError {
-    match error {
-        NotPrivate::Io(path, source) => failed("use the directory", &path)(source),
-        NotPrivate::Foreign(path, owner) => BootMarkerError::ForeignDirectory { path, owner },
-    }
-}
-
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> BootMarkerError + use<> {
     let path = path.to_owned();
-    move |source| BootMarkerError::Unwritable { action, path, source }
+    move |source| {
+        source
+            .downcast()
+            .map_or_else(|source| BootMarkerError::Unwritable { action, path, source }, BootMarkerError::Untrusted)
+    }
 }
 
 #[cfg(test)]
@@ -190,7 +191,7 @@ mod tests {
     fn markers(directory: &Path, group: u32, node: u16, port: u16) -> BootMarkers {
         let address = Address::v4(std::net::Ipv4Addr::LOCALHOST, port);
         let (directory, group, node) = (directory.to_owned(), GroupId(group), NodeId(node));
-        BootMarkers { directory, must_own: false, group, node, address }
+        BootMarkers { directory, group, node, address }
     }
 
     #[test]

@@ -74,6 +74,7 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
         }
         Durability::Memory => {
             let markers = boot_markers(config, entry);
+            markers.prepare()?;
             let last = markers.last_incarnation().filter(|last| last.0 >= entry.incarnation);
             let boot_id = entropy::draw();
             let (member, membership, cluster) = match last {
@@ -91,6 +92,7 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
         Durability::Os | Durability::Sync => {
             let safety = if config.durability == Durability::Sync { Safety::Synced } else { Safety::Written };
             let path = config.node_dir(node)?;
+            crate::storage::check_trusted(&path)?;
             let (replaced, old_copy) = replace_old_copy(config, entry, &path, safety)?;
             let opened = match replaced {
                 Some(replaced) => Some(replaced),
@@ -119,10 +121,10 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
 /// The boot markers of a node in memory mode.
 pub(super) fn boot_markers(config: &ClusterConfig, entry: &NodeEntry) -> BootMarkers {
     let (group, node) = (GroupId(config.group), entry.node());
-    let (directory, must_own) = (config.runtime_dir(), config.runtime_dir.is_none());
+    let directory = config.runtime_dir();
     // A node with a name must find its markers at any address.
     let named = config.names.of_node(node).and_then(|names| host::placeholder(&names.peers).ok());
-    BootMarkers { directory, must_own, group, node, address: named.unwrap_or(entry.peers) }
+    BootMarkers { directory, group, node, address: named.unwrap_or(entry.peers) }
 }
 
 /// Replaces the addresses of the initial members by those in the configuration.

@@ -21,8 +21,8 @@ use super::{StartError, identity, old_copy, own_entry, sockets, with_snapshot};
 use crate::archive::FileArchive;
 use crate::cluster::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
-use crate::private_dir::{self, NotPrivate};
 use crate::storage::{DiskStorage, data_in};
+use crate::trusted;
 
 /// A new copy of a service, which only tries to load a state.
 pub struct TrialService(Box<dyn AnyService>);
@@ -106,6 +106,7 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
         return Ok(StoredState::default());
     }
     let path = config.node_dir(entry.node())?;
+    crate::storage::check_trusted(&path).or_else(only_untrusted)?;
     check_writable(&path)?;
     old_copy::read(&path)?;
     let Some((identity, stored)) = DiskStorage::inspect(&path, GroupId(config.group), entry.node())? else {
@@ -120,17 +121,20 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     Ok(StoredState { snapshots: Some(snapshots), version: core.service_version() })
 }
 
+/// Leaves other errors to [`check_writable`], which names the file.
+fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
+    if matches!(error, StorageError::Untrusted(_)) { Err(error) } else { Ok(()) }
+}
+
 /// Checks that this user can create the data directory, or write to it and to the data in it.
 fn check_writable(path: &Path) -> Result<(), StorageError> {
     let failed = |path: &Path, error| StorageError::Io(format!("cannot write to {}: {error}", path.display()));
-    if let Err(NotPrivate::Io(path, error)) = private_dir::rehearse(path, false) {
-        return Err(failed(&path, error));
-    }
+    trusted::check_creatable(path).map_err(|error| failed(path, error))?;
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
             check_writable(&path)?;
         } else if !path.to_string_lossy().ends_with(crate::archive::SNAPSHOT_SUFFIX) {
-            private_dir::check_writable(&path).map_err(|error| failed(&path, error))?;
+            trusted::check_writable(&path).map_err(|error| failed(&path, error))?;
         }
     }
     Ok(())

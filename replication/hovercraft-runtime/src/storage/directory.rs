@@ -1,14 +1,14 @@
 //! Files in the directory of a store, and the lock on it.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::Safety;
+use crate::trusted::{self, Untrusted};
 
 /// Prefix of the names of segment files.
 const SEGMENT_NAME: &str = "segment-";
@@ -59,7 +59,7 @@ const OF_VOLUMES: [&str; 8] = [
 pub(crate) const OLD_COPY: &str = "old-copy-of-incarnation-";
 
 /// Whether a file says nothing about the use of its directory.
-fn is_of_volume(name: &str) -> bool {
+pub(crate) fn is_of_volume(name: &str) -> bool {
     name.starts_with('.') || name.starts_with(OLD_COPY) || OF_VOLUMES.contains(&name)
 }
 
@@ -75,23 +75,29 @@ pub(crate) fn names_in(path: &Path) -> Result<Vec<String>, StorageError> {
     names.filter(|name| !name.as_ref().is_ok_and(|name| is_of_volume(name))).collect()
 }
 
+/// Checks that no other user can change a directory or its contents. A missing directory passes.
+pub(crate) fn check_trusted(path: &Path) -> Result<(), StorageError> {
+    trusted::check_tree(path).map_err(path_error)
+}
+
+fn path_error(error: io::Error) -> StorageError {
+    error.downcast::<Untrusted>().map_or_else(|error| io_error(&error), |why| StorageError::Untrusted(why.to_string()))
+}
+
 /// Creates a directory and all missing directories above it.
 ///
 /// With [`Safety::Synced`] they survive a power loss: each new directory is synced into the one
 /// that contains it. Otherwise a node could forget everything that it has promised.
 pub(crate) fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
-    if path.is_dir() {
+    if trusted::check(path).map_err(path_error)? && path.is_dir() {
         return Ok(());
     }
     let parent = parent(path);
     if parent != path {
         create_directory(parent, safety)?;
     }
-    match DirBuilder::new().mode(0o700).create(path) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists || !path.is_dir() => Err(io_error(&error)),
-        _ if safety == Safety::Synced => sync_directory(parent),
-        _ => Ok(()),
-    }
+    trusted::create_directory(path).map_err(path_error)?;
+    if safety == Safety::Synced { sync_directory(parent) } else { Ok(()) }
 }
 
 /// Returns the directory that contains `path`. For a bare name, that is the current directory.
@@ -117,6 +123,7 @@ pub(crate) fn sync_directory(path: &Path) -> Result<(), StorageError> {
 /// Locks the directory for this process. The lock is on the directory itself, so there is no lock
 /// file that could remain.
 pub(super) fn lock(path: &Path) -> Result<File, StorageError> {
+    check_trusted(path)?;
     let directory = File::open(path).map_err(|error| io_error(&error))?;
     // SAFETY: the descriptor is open.
     if unsafe { libc::flock(directory.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {

@@ -54,7 +54,9 @@ use std::thread::{self, JoinHandle};
 
 use crate::entropy;
 pub(crate) use codec::checksum;
-pub(crate) use directory::{OLD_COPY, create_directory, names_in as data_in, parent, sync_directory};
+pub(crate) use directory::{
+    OLD_COPY, check_trusted, create_directory, is_of_volume, names_in as data_in, parent, sync_directory,
+};
 use directory::{remove_segment, segment_path, spare_path};
 use hovercraft_core::id::{LogIndex, MemberId};
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, io_error};

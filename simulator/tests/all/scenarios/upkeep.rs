@@ -119,6 +119,7 @@ fn a_client_that_takes_nothing_learns_how_much_it_has_missed() {
             }
             Event::Missed { count } => (next, missed) = (next + count, missed + count),
             Event::SessionEnded => panic!("the session has ended"),
+            Event::ContactLost { .. } => {}
         }
     }
     assert_eq!(next, all);
@@ -170,6 +171,7 @@ pub(crate) fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen(
     assert_eq!(desk(&world).ended.len(), 1);
     assert!(desk(&world).ended.values().all(|(_, has_expired)| *has_expired));
     assert!(world.now().since(now) < 700 * MS);
+    assert!(matches!(world.events(0)[..], [(_, Event::ContactLost { .. })]), "the client knows it without an answer");
     world.heal();
     world.run_for(1000 * MS);
     assert!(matches!(world.events(0)[..], [(_, Event::SessionEnded)]));
@@ -349,6 +351,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                     }
                     Event::Missed { count } => panic!("seed {seed}: client {client} has missed {count} messages"),
                     Event::SessionEnded => taken.push(Vec::new()),
+                    Event::ContactLost { .. } => {}
                 }
             }
             let last = ClientId(world.client(client).core().session().expect("the session is open"));

@@ -69,7 +69,8 @@ impl Client {
             self.rtt.sample(now.since(operation.first_sent));
         }
         if !admin {
-            self.heard = now;
+            (self.heard, self.refusal) = (now, None);
+            self.upkeep.contact.hear();
             self.paths.heard(from);
             if self.config.direct_reads {
                 self.readers.answered(now, from);

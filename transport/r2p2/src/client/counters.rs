@@ -38,6 +38,8 @@ crate::counters! {
     sessions_idle,
     /// Sessions that had expired on the servers.
     sessions_expired,
+    /// Reports that the servers have not confirmed the session for its expiry time.
+    contacts_lost,
     /// Updates of the session sent: keep-alives, acknowledgements of messages, and the end.
     session_updates,
     /// Messages of the service received.

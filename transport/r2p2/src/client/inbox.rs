@@ -1,6 +1,7 @@
 //! Messages that a service has sent to this client: once, in order, and without silent gaps.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -31,6 +32,15 @@ pub enum Event<M = Bytes> {
     /// The session has ended: it has expired, was closed, or its cluster was replaced. The service
     /// knows this too. Later events belong to another session.
     SessionEnded,
+    /// No server has confirmed the session for its whole expiry time, so messages may be missing.
+    ///
+    /// The client keeps trying, and repeats this event after each further expiry time. When it
+    /// reaches the servers again, either the messages continue without a gap, or another event says
+    /// what is lost. Only a client that has chosen an expiry time gets this event.
+    ContactLost {
+        /// Time since the last confirmation of the session.
+        silence: Duration,
+    },
 }
 
 /// Orders the messages of a session, and keeps them until the application takes them.

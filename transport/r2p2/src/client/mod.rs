@@ -4,6 +4,7 @@
 mod answers;
 mod completion;
 mod config;
+mod contact;
 mod counters;
 mod group_loss;
 mod inbox;
@@ -36,7 +37,7 @@ use crate::{Address, Instant};
 pub use config::{ClientConfig, Probing, Route};
 pub use counters::ClientCounters;
 pub use inbox::Event;
-pub use outcome::{ClientOutput, Completion, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
+pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
 use group_loss::GroupLoss;
 use nonces::Nonces;
@@ -75,7 +76,7 @@ use upkeep::Upkeep;
 ///
 /// A service can send messages to its clients, which [`poll_event`](Self::poll_event) returns once
 /// and in order. With [`session_expiry`](ClientConfig::session_expiry) the client keeps its session
-/// alive while it only waits for them.
+/// alive while it only waits for them, and reports [`Event::ContactLost`] if that fails.
 ///
 /// # Without sessions
 ///
@@ -128,6 +129,10 @@ pub struct Client {
     group_loss: GroupLoss,
     paths: Paths,
     newest: Option<NewestEpoch>,
+    /// Why the servers refuse the client's key, until they answer an operation again.
+    refusal: Option<KeyRefusal>,
+    /// Whether new operations are held, because the key is about to be replaced.
+    is_changing_key: bool,
     /// Start of the current silence. This is the time of the latest answer, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
     heard: Instant,
@@ -173,6 +178,8 @@ impl Client {
             group_loss: GroupLoss::new(),
             paths: Paths::default(),
             newest: None,
+            refusal: None,
+            is_changing_key: false,
             heard: Instant::ZERO,
             reassembler: Reassembler::new(config.reassembly, config.digest_key),
             transmits: VecDeque::new(),
@@ -295,6 +302,55 @@ impl Client {
         self.send_held(now);
     }
 
+    /// Ends all operations and the session, because the servers refuse the client's key.
+    ///
+    /// Held operations end as [`NotExecuted::Key`]. Operations in flight end as
+    /// [`Outcome::Unknown`], because the key may have been valid when they arrived. Later operations
+    /// are tried again.
+    pub fn refuse_key(&mut self, refusal: KeyRefusal) {
+        self.refusal = Some(refusal);
+        while let Some(&ticket) = self.held.first() {
+            self.end(ticket, Outcome::NotExecuted(NotExecuted::Key(refusal)), None, None);
+        }
+        self.abandon_session();
+    }
+
+    /// Returns why the servers refuse the client's key, unless they have answered since.
+    pub const fn key_refusal(&self) -> Option<KeyRefusal> {
+        self.refusal
+    }
+
+    /// Holds new operations until [`end_key_change`](Self::end_key_change), because a session belongs
+    /// to one key. Returns whether no operation is in flight any more.
+    pub const fn begin_key_change(&mut self) -> bool {
+        self.is_changing_key = true;
+        self.in_flight == 0
+    }
+
+    /// Continues under another key. Unless that key owns the same session, the session ends, and
+    /// operations that are still in flight end as [`Outcome::Unknown`].
+    pub fn end_key_change(&mut self, owns_session: bool) {
+        (self.is_changing_key, self.refusal) = (false, None);
+        if !owns_session {
+            self.abandon_session();
+        }
+    }
+
+    /// Gives up the session and everything in flight, except admin requests.
+    fn abandon_session(&mut self) {
+        let mut tickets: Vec<Ticket> = self.timers.iter().map(|(_, ticket)| *ticket).collect();
+        tickets.sort_unstable();
+        for ticket in tickets {
+            let role = self.operations.find(ticket).map(|operation| operation.role);
+            if !matches!(role, None | Some(Role::Held | Role::Admin { .. })) {
+                self.end(ticket, Outcome::Unknown, None, None);
+            }
+        }
+        if let Some(client) = self.session() {
+            self.lose_session(client);
+        }
+    }
+
     /// Returns the id of the cluster, or 0 while it is not known.
     pub const fn cluster(&self) -> u64 {
         self.cluster
@@ -349,6 +405,7 @@ impl Client {
             self.handle_timer(now, ticket);
         }
         self.keep_up(now);
+        self.check_contact(now);
     }
 
     /// Returns the next action for the caller; see the [contract](Self#contract).

@@ -107,6 +107,19 @@ pub enum NotExecuted {
     Dropped,
     /// The operation was given up or cancelled before it was sent.
     NeverSent,
+    /// The operation was not sent, because the servers refuse the client's key.
+    Key(KeyRefusal),
+}
+
+/// Reason why the servers refuse the key of a client. The message says what to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+pub enum KeyRefusal {
+    /// The key is past its date of expiry.
+    #[error("the key of this client has expired; ask an operator for a new one")]
+    Expired,
+    /// An operator has revoked the key.
+    #[error("the key of this client is revoked; ask an operator for a new one")]
+    Revoked,
 }
 
 /// End of an operation. Every ticket gets exactly one.

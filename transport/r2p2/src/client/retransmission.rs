@@ -220,6 +220,7 @@ impl Client {
             (Some(operation), Some(partial)) => operation.min(partial),
             (one, other) => one.or(other).unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
         };
+        let next = self.contact_lost_at().filter(|at| *at < next.0).map_or(next, |at| (at, "report lost contact"));
         match self.keep_alive_at() {
             Some(at) if at < next.0 => (at, "keep the session alive"),
             _ => next,

@@ -30,6 +30,9 @@ impl Client {
         if self.in_flight >= self.config.outstanding_max || self.transmits.len() >= self.config.transmits_max {
             return false;
         }
+        if self.is_changing_key {
+            return false;
+        }
         if !self.config.sessions {
             return true;
         }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use super::Client;
+use super::contact::Contact;
 use super::inbox::{Event, Inbox};
 use super::operations::{Operation, Role};
 use super::outcome::{Kind, Outcome, Ticket};
@@ -26,6 +27,7 @@ const CLOCK_RATIO: u32 = 500;
 #[derive(Debug)]
 pub(super) struct Upkeep {
     pub(super) inbox: Inbox,
+    pub(super) contact: Contact,
     /// The update in flight.
     pub(super) in_flight: Option<Ticket>,
     /// Highest message number that the servers know to be taken.
@@ -35,8 +37,8 @@ pub(super) struct Upkeep {
 }
 
 impl Upkeep {
-    pub(super) const fn new() -> Self {
-        Self { inbox: Inbox::new(), in_flight: None, told: 0, is_asked_again: false }
+    pub(super) fn new() -> Self {
+        Self { inbox: Inbox::new(), contact: Contact::default(), in_flight: None, told: 0, is_asked_again: false }
     }
 
     /// Whether to acknowledge messages now.
@@ -50,12 +52,12 @@ impl Client {
     /// the servers keep a bounded number of others. So take events only when the application wants
     /// them, and then call [`poll_output`](Self::poll_output).
     pub fn poll_event(&mut self) -> Option<Event> {
-        self.upkeep.inbox.take()
+        self.upkeep.inbox.take().or_else(|| Some(Event::ContactLost { silence: self.upkeep.contact.take_report()? }))
     }
 
     /// Whether [`poll_event`](Self::poll_event) has an event to return.
     pub fn has_event(&self) -> bool {
-        self.upkeep.inbox.is_ready()
+        self.upkeep.inbox.is_ready() || self.upkeep.contact.has_report()
     }
 
     /// Whether the servers have not confirmed the last keep-alive, acknowledgement or end of a
@@ -111,6 +113,21 @@ impl Client {
         expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
     }
 
+    /// When to tell the application that the servers do not confirm the session.
+    pub(super) fn contact_lost_at(&self) -> Option<Instant> {
+        let expiry = self.config.session_expiry?;
+        self.upkeep.contact.report_at(self.sessions.get(&self.session()?)?.used(), expiry)
+    }
+
+    /// Tells the application if the servers have not confirmed the session for too long.
+    pub(super) fn check_contact(&mut self, now: Instant) {
+        if let Some(expiry) = self.config.session_expiry
+            && let Some(session) = self.session().and_then(|client| self.sessions.get(&client))
+        {
+            self.counters.contacts_lost += u64::from(self.upkeep.contact.check(now, session.used(), expiry));
+        }
+    }
+
     /// Sends what is due for the open session.
     pub(super) fn keep_up(&mut self, now: Instant) {
         if let Current::Open(client) = self.current
@@ -131,6 +148,7 @@ impl Client {
         }
         let ticket = self.operations.insert(operation);
         self.upkeep.in_flight = Some(ticket);
+        self.upkeep.contact.ask(now);
         self.counters.session_updates += 1;
         self.send_first(now, ticket);
     }
@@ -145,6 +163,7 @@ impl Client {
             self.lose_session(client);
         } else if self.current == Current::Open(client) {
             self.upkeep.told = self.upkeep.told.max(acknowledged);
+            self.upkeep.contact = Contact::default();
             if let Some(session) = self.sessions.get_mut(&client) {
                 session.ordered(0, sent);
             }
@@ -167,6 +186,7 @@ impl Client {
     pub(super) fn reset_upkeep(&mut self) {
         let tells = self.config.session_expiry.is_some() || self.upkeep.inbox.is_used();
         self.upkeep.inbox.begin(tells);
+        self.upkeep.contact = Contact::default();
         (self.upkeep.told, self.upkeep.is_asked_again) = (0, false);
     }
 

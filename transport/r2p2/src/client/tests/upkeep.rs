@@ -95,3 +95,71 @@ fn the_next_session_is_opened_after_the_last_one_has_ended() {
     world.answer(&close, NODES[0], b"");
     assert_eq!(world.only_sent().session().client, 0);
 }
+
+/// Lets the client run without answers until it has an event, and returns the time that took.
+fn wait_for_event(world: &mut World) -> Duration {
+    let start = world.now;
+    while !world.client.has_event() {
+        world.sent();
+        let (_, why) = world.timeout();
+        world.fire(why);
+        assert!(world.now < start + ms(60_000), "the client waits in silence");
+    }
+    world.now.since(start)
+}
+
+#[test]
+fn a_client_without_answers_says_so_once_for_each_expiry_time() {
+    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    for silence in [2000, 4000] {
+        assert_eq!(wait_for_event(&mut world), ms(2000));
+        assert_eq!(world.client.poll_event(), Some(Event::ContactLost { silence: ms(silence) }));
+        assert_eq!(world.client.poll_event(), None);
+    }
+    assert_eq!(world.client.session(), Some(SESSION), "the session may have survived an outage");
+}
+
+#[test]
+fn a_paused_client_asks_before_it_says_that_the_servers_are_lost() {
+    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), ..config() });
+    world.pass(ms(9000));
+    world.client.handle_timeout(world.now);
+    let alive = world.only_sent();
+    assert_eq!(wait_for_event(&mut world), ms(1500));
+    let alive = world.sent().pop().unwrap_or(alive);
+    world.answer(&alive, NODES[0], b"");
+    assert_eq!(world.client.poll_event(), None, "an answer withdraws the report");
+}
+
+#[test]
+fn a_refused_key_ends_the_session_and_only_unsent_operations_for_certain() {
+    let mut world = World::open(ClientConfig { session_expiry: Some(ms(2000)), outstanding_max: 1, ..config() });
+    let (sent, held) = (world.submit("a"), world.submit("b"));
+    world.sent();
+    world.client.refuse_key(KeyRefusal::Revoked);
+    let outcomes: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome)).collect();
+    assert_eq!(
+        outcomes,
+        [(held, Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Revoked))), (sent, Outcome::Unknown)]
+    );
+    assert_eq!(world.client.poll_event(), Some(Event::SessionEnded));
+    world.submit("c");
+    let open = world.only_sent();
+    assert_eq!(world.client.key_refusal(), Some(KeyRefusal::Revoked));
+    world.answer_with(&open, NODES[0], open_reply(&open, 200), b"");
+    assert_eq!(world.client.key_refusal(), None, "the revocation was undone");
+}
+
+#[test]
+fn operations_wait_while_the_key_changes_and_then_get_another_session() {
+    let mut world = World::open(config());
+    world.submit("a");
+    let first = world.only_sent();
+    assert!(!world.client.begin_key_change());
+    world.submit("b");
+    assert!(world.sent().is_empty());
+    world.answer(&first, NODES[0], b"");
+    assert!(world.client.begin_key_change());
+    world.client.end_key_change(false);
+    assert_eq!((world.only_sent().session().client, world.done().len()), (0, 1));
+}

@@ -1,0 +1,80 @@
+//! The reason why a client gets no replies, as far as it can see.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::client::KeyRefusal;
+
+/// Time for which an observation describes the present. A client without replies asks the nodes for
+/// the members about once a second.
+const RECENT: Duration = Duration::from_secs(3);
+
+/// Reason why a client gets no replies. The message says what the client has seen, and what to do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Obstacle {
+    /// The nodes refuse the client's key.
+    #[error(transparent)]
+    Key(KeyRefusal),
+    /// No packet of a node has arrived. Nodes ignore a key that they do not know, so the client
+    /// cannot tell that from nodes that are down.
+    #[error(
+        "no node answers; check with `hovercraft status` that a majority of the nodes is running, and that the key of \
+         this client belongs to this cluster and was not replaced"
+    )]
+    NoNode,
+    /// Nodes answer, and none of them knows a leader.
+    #[error("the cluster has no leader; check with `hovercraft status` that a majority of the nodes is running")]
+    NoLeader,
+    /// Nodes answer, and the client knows no reason why they execute nothing.
+    #[error("the cluster runs, but does not reply in time; `hovercraft doctor` looks for the cause")]
+    NoReply,
+}
+
+/// The last times at which a client has heard from the nodes.
+#[derive(Debug, Default)]
+pub(super) struct Observations {
+    packet: Option<Instant>,
+    with_leader: Option<Instant>,
+    without_leader: Option<Instant>,
+}
+
+impl Observations {
+    pub(super) const fn note_packet(&mut self, now: Instant) {
+        self.packet = Some(now);
+    }
+
+    /// Notes that a node has reported the members, with or without a leader.
+    pub(super) const fn note_report(&mut self, now: Instant, has_leader: bool) {
+        *if has_leader { &mut self.with_leader } else { &mut self.without_leader } = Some(now);
+    }
+
+    /// Returns the obstacle that explains the recent observations.
+    pub(super) fn obstacle(&self, now: Instant) -> Obstacle {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
+        // Just after the loss of a majority, a node may still have named the former leader.
+        let lacks_leader = self.without_leader > self.with_leader.map(|at| at + RECENT / 6);
+        match is_recent(self.packet) {
+            false => Obstacle::NoNode,
+            true if is_recent(self.without_leader) && lacks_leader => Obstacle::NoLeader,
+            true => Obstacle::NoReply,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_recent_observations_explain_a_silence() {
+        let (mut seen, at) = (Observations::default(), |seconds| Instant::ZERO + Duration::from_secs(seconds));
+        assert_eq!(seen.obstacle(at(0)), Obstacle::NoNode);
+        seen.note_packet(at(1));
+        seen.note_report(at(1), true);
+        seen.note_report(at(1), false);
+        assert_eq!(seen.obstacle(at(1)), Obstacle::NoReply, "one node without a leader proves nothing");
+        seen.note_packet(at(2));
+        seen.note_report(at(2), false);
+        assert_eq!([4, 5].map(|seconds| seen.obstacle(at(seconds))), [Obstacle::NoLeader, Obstacle::NoNode]);
+    }
+}

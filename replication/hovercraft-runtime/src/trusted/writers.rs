@@ -1,0 +1,98 @@
+//! Decides from its owner, group and permissions whether another user can write to a file.
+
+use std::ffi::CString;
+use std::fs::{self, Metadata};
+use std::mem::MaybeUninit;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use super::own_uid;
+
+/// Whether a user is this one or root. In a user namespace root has another id, which is that of the
+/// owner of `/`.
+pub(super) fn is_trusted_user(uid: u32) -> bool {
+    uid == 0 || uid == own_uid() || fs::metadata("/").is_ok_and(|root| root.uid() == uid)
+}
+
+/// Whether the permissions of a file let a user write who is neither its owner nor trusted.
+pub(super) fn is_open_to_others(path: &Path, found: &Metadata) -> bool {
+    let by_all = found.mode() & 0o002 != 0;
+    // With an access control list, the bits of the group stand for every user that the list names.
+    let by_group = || found.mode() & 0o020 != 0 && (has_acl(path) || !is_own_group(path, found));
+    (by_all || by_group()) && !is_volume_of_container(path, found)
+}
+
+fn is_own_group(path: &Path, found: &Metadata) -> bool {
+    let [users, groups] = ["/etc/passwd", "/etc/group"].map(|file| fs::read_to_string(file).unwrap_or_default());
+    let gid = found.gid();
+    // A group without a name is that of a container. Kubernetes gives a volume to the group of its
+    // pod (`fsGroup`), and marks the directories so that new files inherit that group.
+    let is_of_container = || {
+        let directory = if found.is_dir() { path } else { crate::storage::parent(path) };
+        let is_inherited = fs::metadata(directory).is_ok_and(|found| found.mode() & libc::S_ISGID != 0);
+        gid == 0 || is_member(gid) && (gid == own_uid() || is_inherited && is_in_pod())
+    };
+    is_private(gid, &users, &groups, is_trusted_user).unwrap_or_else(is_of_container)
+}
+
+/// Whether a group is the private one of a trusted user: it has that user's name, and no other user
+/// is in it. A group with another name may have members that only a directory service knows.
+///
+/// `users` and `groups` are the texts of `/etc/passwd` and `/etc/group`. Returns `None` if they do
+/// not have the group.
+pub(super) fn is_private(gid: u32, users: &str, groups: &str, is_trusted: impl Fn(u32) -> bool) -> Option<bool> {
+    /// Each line as its name, its id and its fourth field.
+    fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {
+        text.lines().filter_map(|line| {
+            let mut fields = line.split(':');
+            Some((fields.next()?, fields.nth(1)?.parse().ok()?, fields.next()?))
+        })
+    }
+    let (group, _, members) = rows(groups).find(|(_, id, _)| *id == gid)?;
+    let is_trusted_name = |name: &str| rows(users).any(|(user, uid, _)| user == name && is_trusted(uid));
+    let mut by_login = rows(users).filter(|(_, _, primary)| primary.parse() == Ok(gid));
+    let mut listed = members.split(',').filter(|name| !name.is_empty());
+    // Some systems have accounts such as `halt` in the group of root.
+    Some(
+        is_trusted_name(group)
+            && listed.all(is_trusted_name)
+            && (gid == 0 || by_login.all(|(_, uid, _)| is_trusted(uid))),
+    )
+}
+
+/// Whether this process is in a group.
+fn is_member(gid: u32) -> bool {
+    let mut groups = [0; 256];
+    // SAFETY: the first call writes at most the stated number of ids, and the second has no
+    // preconditions.
+    let (count, own) = unsafe { (libc::getgroups(groups.len() as libc::c_int, groups.as_mut_ptr()), libc::getegid()) };
+    gid == own || groups[..usize::try_from(count).unwrap_or(0)].contains(&gid)
+}
+
+/// Whether a directory is a volume that root has mounted into a container. Such a directory often has
+/// mode 777, although it is read-only or only the processes of one pod can reach it.
+fn is_volume_of_container(path: &Path, found: &Metadata) -> bool {
+    let is_mount_point = || fs::metadata(path.join("..")).is_ok_and(|above| above.dev() != found.dev());
+    found.is_dir() && found.uid() == 0 && is_mount_point() && (is_in_pod() || is_read_only(path))
+}
+
+/// Whether this process runs in Kubernetes, which sets this variable in every container.
+fn is_in_pod() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
+fn is_read_only(path: &Path) -> bool {
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return false };
+    let mut found = MaybeUninit::<libc::statvfs>::uninit();
+    // SAFETY: the path ends with a zero byte, and a successful call has filled the structure.
+    unsafe {
+        libc::statvfs(path.as_ptr(), found.as_mut_ptr()) == 0 && found.assume_init().f_flag & libc::ST_RDONLY != 0
+    }
+}
+
+fn has_acl(path: &Path) -> bool {
+    let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { return true };
+    // SAFETY: both names end with a zero byte. With length 0 the call only returns a length.
+    unsafe { libc::getxattr(path.as_ptr(), c"system.posix_acl_access".as_ptr(), std::ptr::null_mut(), 0) > 0 }
+}
