@@ -79,10 +79,8 @@ impl ClientArgs {
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
-        let clock = Clock::new();
-        let mut options = self.options()?;
-        // The look-ups of names count towards the time limit.
-        options.give_up = (Instant::ZERO + self.timeout).since(clock.now()).max(Duration::from_millis(1));
+        let (mut options, left) = within(self.timeout, || self.options())?;
+        options.give_up = left;
         change(&mut options);
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
@@ -162,6 +160,16 @@ impl Connection {
                 .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
         }
     }
+}
+
+/// Runs the part of a command that looks up names, so that it counts towards the command's time
+/// limit. Returns its result, and the rest of the time.
+pub(crate) fn within<T>(timeout: Duration, work: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Duration), Failure> {
+    let clock = Clock::new();
+    let result = limit_look_ups(timeout, work)?;
+    // Whole tenths of a second keep the time limit that messages name the same as the user's.
+    let spent = Duration::from_millis(clock.now().since(Instant::ZERO).as_millis() as u64 / 100 * 100);
+    Ok((result, timeout.saturating_sub(spent).max(Duration::from_millis(1))))
 }
 
 /// Reads the configuration of a command that acts as a client, and warns if its key expires soon.

@@ -147,7 +147,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             };
             keys::rotate(cluster, rotation).map_err(Failure::new)?;
             say(format_args!(
-                "{} is changed; copy it to all machines and restart nodes and network roles one by one, then {next}",
+                "{} is changed; copy it to all machines and restart the nodes one by one; give new files to network roles, then {next}",
                 cluster.display()
             ));
         }

@@ -2,15 +2,17 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::thread;
 use std::time::Duration;
 
 use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
-use hovercraft_runtime::client::{self, ClientOptions};
+use hovercraft_runtime::client::{self, ClientOptions, StatusError};
 use hovercraft_runtime::cluster::ClusterConfig;
 use network_roles::RoleStatus;
 use r2p2::Address;
 use serde_json::{Value, json};
 
+use crate::command::{load_config, within};
 use crate::local;
 use crate::output::{Failure, Table, say, tell};
 use crate::place::find_config;
@@ -48,23 +50,46 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    show(args).inspect_err(|failure| {
+        if args.json {
+            say(json!({ "error": failure.what() }));
+        }
+    })
+}
+
+fn show(args: &Args) -> Result<ExitCode, Failure> {
     let path = find_config(args.config.as_deref())?;
-    let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
+    let (config, timeout) = within(args.timeout, || load_config(&path))?;
     if config.insecure {
         tell("warning: insecure = true: nothing in this cluster is authenticated or encrypted");
     }
     let ids: Vec<u16> = config.nodes.iter().map(|entry| entry.id).collect();
-    let options = ClientOptions { give_up: args.timeout, ..config.client_options() };
-    let answers = local::ask_all(&options, &ids);
+    let options = ClientOptions { give_up: timeout, ..config.client_options() };
+    // Nodes and roles share the time limit.
+    let (answers, roles) = thread::scope(|scope| {
+        let options = &options;
+        let ask = |(name, address)| (name, scope.spawn(move || client::role_status(options, address)));
+        let asked: Vec<_> = roles(&config).map(ask).collect();
+        let answers = local::ask_all(options, &ids);
+        let roles = asked.into_iter().map(|(name, thread)| {
+            let answer = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            (name, answer.map_err(|error| error.to_string()))
+        });
+        (answers, roles.collect::<Vec<(&str, Result<RoleStatus, String>)>>())
+    });
+    // These errors say nothing about the nodes, so a table of unreachable ones would be invented.
+    let mut errors = answers.iter().filter_map(|answer| answer.as_ref().err());
+    if let Some(error) = errors.find(|error| matches!(error, StatusError::Forbidden(_) | StatusError::Connect(_)))
+        && answers.iter().all(Result::is_err)
+    {
+        return Err(Failure::new(error));
+    }
     let nodes: Vec<(u16, Result<StatusReport, String>)> = ids
         .into_iter()
         .zip(answers)
         .map(|(id, answer)| {
             (answer.as_ref().map_or(id, |report| report.node as u16), answer.map_err(|error| error.to_string()))
         })
-        .collect();
-    let roles: Vec<(&str, Result<RoleStatus, String>)> = roles(&config)
-        .map(|(name, address)| (name, client::role_status(&options, address).map_err(|error| error.to_string())))
         .collect();
     let reports: Vec<StatusReport> = nodes.iter().filter_map(|(_, answer)| answer.clone().ok()).collect();
     let leader = local::leader_of(&reports);

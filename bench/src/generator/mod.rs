@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fan_out::{Group, SenderError};
-use hovercraft_core::client::Endpoint;
+use hovercraft_core::client::{Endpoint, Obstacle};
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
 use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SetupError};
@@ -88,6 +88,9 @@ pub struct Options {
     pub duration: Duration,
     /// Number of operations after which the run stops early.
     pub operations_max: Option<u64>,
+    /// Time after which the run fails if operations end without any reply. `None` for runs that
+    /// measure outages or overload.
+    pub silence_max: Option<Duration>,
     /// Seed for arrivals, request ids and the choice of clients.
     pub seed: u64,
     /// Cores for the threads; empty: any core.
@@ -177,6 +180,14 @@ pub enum GeneratorError {
     /// A client core rejected a request.
     #[error("a client rejected a request: {0}")]
     Submit(hovercraft_runtime::client::SubmitError),
+    /// No operation has had a reply for [`Options::silence_max`], or the key is refused.
+    #[error("no operation was answered for {silence:.1?}: {obstacle}")]
+    Silent {
+        /// Time since the first operation without a reply was sent.
+        silence: Duration,
+        /// The cause, as far as the clients can see it.
+        obstacle: Obstacle,
+    },
     /// The observer aborted the run.
     #[error("interrupted")]
     GivenUp,
@@ -358,9 +369,19 @@ mod tests {
         assert_eq!(total.lag.count(), total.offered - total.overrun);
     }
 
-    /// Runs a load of three clients on two threads.
-    fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
-        let options = Options {
+    #[test]
+    fn a_silent_server_ends_a_run_that_has_a_limit() {
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
+        let limit = Duration::from_millis(50);
+        let options = Options { silence_max: Some(limit), ..options(server, Pace::Closed { window: 1 }, LONG, LONG, None) };
+        let ended = run(&options, &target(server, limit / 2), &|_| Box::new(Ping), &mut Unobserved);
+        assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
+    }
+
+    /// Options of three clients on two threads.
+    fn options(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Options {
+        Options {
             clock: Clock::new(),
             pace,
             clients: 3,
@@ -368,6 +389,7 @@ mod tests {
             warm_up,
             duration,
             operations_max: max,
+            silence_max: None,
             seed: 1,
             cores: Vec::new(),
             realtime: false,
@@ -375,11 +397,18 @@ mod tests {
             ttl: 1,
             spin: Duration::ZERO,
             keys: None,
-        };
-        let config = ClientConfig { sessions: false, give_up: Duration::from_secs(2), ..ClientConfig::default() };
+        }
+    }
+
+    fn target(server: Address, give_up: Duration) -> impl Fn(u64) -> Endpoint + Sync {
+        let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
         let contacts =
             Contacts { epoch: 0, nodes: Vec::new(), group: Receivers::Unicast(vec![server]), group_stays: true };
-        let target = move |seed| Endpoint::new(config.clone(), contacts.clone(), seed);
+        move |seed| Endpoint::new(config.clone(), contacts.clone(), seed)
+    }
+
+    fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
+        let (options, target) = (options(server, pace, warm_up, duration, max), target(server, Duration::from_secs(2)));
         let mut heard = Heard::default();
         let report = run(&options, &target, &|_| Box::new(Ping), &mut heard).expect("the load runs");
         if max.is_none() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ahash::AHashMap;
 use bytes::Bytes;
-use hovercraft_core::client::{Endpoint, EndpointOutput, Recipient};
+use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
 use hovercraft_runtime::client::{Completion, ConnectError, Kind, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
@@ -40,6 +40,11 @@ pub(super) struct Worker<'a> {
     transmit: TransmitBatch,
     replies: BTreeMap<Address, u64>,
     failure: Option<String>,
+    /// Time of the last reply, and the time since which operations have ended without one.
+    replied: Instant,
+    silent_since: Option<Instant>,
+    /// The error that ends the run, because the system is silent.
+    silent: Option<GeneratorError>,
     /// Counters and processor time at the beginning and at the end of the measured time.
     begin: Option<(Counts, Duration)>,
     end: Option<(Counts, Duration)>,
@@ -98,6 +103,9 @@ impl<'a> Worker<'a> {
             transmit: TransmitBatch::new(),
             replies: BTreeMap::new(),
             failure: None,
+            replied: Instant::ZERO,
+            silent_since: None,
+            silent: None,
             begin: None,
             end: None,
         })
@@ -123,6 +131,9 @@ impl<'a> Worker<'a> {
             }
             let more = self.submit_and_drain(now, requests)?;
             self.datapath.transmit(&mut self.transmit)?;
+            if let Some(error) = self.silent.take() {
+                return Err(error);
+            }
             if self.load.finished(now) || self.shared.stop.load(Ordering::Relaxed) {
                 return Ok(self.into_report());
             }
@@ -212,6 +223,13 @@ impl<'a> Worker<'a> {
         let Some((operation, then)) = client.waiting.remove(&completion.ticket) else { return };
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
+            (self.replied, self.silent_since, self.silent) = (now, None, None);
+        } else if let Some(limit) = self.shared.options.silence_max {
+            let silence = now.since(*self.silent_since.get_or_insert(completion.submitted.max(self.replied)));
+            let obstacle = client.core.obstacle(now);
+            if silence >= limit || matches!(obstacle, Obstacle::Key(_)) {
+                self.silent = Some(GeneratorError::Silent { silence, obstacle });
+            }
         }
         if let (Outcome::Ok(_), Some((kind, body))) = (&completion.outcome, then)
             && let Ok(ticket) = client.core.submit(now, kind, body)

@@ -116,6 +116,7 @@ impl LoadArgs {
             warm_up: self.warm_up,
             duration: self.duration,
             operations_max: None,
+            silence_max: None,
             seed: self.seed,
             cores: placement.load(),
             realtime: placement.realtime,

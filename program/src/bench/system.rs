@@ -118,7 +118,7 @@ impl System {
 
     /// The running cluster of a configuration.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
-        let config = ClusterConfig::load(path).map_err(Failure::usage)?;
+        let config = crate::command::load_config(path)?;
         let options = load.client(&config);
         Ok(Self {
             name: format!("{}, N = {} (of {})", config.mode.name(), config.nodes.len(), path.display()),
@@ -130,6 +130,11 @@ impl System {
     /// A server without sessions.
     pub(crate) fn plain(server: Address, give_up: Duration) -> Self {
         Self { name: format!("R2P2 server {server}"), client: ClientKind::Plain { server, give_up }, cluster: None }
+    }
+
+    /// Whether this program has started the system.
+    pub(crate) const fn is_own(&self) -> bool {
+        self.cluster.is_some()
     }
 
     /// A client core for this system.

@@ -18,6 +18,9 @@ use super::system::{Costs, System, Usage};
 use crate::output::{Failure, Table, grouped};
 use crate::processes::Events;
 
+/// Time without any reply after which a system counts as dead. It is longer than an election.
+const SILENCE_MAX: Duration = Duration::from_secs(4);
+
 /// Parameters of all runs on one system.
 pub(crate) struct Bench<'a> {
     pub(crate) load: &'a LoadArgs,
@@ -71,6 +74,7 @@ impl Bench<'_> {
             warm_up: Duration::ZERO,
             duration: Duration::from_secs(3600),
             operations_max: Some(self.load.operations.records),
+            silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };
         let load = self.load;
@@ -78,6 +82,9 @@ impl Bench<'_> {
         let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(|_, _| {}) };
         let report = generator::run(&options, &|seed| system.endpoint(seed), &requests, &mut watch).map_err(failure)?;
         let total = &report.measured.total;
+        if let Some(why) = &report.failure {
+            return Err(Failure::new(format!("the records could not be written: {why}")));
+        }
         if total.answered < total.offered {
             return Err(Failure::new(format!("{} records could not be written", total.offered - total.answered))
                 .todo("Check the cluster with `hovercraft status`, or set a longer timeout, such as --give-up 10."));
@@ -152,7 +159,9 @@ impl Bench<'_> {
     }
 
     fn options(&self, system: &System, pace: Pace) -> Options {
-        Options { keys: system.keys(), ..self.load.options(pace, system.group(), system.ttl(), self.placement) }
+        // A cluster of this program may be overloaded on purpose.
+        let silence_max = (!system.is_own()).then_some(SILENCE_MAX);
+        Options { keys: system.keys(), silence_max, ..self.load.options(pace, system.group(), system.ttl(), self.placement) }
     }
 }
 
@@ -193,6 +202,7 @@ pub(super) fn failure(error: GeneratorError) -> Failure {
         GeneratorError::GivenUp => {
             Failure::new("interrupted").means("All processes that it had started are stopped; there is no result.")
         }
+        GeneratorError::Silent { .. } => Failure::new(error).means("The run was stopped; there is no result."),
         error => Failure::new(format!("the load generator failed: {error}")),
     }
 }

@@ -6,10 +6,10 @@ use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, Incarnation, NodeId};
 use hovercraft_runtime::cluster::look_up;
-use r2p2::Address;
 
 use super::contact::{Contact, Options, name, parse_node};
 use super::members;
+use crate::command::within;
 use crate::output::{Failure, say};
 
 /// Add a node to the cluster before it is started. It joins as a learner and becomes a voter when
@@ -32,15 +32,15 @@ pub(super) struct Args {
     #[arg(value_name = "NODE", value_parser = parse_node)]
     node: NodeId,
     /// Address and port at which it receives requests sent to it alone.
-    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "peers")]
-    requests: Option<Address>,
+    #[arg(long, value_name = "ADDRESS", requires = "peers")]
+    requests: Option<String>,
     /// Address and port at which it receives messages from other nodes.
-    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
-    peers: Option<Address>,
+    #[arg(long, value_name = "ADDRESS", requires = "requests")]
+    peers: Option<String>,
     /// Address and port at which it receives requests sent to all nodes, if that differs, with
     /// `fan_out = "unicast"`.
-    #[arg(long, value_name = "ADDRESS", value_parser = look_up, requires = "requests")]
-    group_requests: Option<Address>,
+    #[arg(long, value_name = "ADDRESS", requires = "requests")]
+    group_requests: Option<String>,
     /// Keep it a learner; do not make it a voter.
     #[arg(long)]
     learner: bool,
@@ -49,10 +49,13 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
+    let address = |text: &Option<String>| text.as_deref().map(look_up).transpose().map_err(Failure::usage);
+    let prepare = || Ok((address(&args.requests)?, address(&args.peers)?, address(&args.group_requests)?, Contact::new(&args.options)?));
+    let ((requests, peers, group_requests, mut contact), left) = within(args.options.timeout, prepare)?;
+    contact.timeout = left;
     let node = args.node;
-    let addresses = match (args.requests, args.peers) {
-        (Some(requests), Some(peers)) => Addresses { peers, requests, group_requests: args.group_requests },
+    let addresses = match (requests, peers) {
+        (Some(requests), Some(peers)) => Addresses { peers, requests, group_requests },
         _ => contact.config.entry(node).map(|entry| entry.addresses()).ok_or_else(|| {
             Failure::usage(format!("the configuration has no node {node}"))
                 .todo("Add it there with `join = true`, or give its addresses with --requests and --peers.")

@@ -10,6 +10,7 @@ use hovercraft_core::{Incarnation, MemberId, NodeId};
 use hovercraft_runtime::client::{Operator, OperatorError};
 use hovercraft_runtime::cluster::ClusterConfig;
 
+use crate::command::{load_config, within};
 use crate::output::Failure;
 use crate::place::find_config;
 
@@ -38,9 +39,9 @@ pub(super) struct Contact {
 impl Contact {
     pub(super) fn new(options: &Options) -> Result<Self, Failure> {
         let path = find_config(options.config.as_deref())?;
-        let config = ClusterConfig::load(&path).map_err(Failure::usage)?;
+        let (config, timeout) = within(options.timeout, || load_config(&path))?;
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
-        Ok(Self { config, operator, timeout: options.timeout })
+        Ok(Self { config, operator, timeout })
     }
 
     /// Sends `command` to the leader, repeatedly if necessary, until the membership satisfies
@@ -69,7 +70,7 @@ pub(super) fn explain(error: OperatorError) -> Failure {
     let failure = Failure::new(&error);
     match error {
         OperatorError::NoAnswer { .. } => failure
-            .means("The cluster is not running, or all nodes in the configuration have been replaced.")
+            .means("The cluster is not running, does not know this key, or has replaced all nodes in the configuration.")
             .todo("Start the cluster, or add a current member to the configuration."),
         OperatorError::Refused { refusal, .. } => match refusal.reason {
             RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),

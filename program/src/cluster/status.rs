@@ -6,6 +6,7 @@ use std::time::Duration;
 use hovercraft_core::MemberId;
 use hovercraft_core::membership::Member;
 use hovercraft_core::node::StatusReport;
+use hovercraft_runtime::client::OperatorError;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, explain, name};
@@ -31,10 +32,15 @@ const PATIENCE: Duration = Duration::from_millis(500);
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout).map_err(explain)?;
+    // Without a leader the search takes all of its time, and silent members take the other half.
+    let report = contact.operator.members(contact.timeout / 2).map_err(explain)?;
+    let patience = PATIENCE.min(contact.timeout / 2 / report.membership.members.len().max(1) as u32);
     let mut all = Vec::new();
     for (id, member) in &report.membership.members {
-        let status = contact.operator.status(member.addresses.requests, PATIENCE.min(contact.timeout));
+        let status = contact.operator.status(member.addresses.requests, patience);
+        if let Err(error @ OperatorError::Forbidden(_)) = status {
+            return Err(explain(error));
+        }
         // Another node or incarnation may answer at that address. Its report says nothing about
         // this member.
         let is_member =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{self, ClientOptions, Operator};
+use hovercraft_runtime::client::{self, ClientOptions, Operator, OperatorError};
 use hovercraft_runtime::cluster::ClusterConfig;
 use r2p2::Address;
 use r2p2_udp::wall_time;
@@ -40,10 +40,10 @@ impl Observer {
 
     /// Returns the activity since the last call.
     pub(crate) fn observe(&mut self) -> Result<Interval, Failure> {
-        let mut interval = self.ask();
+        let mut interval = self.ask()?;
         if self.learn_members(&interval) {
             self.connect()?;
-            interval = self.ask();
+            interval = self.ask()?;
         }
         self.last = interval.clone();
         Ok(interval)
@@ -76,9 +76,10 @@ impl Observer {
         connected.ne(self.options.nodes.iter().map(|(node, address)| (u32::from(node.0), *address)))
     }
 
-    fn ask(&mut self) -> Interval {
+    /// Fails if the nodes refuse the key, because silent nodes would then be invented.
+    fn ask(&mut self) -> Result<Interval, Failure> {
         let (mut interval, last) = (Interval::default(), &self.last);
-        let mut answers = BTreeMap::new();
+        let (mut answers, mut forbidden) = (BTreeMap::new(), None);
         thread::scope(|scope| {
             let asked = self
                 .nodes
@@ -95,9 +96,16 @@ impl Observer {
             }
             for (id, thread) in asked {
                 let answer = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-                answers.extend(answer.map(|activity| (activity.now.node, (id, activity))));
+                match answer {
+                    Ok(activity) => _ = answers.insert(activity.now.node, (id, activity)),
+                    Err(error @ OperatorError::Forbidden(_)) => forbidden = Some(error),
+                    Err(_) => {}
+                }
             }
         });
+        if let Some(error) = forbidden.filter(|_| answers.is_empty()) {
+            return Err(Failure::new(error));
+        }
         // With one name for all nodes, only its report tells which node has an address.
         let mut rest = std::mem::take(&mut self.nodes);
         for (node, (asked, activity)) in answers {
@@ -110,17 +118,17 @@ impl Observer {
         rest.retain(|id, _| !self.nodes.contains_key(id));
         interval.silent.extend(rest.keys());
         self.nodes.extend(rest);
-        interval
+        Ok(interval)
     }
 }
 
-fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Option<Activity> {
+fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Result<Activity, OperatorError> {
     let asked = wall_time();
-    let report = operator.status(address, PATIENCE).ok()?;
+    let report = operator.status(address, PATIENCE)?;
     // An equal clock shows a time between question and answer.
     let ahead = match counter(&report, "process.time_us") {
         0 => 0.0,
         time => (time as f64 - time.max(asked).min(wall_time()) as f64) / 1e6,
     };
-    Some(Activity::new(last.node(report.node).map(|last| &last.now), report, ahead))
+    Ok(Activity::new(last.node(report.node).map(|last| &last.now), report, ahead))
 }

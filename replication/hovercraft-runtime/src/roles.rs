@@ -11,13 +11,13 @@ use network_roles::gateway::Gateway;
 use network_roles::router::Router;
 use network_roles::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
 use r2p2::Address;
-use r2p2_seal::SocketRole;
+use r2p2_seal::{GuardConfig, SocketRole};
 use r2p2_udp::{Clock, SocketOptions};
 
 use crate::bind::BindError;
 use crate::cluster::{ClusterConfig, ConfigError, FanOut};
 use crate::entropy;
-use crate::keys::{KeyError, Keys};
+use crate::keys::{KeyError, KeyWatch, Keys};
 use crate::log_output;
 use crate::metrics::{MetricsError, MetricsServer, Subject, of_part};
 use crate::network::{Periodic, RoleAddress};
@@ -116,10 +116,11 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let at = RoleAddress { advertised: section.address, name: config.names.gateway.clone(), listen: section.listen };
     let socket = at.bind("gateway.address", "gateway.listen")?;
     config.request_fan_out().configure_sender(&socket, config.ttl)?;
-    let guard = keys(config)?.map(|keys| keys.gateway(section.address, config.sessionless_clients)).transpose()?;
-    let options = RoleOptions { guard, ..options(config, 0) };
+    let (address, permits_plain) = (section.address, config.sessionless_clients);
+    let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let options = options(config, 0);
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
-    start(config, Gateway::new(gateway, entropy::draw()), (socket, at), Vec::new(), section.metrics, options)?
+    start(config, Gateway::new(gateway, entropy::draw()), (socket, at), Vec::new(), section.metrics, (options, guard))?
         .keep(attached)
 }
 
@@ -134,9 +135,10 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let at = RoleAddress { advertised: section.address, name: config.names.router.clone(), listen: section.listen };
     let socket = at.bind("router.address", "router.listen")?;
     let send_as_clients = !router.servers.is_empty();
-    let guard = keys(config)?.map(|keys| keys.gateway(section.address, config.sessionless_clients)).transpose()?;
-    let options = RoleOptions { send_as_clients, guard, ..options(config, 0) };
-    start(config, Router::new(router, entropy::draw()), (socket, at), Vec::new(), section.metrics, options)
+    let (address, permits_plain) = (section.address, config.sessionless_clients);
+    let guard = move |keys: &Keys| keys.gateway(address, permits_plain);
+    let options = RoleOptions { send_as_clients, ..options(config, 0) };
+    start(config, Router::new(router, entropy::draw()), (socket, at), Vec::new(), section.metrics, (options, guard))
 }
 
 /// Starts the aggregator of one or more groups on a thread of this process.
@@ -202,15 +204,16 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let datagram_max = configs.iter().map(ClusterConfig::packet_max).max().unwrap_or(0);
     // All sockets receive for the aggregator's own address, and that socket answers.
     let own = SocketRole { address: first.aggregator.address, answers: 0 };
-    let guard = keys(first)?.map(|keys| keys.aggregator(vec![own; joined.len() + 1])).transpose()?;
+    let sockets = vec![own; joined.len() + 1];
+    let guard = move |keys: &Keys| keys.aggregator(sockets.clone());
     let group = if configs.len() == 1 { first.group } else { 0 };
-    let options = RoleOptions { group, guard, ..options(first, datagram_max) };
-    start(first, core, (socket, at), joined, first.aggregator.metrics, options)?.keep(attached)
+    let options = RoleOptions { group, ..options(first, datagram_max) };
+    start(first, core, (socket, at), joined, first.aggregator.metrics, (options, guard))?.keep(attached)
 }
 
 /// Reads the key of a role, and warns if there is none.
-fn keys(config: &ClusterConfig) -> Result<Option<Keys>, KeyError> {
-    let keys = config.key_source().load()?;
+fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
+    let keys = KeyWatch::load(&config.key_source())?;
     if keys.is_none() {
         tracing::warn!("insecure = true: nothing is authenticated or encrypted");
     }
@@ -229,19 +232,27 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
 }
 
+/// Starts a role. `guard` makes its guard of the keys, again whenever their file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,
     (own, at): (UdpSocket, RoleAddress),
     joined: Vec<UdpSocket>,
     metrics: Option<Address>,
-    options: RoleOptions,
+    (options, guard): (RoleOptions, impl Fn(&Keys) -> Result<GuardConfig, KeyError> + Send + 'static),
 ) -> Result<StartedRole, RoleStartError> {
+    let (watch, keys) = keys(config)?.unzip();
+    let options = RoleOptions { guard: keys.as_ref().map(&guard).transpose()?, ..options };
     let running = shell::start(core, Clock::new(), own, joined, options)?;
+    let rekey = running.rekeyer();
+    let follow = |mut watch: KeyWatch| {
+        Periodic::spawn("keys".to_owned(), move || watch.replaced(&guard).into_iter().for_each(|(_, new)| rekey(new)))
+    };
+    let _keys = watch.map(follow).transpose().map_err(shell::RoleStartError::Thread)?;
     let subject = Subject::Role(at.internal());
     let _names = at.follow(running.relocator()).map_err(shell::RoleStartError::Thread)?;
     let metrics = metrics.map(|address| MetricsServer::start(address, subject, config.client_options())).transpose()?;
-    Ok(StartedRole { running, metrics, interfaces: None, _names })
+    Ok(StartedRole { running, metrics, interfaces: None, _names, _keys })
 }
 
 /// A network role that runs on threads of this process. Dropping it stops the role and waits for
@@ -252,6 +263,7 @@ pub struct StartedRole {
     metrics: Option<MetricsServer>,
     interfaces: Option<Periodic>,
     _names: Option<Periodic>,
+    _keys: Option<Periodic>,
 }
 
 impl StartedRole {

@@ -14,6 +14,7 @@ use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::keys::create_client;
 use hovercraft_runtime::metrics::{MetricsServer, Subject};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
@@ -236,14 +237,60 @@ fn a_key_gives_only_its_rights() {
     assert!(refused.bad(1).contains("no right to operate"), "{refused:?}");
     let refused = run(["node", "--id", "1", "--config", &writer]);
     assert!(refused.code != Some(0) && refused.stderr.contains("use the key file of the cluster"), "{refused:?}");
+    let says = |command: &[&str], cause: &str| {
+        let refused = run(command.iter().copied().chain(["--config", &writer, "--timeout", "30"]));
+        assert!(refused.bad(1).contains(cause) && refused.stdout.is_empty(), "{refused:?}");
+    };
+    for command in [&["status"][..], &["cluster", "status"], &["cluster", "wait"]] {
+        says(command, "no right to operate");
+    }
+    assert!(run(["doctor", "--config", &writer, "--json"]).stdout.contains("no right to operate"));
     up.cluster(&["revoke", "writer"]).good();
-    run(["kv", "--config", &writer, "set", "a", "4", "--timeout", "1"]).bad(1);
+    up.cluster(&["wait", "--timeout", "60"]).good();
+    for command in [&["kv", "set", "a", "4"][..], &["status"], &["cluster", "members"]] {
+        says(command, "is revoked");
+    }
     assert_eq!(run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(), "3");
     up.cluster(&["revoke", "writer", "--undo"]).good();
-    run(["kv", "--timeout=30", "--config", &writer, "set", "a", "5"]).good();
+    until("all nodes accept the key", || run(["kv", "--config", &writer, "set", "a", "5"]).code == Some(0));
     until("all nodes are members", || {
         up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len) == Some(3)
     });
+}
+
+#[test]
+fn a_key_warns_before_it_expires_and_then_names_the_cause() {
+    let up = Up::start(&["--nodes", "1"]);
+    let scratch = Scratch::new();
+    let [soon, past] = [("soon", 86_400), ("past", 0)].map(|(name, seconds)| {
+        let (key, path) = (scratch.path(&format!("{name}.key")), scratch.path(&format!("{name}.toml")));
+        let lifetime = Some(Duration::from_secs(seconds));
+        create_client(&up.directory.join("run/key"), key.as_ref(), name, ClientKey::WRITE, lifetime).unwrap();
+        std::fs::write(&path, ClusterConfig { key_file: Some(key.into()), ..up.config() }.to_toml()).unwrap();
+        path
+    });
+    let warned = run(["kv", "--timeout=30", "--config", &soon, "set", "a", "1"]);
+    assert!(warned.code == Some(0) && warned.stderr.contains("expires in 24 hours"), "{warned:?}");
+    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "members"], &["bench", "run"]] {
+        let refused = run(command.iter().copied().chain(["--config", &past]));
+        assert!(refused.bad(1).contains("has expired") && refused.stdout.is_empty(), "{refused:?}");
+    }
+}
+
+#[test]
+fn a_configuration_that_another_user_can_write_is_refused() {
+    let scratch = Scratch::new();
+    // SAFETY: the call has no preconditions and cannot fail.
+    let directory = scratch.path(&format!("hovercraft-{}", unsafe { libc::getuid() }));
+    std::fs::create_dir(&directory).unwrap();
+    let chosen = scratch.path("chosen");
+    std::fs::write(format!("{directory}/default.toml"), format!("runtime_dir = {chosen:?}")).unwrap();
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o777)).unwrap();
+    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "members"], &["doctor"], &["up"]] {
+        let refused = run_in(scratch.path("").as_ref(), command);
+        assert!(refused.code != Some(0) && refused.stderr.contains("another user can write to it"), "{refused:?}");
+    }
+    assert!(!std::path::Path::new(&chosen).exists());
 }
 
 /// The steps of `docs/operating.md`. Clients with old keys work until they are replaced by ones

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::encode;
-use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient, Ticket};
-use hovercraft_runtime::keys::KeySource;
+use hovercraft_runtime::client::{ClientOptions, Kind, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::keys::{KeySource, KeyWatch};
 use hovercraft_runtime::trusted;
 use network_roles::gateway::Pace;
 use r2p2::Instant;
@@ -20,10 +20,12 @@ use crate::notice::{FIRST, LAST};
 use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
-const SESSION_EXPIRY: Duration = Duration::from_secs(20);
+pub(super) const SESSION_EXPIRY: Duration = Duration::from_secs(20);
 /// Time after which a request without an answer has an unknown outcome. A server may be silent for
 /// so long.
 pub(super) const GIVE_UP: Duration = Duration::from_secs(300);
+/// Least time between two looks at the key file of a user.
+const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Limits on the commands and bytes in flight. The last part may exceed them.
 const COMMANDS_MAX: usize = 16_384;
 const BYTES_MAX: usize = 1 << 20;
@@ -43,6 +45,33 @@ pub fn password(key_file: &Path) -> io::Result<String> {
     Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
+/// The password of a user, which follows the user's key file.
+#[derive(Debug)]
+struct Password {
+    text: String,
+    file: PathBuf,
+    watch: Option<KeyWatch>,
+    next_look: Instant,
+}
+
+impl Password {
+    fn read(file: &Path) -> io::Result<Self> {
+        let watch = KeyWatch::load(&KeySource::File(file.into())).map_err(io::Error::other)?.map(|(watch, _)| watch);
+        Ok(Self { text: password(file)?, file: file.into(), watch, next_look: Instant::ZERO })
+    }
+
+    fn follow(&mut self, now: Instant) {
+        if now >= self.next_look {
+            self.next_look = now + KEY_LOOK_EVERY;
+            if self.watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).is_some()
+                && let Ok(text) = password(&self.file)
+            {
+                self.text = text;
+            }
+        }
+    }
+}
+
 /// A request in flight.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
@@ -51,6 +80,8 @@ pub(super) struct Sent {
     pub(super) parts: Vec<(u64, usize)>,
     /// Whether the request has one command in place of all parts.
     pub(super) is_merged: bool,
+    /// Whether a part tells the service that a connection has ended.
+    has_leave: bool,
     load: Load,
     /// Estimated bytes of the replies.
     output_len: usize,
@@ -61,12 +92,14 @@ pub(super) struct Sent {
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) user: String,
-    password: Option<String>,
+    password: Option<Password>,
     pub(super) client: PipelinedClient,
     options: ClientOptions,
     /// Parts that wait for room; at most one for each connection.
     waiting: VecDeque<Part>,
     in_flight: BTreeMap<Ticket, Sent>,
+    /// Since when parts have waited without any request ending.
+    stalled_since: Option<Instant>,
     group: GroupCommit,
     pace: Pace,
     pub(super) hold: Option<Hold>,
@@ -94,11 +127,12 @@ impl Link {
         };
         Ok(Self {
             user: user.to_owned(),
-            password: key_file.map(password).transpose()?,
+            password: key_file.map(Password::read).transpose()?,
             client: PipelinedClient::connect(&options).map_err(io::Error::other)?,
             options,
             waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
+            stalled_since: None,
             group: GroupCommit::new(delay_target),
             pace: Pace::new(delay_target, COMMANDS_MAX),
             hold: None,
@@ -107,7 +141,40 @@ impl Link {
     }
 
     pub(super) fn admits(&self, user: &[u8], password: &[u8]) -> bool {
-        self.user.as_bytes() == user && self.password.as_ref().is_none_or(|own| is_equal(own.as_bytes(), password))
+        self.user.as_bytes() == user && self.password.as_ref().is_none_or(|own| is_equal(own.text.as_bytes(), password))
+    }
+
+    /// Adopts the password of a key file that was replaced.
+    pub(super) fn follow_password(&mut self, now: Instant) {
+        self.password.iter_mut().for_each(|password| password.follow(now));
+    }
+
+    /// Gives up all parts if none was answered for `patience`, and no leader is within reach. Returns
+    /// the parts that were not sent, each with its number of replies. The others complete soon.
+    ///
+    /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
+    pub(super) fn give_up_if_lost(&mut self, now: Instant, patience: Duration) -> Option<Sent> {
+        let is_needed = |part: &Part| !matches!(part.job, Job::Leave);
+        if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
+            self.stalled_since = None;
+            return None;
+        }
+        if now.since(*self.stalled_since.get_or_insert(now)) < patience || self.client.obstacle() == Obstacle::NoReply {
+            return None;
+        }
+        self.stalled_since = None;
+        // The session may outlive the outage, so the service still has to learn which connections
+        // have ended.
+        for (ticket, _) in self.in_flight.iter().filter(|(_, sent)| !sent.has_leave) {
+            self.client.cancel(*ticket);
+        }
+        let mut unsent = Sent::default();
+        for part in self.waiting.iter().filter(|part| is_needed(part)) {
+            self.group.waiting -= load(part);
+            unsent.parts.push((part.connection, load(part).commands));
+        }
+        self.waiting.retain(|part| !is_needed(part));
+        Some(unsent)
     }
 
     pub(super) fn queue(&mut self, part: Part) {
@@ -166,6 +233,7 @@ impl Link {
                 sent.parts.reserve_exact(count);
             }
             sent.is_write = is_write;
+            sent.has_leave |= matches!(part.job, Job::Leave);
             sent.load += load;
             sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
@@ -215,6 +283,7 @@ impl Link {
     /// Returns the request that has ended, or sends its next piece.
     pub(super) fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
+        self.stalled_since = None;
         if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
             return self.transmit(request, offset, sent).map(|()| None);
         }

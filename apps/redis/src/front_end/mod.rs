@@ -46,6 +46,8 @@ use transfers::{SOCKETS_MAX, Transfers};
 
 /// Maximum number of connections, as in Redis.
 const CONNECTIONS_MAX: usize = 10_000;
+/// Maximum number of connections accepted in one turn, so that a flood of them starves no client.
+const ACCEPTS_MAX: usize = 256;
 /// Memory for the buffers of all connections in bytes. Beyond it the largest connection is closed,
 /// and those without `AUTH` come first.
 const MEMORY_MAX: usize = 256 << 20;
@@ -106,6 +108,8 @@ pub struct FrontEnd {
     scripts: Scripts,
     /// Version of the servers. Connections are accepted once it is known.
     version: Option<String>,
+    /// The error for new connections, if the attempt to learn the version has failed.
+    refusal: Option<String>,
     is_out_of_memory: bool,
     next_probe: Instant,
     counters: Counters,
@@ -158,6 +162,7 @@ impl FrontEnd {
             links,
             scripts: Scripts::default(),
             version: None,
+            refusal: None,
             is_out_of_memory: false,
             next_probe: Instant::ZERO,
             counters: Counters::default(),
@@ -191,7 +196,7 @@ impl FrontEnd {
             let links_due = self.links.iter().map(|link| link.client.poll_after()).min().unwrap_or_default();
             let due = self.links.iter().filter_map(|link| Some(link.hold?.until)).fold(self.next_probe, Instant::min);
             let patience =
-                if self.ready.is_empty() { links_due.min(due.since(self.clock.now())) } else { Duration::ZERO };
+                if self.ready.is_empty() && !self.has_to_accept() { links_due.min(due.since(self.clock.now())) } else { Duration::ZERO };
             match self.wait(&mut events, patience) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,
@@ -227,16 +232,24 @@ impl FrontEnd {
     }
 
     fn turn(&mut self, has_news: bool) -> io::Result<()> {
-        if has_news {
-            (0..self.links.len()).try_for_each(|link| self.receive(link))?;
+        for link in 0..self.links.len() {
+            self.links[link].follow_password(self.now);
+            if has_news {
+                self.receive(link)?;
+            }
+            if self.notice_loss(link) {
+                self.receive(link)?;
+            }
         }
         if self.now >= self.next_probe {
             self.next_probe = Instant::FAR_FUTURE;
             let job = Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory"])));
             self.links[0].queue(Part { connection: PROBE, mode: Mode::default(), job, output_len: 0 });
         }
-        while self.may_accept && self.version.is_some() {
-            self.accept();
+        for _ in 0..ACCEPTS_MAX {
+            if self.has_to_accept() {
+                self.accept();
+            }
         }
         for at in 0..self.ready.len() {
             if let Some(transfers) = self.transfers.as_mut().filter(|_| at % SOCKETS_MAX == 0) {
@@ -250,6 +263,10 @@ impl FrontEnd {
             self.put_back(connection);
         }
         self.links.iter_mut().try_for_each(|link| link.flush(self.clock.now()))
+    }
+
+    fn has_to_accept(&self) -> bool {
+        self.may_accept && (self.version.is_some() || self.refusal.is_some())
     }
 
     fn accept(&mut self) {
@@ -267,6 +284,8 @@ impl FrontEnd {
         let error = if self.options.is_private && !socket.local_addr().is_ok_and(|local| is_own_connection(local, peer))
         {
             "DENIED this front end acts with the key of its user; to serve others, start it with --user or --any-user"
+        } else if let Some(refusal) = &self.refusal {
+            refusal
         } else if self.connections.len() < self.connections_max
             && self.poll.registry().register(&mut socket, Token(id as usize), interest).is_ok()
         {

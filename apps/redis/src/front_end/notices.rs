@@ -6,7 +6,7 @@ use std::time::Duration;
 use hovercraft_runtime::client::{Event, Obstacle, Outcome};
 
 use super::connection::{Connection, Input, OUTPUT_MAX, Phase};
-use super::link::{GIVE_UP, Sent};
+use super::link::{GIVE_UP, SESSION_EXPIRY, Sent};
 use super::session::database;
 use super::stream::KEPT_MAX;
 use super::{FrontEnd, PROBE, PROBE_EVERY};
@@ -14,6 +14,9 @@ use crate::notice::{MAGIC, Notice};
 use crate::request::{BURST_MAX, Route, Watched};
 use crate::resp::{read, write};
 use crate::table::Kind;
+
+/// Time for which the first connections wait until the cluster has answered.
+const START_PATIENCE: Duration = Duration::from_secs(5);
 
 const UNKNOWN: &str =
     "ERR the outcome is unknown: an answer of the cluster is missing; read the state before you repeat a write";
@@ -41,6 +44,16 @@ impl FrontEnd {
             }
         }
         Ok(())
+    }
+
+    /// Answers the commands that have waited too long for a cluster that is out of reach. Returns
+    /// whether it has done so.
+    pub(super) fn notice_loss(&mut self, link: usize) -> bool {
+        let patience = if self.version.is_some() { SESSION_EXPIRY } else { START_PATIENCE };
+        let Some(unsent) = self.links[link].give_up_if_lost(self.now, patience) else { return false };
+        let obstacle = self.links[link].client.obstacle();
+        self.answer_all(&unsent, &write::error(format!("ERR not executed: {obstacle}")));
+        true
     }
 
     fn conclude(&mut self, link: usize, sent: &Sent, outcome: Outcome) {
@@ -190,9 +203,11 @@ impl FrontEnd {
         let Some(version) = read::field(info, "redis_version") else {
             tracing::warn!(reply = %info.trim_ascii().escape_ascii(), "no Redis server has answered; asking again");
             self.next_probe = self.now + Duration::from_secs(1);
+            let why = String::from_utf8_lossy(info.trim_ascii()).replace("-ERR not executed: ", "");
+            self.refusal = self.version.is_none().then(|| format!("LOADING this front end has not reached its cluster: {why}"));
             return;
         };
-        self.version = Some(version.to_owned());
+        (self.version, self.refusal) = (Some(version.to_owned()), None);
         if let Some(limit) = self.options.memory_max {
             self.is_out_of_memory = read::field(info, "used_memory").and_then(|used| used.parse().ok()) > Some(limit);
             self.next_probe = self.now + PROBE_EVERY;

@@ -1,5 +1,15 @@
 //! Inline commands: words in one line, as a person types them.
 
+/// Whether a line begins a connection that a web page can open: HTTP, TLS or TURN.
+///
+/// The page chooses later bytes, which could be commands. It also chooses the method, so that even
+/// the first line can be one: `SET /key HTTP/1.1`.
+pub(super) fn is_of_browser(line: &[u8]) -> bool {
+    let mut words = line.trim_ascii().splitn(3, |byte| *byte == b' ').skip(1);
+    let is_http = words.next().is_some_and(|path| path.starts_with(b"/")) && words.next().is_some_and(|rest| rest.starts_with(b"HTTP/1."));
+    is_http || line.first().is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
+}
+
 /// Splits a line into words. Returns `None` if its quotes are unbalanced.
 pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii());

@@ -24,7 +24,11 @@ impl Parser {
                 input.split_to(len).freeze()
             } else {
                 let Some(end) = find(input, b'\n', "inline request", len_max)? else { break };
-                let words = inline::split(&input.split_to(end + 1)).ok_or("unbalanced quotes in request")?;
+                let line = input.split_to(end + 1);
+                if inline::is_of_browser(&line) {
+                    return Err("this port does not speak HTTP or TLS".to_owned());
+                }
+                let words = inline::split(&line).ok_or("unbalanced quotes in request")?;
                 write::array(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()).into()
             };
             if !matches!(command[1], b'0' | b'-') {

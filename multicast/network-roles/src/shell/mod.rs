@@ -82,11 +82,8 @@ pub fn start<R: Role>(
     let mut builder = UdpDatapath::builder(clock);
     builder.spin(options.spin);
     assert_eq!(builder.socket(own, options.socket), OWN);
-    let mut guard = options.guard.map(Guard::new);
-    for socket in joined {
-        let socket = builder.socket(socket, options.socket);
-        guard.iter_mut().for_each(|guard| guard.set_audience(socket.0, MEMBERS_MAX + 1));
-    }
+    let joined: Vec<SocketId> = joined.into_iter().map(|socket| builder.socket(socket, options.socket)).collect();
+    let guard = options.guard.map(|config| new_guard(config, &joined));
     let raw = match options.send_as_clients {
         true => {
             let socket = r2p2_udp::raw_socket().map_err(|source| RoleStartError::Raw { role: R::NAME, source })?;
@@ -102,8 +99,12 @@ pub fn start<R: Role>(
     let (address, waker) = (datapath.local_address(OWN), datapath.waker());
     let asked = Arc::new(AtomicBool::new(false));
     let (relocator, locations) = mpsc::sync_channel(1);
+    let (rekeyer, guards) = mpsc::sync_channel(1);
     let shell = Shell {
         locations,
+        addresses: None,
+        guards,
+        joined,
         core,
         clock,
         datapath: Guarded::new(datapath, guard),
@@ -119,7 +120,13 @@ pub fn start<R: Role>(
     };
     let thread = thread::Builder::new().name(R::NAME.to_owned()).spawn(move || shell.run())?;
     tracing::info!(role = R::NAME, %address, "role started");
-    Ok(RunningRole { name: R::NAME, address, relocator, stopper: RoleStopper { asked, waker }, thread: Some(thread) })
+    Ok(RunningRole { name: R::NAME, address, relocator, rekeyer, stopper: RoleStopper { asked, waker }, thread: Some(thread) })
+}
+
+fn new_guard(config: GuardConfig, joined: &[SocketId]) -> Guard {
+    let mut guard = Guard::new(config);
+    joined.iter().for_each(|socket| guard.set_audience(socket.0, MEMBERS_MAX + 1));
+    guard
 }
 
 /// Where other processes reach a role whose socket is bound to another address, such as `0.0.0.0`.
@@ -138,6 +145,7 @@ pub struct RunningRole {
     name: &'static str,
     address: Address,
     relocator: mpsc::SyncSender<Location>,
+    rekeyer: mpsc::SyncSender<GuardConfig>,
     stopper: RoleStopper,
     /// The thread, until it has been joined.
     thread: Option<JoinHandle<Result<(), RoleError>>>,
@@ -158,6 +166,17 @@ impl RunningRole {
     /// next packets.
     pub fn relocator(&self) -> mpsc::SyncSender<Location> {
         self.relocator.clone()
+    }
+
+    /// Returns a function that gives the role a guard with other keys. The role adopts it before it
+    /// reads the next packets, and senders prove themselves again as after a restart.
+    pub fn rekeyer(&self) -> impl Fn(GuardConfig) + Send + use<> {
+        let (rekeyer, waker) = (self.rekeyer.clone(), self.stopper.waker.clone());
+        move |config| {
+            // Sending fails only if the role has stopped.
+            _ = rekeyer.send(config);
+            waker.wake();
+        }
     }
 
     /// Asks the role to stop, and returns immediately.
@@ -262,6 +281,11 @@ struct Shell<R> {
     process_counters: fn() -> Vec<(String, u64)>,
     stop: Arc<AtomicBool>,
     locations: mpsc::Receiver<Location>,
+    /// The addresses of the last location, which a new guard needs too.
+    addresses: Option<Vec<Address>>,
+    guards: mpsc::Receiver<GuardConfig>,
+    /// The sockets that receive for multicast groups.
+    joined: Vec<SocketId>,
     /// Time of the core's next timeout.
     timeout: Instant,
     received: ReceiveBatch,
@@ -303,8 +327,13 @@ impl<R: Role> Shell<R> {
             if let Ok(Location { addresses, source }) = self.locations.try_recv() {
                 self.datapath.inner().sender().set_source(OWN, source);
                 if let Some(guard) = self.datapath.guard_mut() {
-                    guard.set_addresses(OWN.0, addresses);
+                    guard.set_addresses(OWN.0, &addresses);
                 }
+                self.addresses = Some(addresses);
+            }
+            if let (Ok(config), Some(guard)) = (self.guards.try_recv(), self.datapath.guard_mut()) {
+                *guard = new_guard(config, &self.joined);
+                self.addresses.iter().for_each(|addresses| guard.set_addresses(OWN.0, addresses));
             }
             let mut more = false;
             self.received.clear();

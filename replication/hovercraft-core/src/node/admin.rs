@@ -25,7 +25,8 @@ impl Node {
             }
             Ok(command) if command != AdminCommand::Members && !may_operate => {
                 self.counters.admin_requests_forbidden += 1;
-                let why = "this key has no right to operate the cluster; use the key file of the cluster";
+                let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
+                           `hovercraft key client --operate`";
                 AdminReply::refused(RefusalReason::Forbidden, why).encode()
             }
             Ok(AdminCommand::Status) => return Some(AdminCommand::Status),

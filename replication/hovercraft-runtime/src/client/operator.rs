@@ -12,7 +12,7 @@ use r2p2::client::{Outcome, SubmitError};
 use r2p2::{Address, Instant};
 
 use super::connection::Connection;
-use super::{ClientOptions, ConnectError};
+use super::{ClientOptions, ConnectError, Obstacle};
 
 /// Time after which the operator asks further nodes if one has not answered.
 pub(super) const PATIENCE: Duration = Duration::from_millis(250);
@@ -390,7 +390,20 @@ impl Operator {
                 end = end.min(self.client.now() + GRACE);
             }
         }
-        Ok(answers)
+        // A node sends this refusal in place of any answer. It counts only if no node accepts the key,
+        // because a node that lags behind may not know that a revocation was undone.
+        let mut forbidden = None;
+        for (_, answer) in &mut answers {
+            if let Some(refusal) = answer.as_deref().and_then(AdminReply::forbidden) {
+                (forbidden, *answer) = (Some(refusal), None);
+            }
+        }
+        match (forbidden, self.client.obstacle()) {
+            _ if answers.iter().any(|(_, answer)| answer.is_some()) => Ok(answers),
+            (Some(refusal), _) => Err(OperatorError::Forbidden(refusal.text)),
+            (None, Obstacle::Key(refusal)) => Err(OperatorError::Forbidden(refusal.to_string())),
+            (None, _) => Ok(answers),
+        }
     }
 
     /// Waits for a moment before a question is repeated.
@@ -460,6 +473,9 @@ pub enum OperatorError {
         /// Epoch of the newest known membership.
         epoch: u64,
     },
+    /// The key of this program has expired, is revoked, or lacks the right to operate.
+    #[error("{0}")]
+    Forbidden(String),
     /// A node refused the command.
     #[error("the group refused `{command}`: {}", refusal.text)]
     Refused {

@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use hovercraft_core::admin::AdminReply;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StatusReport;
 use network_roles::RoleStatus;
@@ -23,7 +24,10 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
         return Err(StatusError::NoSuchNode { node, known: options.nodes.iter().map(|(id, _)| *id).collect() });
     };
     match ask(Connection::open(options)?, options, address)? {
-        Outcome::Ok(report) => StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address }),
+        Outcome::Ok(report) => match AdminReply::forbidden(&report) {
+            Some(refusal) => Err(StatusError::Forbidden(refusal.text)),
+            None => StatusReport::decode(report).map_err(|_| StatusError::Unreadable { node, address }),
+        },
         Outcome::Unknown => Err(StatusError::NoAnswer { node, address }),
         _ => Err(StatusError::Unreadable { node, address }),
     }
@@ -70,6 +74,10 @@ pub enum StatusError {
         /// The nodes in the configuration.
         known: Vec<NodeId>,
     },
+    /// The key of this program is revoked, or lacks the right to operate. The text is that of the
+    /// node.
+    #[error("{0}")]
+    Forbidden(String),
     /// The node did not answer.
     #[error(
         "node {node} does not answer at {address}; check that it is running, that this is its `requests` address, and \

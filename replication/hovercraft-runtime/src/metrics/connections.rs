@@ -11,6 +11,7 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use super::http::{Answer, REQUEST_MAX, Request};
+use crate::keys::{KeyWatch, Keys};
 use crate::local_user::is_own_connection;
 
 /// Maximum number of open connections. For one more, the oldest is closed.
@@ -30,6 +31,8 @@ pub(super) struct Connections {
     listener: TcpListener,
     /// Token that clients have to know.
     bearer: Option<String>,
+    /// Notices a replaced key file, from which another token is derived.
+    watch: Option<KeyWatch>,
     /// Whether this user needs no token. At other addresses a local proxy may speak for anyone.
     is_on_loopback: bool,
     clock: Clock,
@@ -43,7 +46,7 @@ pub(super) struct Connections {
 
 struct Connection {
     stream: TcpStream,
-    /// Whether the client needs no token.
+    /// Whether the client is a process of this user or of root.
     is_exempt: bool,
     received: Vec<u8>,
     /// The rest of the answer, once the request is complete.
@@ -52,14 +55,15 @@ struct Connection {
 }
 
 impl Connections {
-    /// With a `bearer` token, only clients that know it get the metrics.
-    pub(super) fn new(poll: Poll, mut listener: TcpListener, bearer: Option<String>) -> io::Result<Self> {
+    /// With `keys`, only clients that know their token get the metrics.
+    pub(super) fn new(poll: Poll, mut listener: TcpListener, keys: Option<(KeyWatch, Keys)>) -> io::Result<Self> {
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self {
             is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
-            bearer,
+            bearer: keys.as_ref().and_then(|(_, keys)| keys.metrics_token()),
+            watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
             last_token: STOP,
@@ -100,6 +104,10 @@ impl Connections {
 
     fn accept(&mut self, answer: &mut impl FnMut(Request, u64) -> Answer) {
         self.accept_at = None;
+        // A file without a token must not open the metrics to all.
+        if let Some((_, Some(token))) = self.watch.as_mut().and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token()))) {
+            self.bearer = Some(token);
+        }
         loop {
             match self.listener.accept() {
                 Ok((stream, _)) => self.add(stream, answer),
@@ -181,7 +189,7 @@ impl Connection {
     fn receive(&mut self, bearer: Option<&str>) -> io::Result<Option<Request>> {
         let mut buffer = [0; REQUEST_MAX];
         loop {
-            if let Some(request) = Request::parse(&self.received, bearer.filter(|_| !self.is_exempt)) {
+            if let Some(request) = Request::parse(&self.received, bearer, self.is_exempt) {
                 return Ok(Some(request));
             }
             match self.stream.read(&mut buffer[self.received.len()..]) {

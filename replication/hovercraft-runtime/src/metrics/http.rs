@@ -1,5 +1,7 @@
 //! A minimal form of HTTP: one request per connection, with a limit on its length.
 
+use std::net::IpAddr;
+
 use r2p2_seal::is_equal;
 
 /// Maximum length of a request in bytes.
@@ -26,8 +28,9 @@ pub(super) enum Request {
 
 impl Request {
     /// Parses what a connection has sent so far. `None` if the request is not complete. If there is
-    /// a `token`, a request for the metrics has to carry it (`Authorization: Bearer`).
-    pub(super) fn parse(received: &[u8], token: Option<&str>) -> Option<Self> {
+    /// a `token`, a request for the metrics has to carry it (`Authorization: Bearer`). A
+    /// client that `is_exempt` needs none, unless it is a browser that acts for a web page.
+    pub(super) fn parse(received: &[u8], token: Option<&str>, is_exempt: bool) -> Option<Self> {
         let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
         let mut request = httparse::Request::new(&mut fields);
         match request.parse(received) {
@@ -36,8 +39,8 @@ impl Request {
                 let mut fields =
                     request.headers.iter().filter(|field| field.name.eq_ignore_ascii_case("authorization"));
                 let stated = fields.next().and_then(|field| field.value.strip_prefix(b"Bearer "));
-                let may_read =
-                    token.is_none_or(|token| stated.is_some_and(|stated| is_equal(stated, token.as_bytes())));
+                let may_read = is_exempt && !request.headers.iter().any(is_of_web_page)
+                    || token.is_none_or(|token| stated.is_some_and(|stated| is_equal(stated, token.as_bytes())));
                 Some(match (request.method, path) {
                     (Some("GET"), Some("/metrics")) if !may_read => Self::Unauthorized,
                     (Some("GET"), Some("/metrics")) => Self::Metrics,
@@ -52,6 +55,15 @@ impl Request {
             Err(_) => Some(Self::Invalid),
         }
     }
+}
+
+/// Whether a field may be that of a web page. A page reads the answer if the name of its own host
+/// resolves to this machine (DNS rebinding).
+fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
+    let value = str::from_utf8(field.value).unwrap_or_default();
+    let host = value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(value, |(host, _)| host);
+    let is_local = host.eq_ignore_ascii_case("localhost") || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    field.name.eq_ignore_ascii_case("origin") || field.name.eq_ignore_ascii_case("host") && !is_local
 }
 
 /// An answer to a request.
@@ -75,5 +87,21 @@ impl Answer {
             body.len()
         )
         .into_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_web_page_in_the_browser_of_this_user_needs_the_token() {
+        let parse = |field| Request::parse(format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(), Some("t"), true);
+        for own in ["Host: localhost:7409", "Host: 127.0.0.1", "Host: [::1]:7409", "Host: [::1]", "Host: a\r\nAuthorization: Bearer t"] {
+            assert_eq!(parse(own), Some(Request::Metrics), "{own}");
+        }
+        for foreign in ["Host: example.com:7409", "Host: localhost.example.com", "Origin: http://example.com"] {
+            assert_eq!(parse(foreign), Some(Request::Unauthorized), "{foreign}");
+        }
     }
 }

@@ -12,7 +12,8 @@
 //! any operator can see.
 //!
 //! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
-//! exempts this user and root, who can read the key file anyway.
+//! exempts this user and root, who can read the key file anyway, but not a web page in their
+//! browser.
 //!
 //! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
 //! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
@@ -39,7 +40,7 @@ use r2p2_udp::Clock;
 use self::connections::{Connections, STOP};
 use self::http::{Answer, Request};
 use crate::client::{self, ClientOptions};
-use crate::keys::KeyError;
+use crate::keys::{KeyError, KeyWatch};
 
 pub(crate) use counters::{
     ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, ProcessCounters, ProcessGauges, QueueCounters,
@@ -121,8 +122,8 @@ impl MetricsListener {
         let refused = |source| MetricsError::Listen { address, source };
         let poll = Poll::new().map_err(refused)?;
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
-        let token = options.keys.load()?.and_then(|keys| keys.metrics_token());
-        let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), token).map_err(refused)?;
+        let keys = KeyWatch::load(&options.keys)?;
+        let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
         let options = ClientOptions { give_up: PATIENCE, ..options };
         let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
         let serve = move || connections.serve(|request, closed_full| reporter.answer(request, closed_full));

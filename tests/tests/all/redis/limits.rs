@@ -13,6 +13,8 @@ fn bad_input_gets_the_answers_of_redis() {
         ("*9999999999", "invalid multibulk length"),
         ("GET \"a", "unbalanced quotes"),
         ("POST / HTTP/1.1\r\nFLUSHALL", "does not speak HTTP"),
+        ("SET /key HTTP/1.1\r\nFLUSHALL", "does not speak HTTP"),
+        ("\x16\x03\x01\r\nFLUSHALL", "does not speak HTTP or TLS"),
     ] {
         let mut client = cluster.connect();
         client.send(input);
