@@ -64,7 +64,8 @@ fn renew(number: u16, context: &mut Context<'_, Granted>) {
 
 impl Service for Locks {
     type Request = Request;
-    /// The fencing token of the holder. A client that has to wait gets `None`.
+    /// The fencing token of the holder. A client that has to wait gets `None`. So does a caller
+    /// without a session of its own, which can neither hold a lock nor wait for one.
     type Reply = Option<u64>;
     type Event = Granted;
 

@@ -249,6 +249,9 @@ mutations! {
         "A snapshot contains neither timers nor messages to clients";
     OwnExpiryIgnored "own-expiry-ignored" "§5.11"
         "A session expires by the expiry time of the cluster, not by that of its client";
+    AnonymousSessionShown "anonymous-session-shown" "§5.11" "The service sees the client of an anonymous session";
+    AbandonedClosed "abandoned-closed" "§5.11" "The service learns that an abandoned session was closed";
+    IdempotencyKeysShared "idempotency-keys-shared" "§3.3" "All client keys share their idempotency keys";
     KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
     KeepAliveBacksOff "keep-alive-backs-off" "§5.11"
         "A client waits longer than its session lasts before it repeats a keep-alive";

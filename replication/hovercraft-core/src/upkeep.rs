@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use network_roles::message::NUMBER_MAX;
 use r2p2::Address;
 
-use crate::service::UnixTime;
+use crate::service::{SessionEnd, UnixTime};
 
 /// Maximum number of session updates in one entry. It fits the messages between nodes.
 pub const UPDATES_MAX: usize = 256;
@@ -29,8 +29,9 @@ pub struct SessionUpdate {
     pub key: u32,
     /// The application of the client has taken all messages up to this number.
     pub acknowledged: u64,
-    /// Whether the session ends.
-    pub closes: bool,
+    /// The reason that the service learns if the session ends: `Closed`, or `Expired` if the client
+    /// abandons it.
+    pub end: Option<SessionEnd>,
     /// Address of the client, to which the answer and later messages are sent.
     pub address: Address,
     /// The client's request id, repeated in the answer.
@@ -39,8 +40,11 @@ pub struct SessionUpdate {
     pub number: u32,
 }
 
+/// The values of [`SessionUpdate::end`] by their codes, in entries and in the updates of clients.
+pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
+
 const HEAD_LEN: usize = 8;
-const UPDATE_LEN: usize = 44;
+const UPDATE_LEN: usize = 45;
 
 impl Upkeep {
     /// Encodes the contents, in network byte order.
@@ -53,8 +57,9 @@ impl Upkeep {
             to.put_slice(&update.address.ipv6().octets());
             to.put_u16(update.address.port());
             to.put_u16(update.rid);
-            to.put_u32(update.number << 1 | u32::from(update.closes));
+            to.put_u32(update.number);
             to.put_u32(update.key);
+            to.put_u8(ENDS.iter().position(|end| *end == update.end).unwrap_or_default() as u8);
         }
         to.into()
     }
@@ -76,9 +81,10 @@ impl SessionUpdate {
         let (client, acknowledged) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
         let ip = bytes.try_get_u128().ok()?.into();
         let address = Address::v6(ip, bytes.try_get_u16().ok()?);
-        let (rid, flags, key) = (bytes.try_get_u16().ok()?, bytes.try_get_u32().ok()?, bytes.try_get_u32().ok()?);
+        let (rid, number, key) = (bytes.try_get_u16().ok()?, bytes.try_get_u32().ok()?, bytes.try_get_u32().ok()?);
+        let end = *ENDS.get(usize::from(bytes.try_get_u8().ok()?))?;
         let is_valid = client > 0 && client.max(acknowledged) < NUMBER_MAX;
-        is_valid.then_some(Self { client, key, acknowledged, closes: flags & 1 == 1, address, rid, number: flags >> 1 })
+        is_valid.then_some(Self { client, key, acknowledged, end, address, rid, number })
     }
 }
 
@@ -92,7 +98,15 @@ mod tests {
 
     fn update(client: u64) -> SessionUpdate {
         let address = Address::v4(Ipv4Addr::new(10, 0, 0, 7), 4000);
-        SessionUpdate { client, key: 7, acknowledged: 3, closes: client == 2, address, rid: 9, number: u32::MAX >> 1 }
+        SessionUpdate {
+            client,
+            key: 7,
+            acknowledged: 3,
+            end: ENDS[client as usize % 3],
+            address,
+            rid: 9,
+            number: u32::MAX >> 1,
+        }
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub mod log_output;
 pub mod metrics;
 mod network;
 pub mod node;
+pub mod open_files;
 pub mod roles;
 pub mod storage;
 pub mod telemetry;

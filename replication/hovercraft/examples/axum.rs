@@ -1,4 +1,5 @@
-//! A web server in front of a replicated counter. All requests share one client.
+//! A web server in front of a replicated counter. All requests share one client, which acts for
+//! anyone: the service does not take two users of the web server for the same client.
 //!
 //! ```console
 //! $ cargo run -p hovercraft --features tokio --example axum &
@@ -11,7 +12,7 @@ use std::error::Error;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing};
-use hovercraft::client::AsyncClient;
+use hovercraft::client::{ActsFor, AsyncClient, ClientOptions};
 use hovercraft::config::{FanOut, LocalPorts};
 use hovercraft::{Class, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service};
 use serde::{Deserialize, Serialize};
@@ -37,7 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let start = |id| hovercraft::start(&config, NodeId(id), "counter", Counter::default());
     let _nodes = [start(1)?, start(2)?, start(3)?];
 
-    let client = AsyncClient::connect(&config.client_options())?;
+    let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..config.client_options() })?;
     let router = Router::new().route("/add/{amount}", routing::post(add)).with_state(client);
     let listener = tokio::net::TcpListener::bind("127.0.0.1:8080").await?;
     println!("listening on {}", listener.local_addr()?);

@@ -64,7 +64,7 @@ impl SessionModel {
                 while self.sessions.len() >= limits.sessions_max {
                     self.evict(owner);
                 }
-                let own = Duration::from_nanos(entry.request.session.map_or(0, |nonce| nonce.first_unacked));
+                let own = r2p2::wire::SessionTerms::of(entry.request.session).expiry;
                 let expiry = if own.is_zero() { limits.session_expiry } else { own.max(OWN_EXPIRY_MIN) };
                 let new = Session { owner, used: (index, time), expiry, first_unacked: 0, written: BTreeSet::new() };
                 self.sessions.insert(index, new);
@@ -108,7 +108,7 @@ impl SessionModel {
                     let owned = |session: &&mut Session| session.owner == update.key;
                     let Some(session) = self.sessions.get_mut(&update.client).filter(owned) else { continue };
                     session.used = (index, time);
-                    if update.closes {
+                    if update.end.is_some() {
                         self.sessions.remove(&update.client);
                     }
                 }

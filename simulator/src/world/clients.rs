@@ -115,6 +115,13 @@ impl<S: StateMachine> World<S> {
         self.drive_client(client);
     }
 
+    /// Lets a client end its session, such that the service learns that it has expired.
+    pub fn abandon(&mut self, client: usize) {
+        let now = self.local_now(Party::Client(client));
+        self.clients[client].core.abandon(now);
+        self.drive_client(client);
+    }
+
     /// Returns whether any client has completions that were not taken yet.
     pub fn has_completions(&self) -> bool {
         self.clients.iter().any(|client| !client.completions.is_empty())

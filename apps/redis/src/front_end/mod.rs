@@ -153,7 +153,9 @@ impl FrontEnd {
             now: clock.now(),
             listener,
             may_accept: false,
-            connections_max: descriptors_max().saturating_sub(32 + 8 * links.len()).min(CONNECTIONS_MAX),
+            connections_max: hovercraft_runtime::open_files::raise_limit()
+                .saturating_sub(32 + 8 * links.len())
+                .min(CONNECTIONS_MAX),
             connections: Connections::default(),
             ready: VecDeque::new(),
             memory: 0,
@@ -348,16 +350,5 @@ impl FrontEnd {
         if connection.phase != Phase::Idle || connection.is_subscribed() {
             self.links[link].leave(id);
         }
-    }
-}
-
-/// Raises the limit on open files as far as permitted, and returns it.
-fn descriptors_max() -> usize {
-    let mut limit = libc::rlimit { rlim_cur: 1024, rlim_max: 1024 };
-    // SAFETY: the calls access only these two structures.
-    unsafe {
-        libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit);
-        let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-        if libc::setrlimit(libc::RLIMIT_NOFILE, &raw const raised) == 0 { raised } else { limit }.rlim_cur as usize
     }
 }

@@ -28,7 +28,7 @@ use crate::session::{SessionTable, SnapshotError};
 use crate::settings::Settings;
 
 /// Version of this layout.
-const VERSION: u16 = 4;
+const VERSION: u16 = 5;
 
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;

@@ -31,7 +31,7 @@ use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
 use crate::redirects::Redirects;
-use crate::service::{AgreedClock, ClientId, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
+use crate::service::{AgreedClock, Caller, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
 use crate::session::{Admission, SessionTable, mix, mix_bytes};
 use crate::settings::Settings;
 pub use config::ApplierConfig;
@@ -336,9 +336,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The context of the entry at `index`, whose time is `now`.
-    fn context(&self, index: LogIndex, now: Instant, client: Option<ClientId>) -> QueryContext {
+    fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
         let (version, seed) = (self.version_in_force(), mix(&[self.settings.seed, index]));
-        QueryContext { index, now, version, seed, client, clock: self.clock }
+        QueryContext { index, now, version, seed, caller, clock: self.clock }
     }
 
     /// The pending timers of the service.

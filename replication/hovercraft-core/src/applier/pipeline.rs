@@ -12,7 +12,7 @@ use r2p2::wire::Session;
 use super::failure::catch;
 use super::{Applier, Committed, Work};
 use crate::entry::EntryKind;
-use crate::service::{Class, ClientId, StateMachine};
+use crate::service::{Class, StateMachine};
 use crate::session::excludes;
 
 impl<S: StateMachine> Applier<S> {
@@ -43,9 +43,8 @@ impl<S: StateMachine> Applier<S> {
                 earlier.push(session);
             }
             if !entry.read_only || (entry.replier == self.me && !replayed) {
-                let client = entry.request.session.map(|session| ClientId(session.client));
                 let class = if entry.read_only { Class::Read } else { Class::Write };
-                let context = self.context(index, time, client);
+                let context = self.context(index, time, self.sessions.caller(&entry.request));
                 if !catch(|| self.service.begin(&context, class, body)).unwrap_or(false) {
                     return;
                 }

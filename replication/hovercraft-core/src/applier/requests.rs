@@ -1,9 +1,7 @@
 //! Requests of clients: the applier executes or refuses each, and answers it.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use r2p2::wire::{ReplyStatus, Session};
+use r2p2::wire::{ReplyStatus, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::answer::{self, Answer};
@@ -12,7 +10,7 @@ use super::scheduler::State;
 use super::{Applier, Effect};
 use crate::entry::{Entry, RequestHead};
 use crate::id::LogIndex;
-use crate::service::{ClientId, Context, QueryContext, StateMachine};
+use crate::service::{Context, QueryContext, StateMachine};
 use crate::session::{Admission, CachedReply, Lookup, Remembered, mix, mix_bytes};
 
 impl<S: StateMachine> Applier<S> {
@@ -23,10 +21,8 @@ impl<S: StateMachine> Applier<S> {
         nonce: Option<Session>,
         send: &mut dyn FnMut(Address, Bytes),
     ) -> Effect {
-        // The request states the expiry time that the client has chosen in place of a seq.
-        let own_expiry = Duration::from_nanos(nonce.map_or(0, |nonce| nonce.first_unacked));
         let owner = (entry.request.client, entry.request.key);
-        let client = self.sessions.open_with_expiry(index, entry.time, owner, own_expiry);
+        let client = self.sessions.open_with_terms(index, entry.time, owner, SessionTerms::of(nonce));
         if entry.replier == self.me
             && let Some(nonce) = nonce
         {
@@ -50,8 +46,7 @@ impl<S: StateMachine> Applier<S> {
         }
         let by_program = mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2);
         let version = if by_program { S::VERSION } else { self.version_in_force() };
-        let client = entry.request.session.map(|session| ClientId(session.client));
-        let context = QueryContext { version, ..self.context(index, time, client) };
+        let context = QueryContext { version, ..self.context(index, time, self.sessions.caller(&entry.request)) };
         self.reply.clear();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
         let mut executed = Ok(());
@@ -106,8 +101,7 @@ impl<S: StateMachine> Applier<S> {
         send: &mut dyn FnMut(Address, Bytes),
     ) -> Effect {
         let index = self.applied;
-        let client = self.sessions.reader(request.session, request.key);
-        let context = self.context(index, self.sessions.time(), client);
+        let context = self.context(index, self.sessions.time(), self.sessions.reader(request));
         self.reply.clear();
         self.query(&context, body);
         let status = answer::status_of(&mut self.reply, &mut self.counters);

@@ -12,7 +12,7 @@ use super::unacknowledged::Outgoing;
 use super::{Applier, Effect};
 use crate::entry::{Entry, RequestHead};
 use crate::id::{ClusterId, LogIndex};
-use crate::service::{AgreedClock, ClientId, Context, StateMachine};
+use crate::service::{AgreedClock, Caller, ClientId, Context, SessionEnd, StateMachine};
 use crate::upkeep::Upkeep;
 
 /// Maximum number of messages that are repeated for one [`Work::Repeat`](super::Work::Repeat),
@@ -81,6 +81,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     pub(super) fn open_session(&mut self, index: LogIndex, time: Instant, entry: &Entry) -> Result<(), ApplyPanic> {
+        if self.sessions.is_anonymous(index) {
+            return Ok(());
+        }
         self.run(index, time, entry, "handled a new session", |service, context| {
             service.session_opened(ClientId(index), context);
         })
@@ -98,7 +101,7 @@ impl<S: StateMachine> Applier<S> {
         if self.skip == index {
             return Ok(());
         }
-        let mut context = Context::new(self.context(index, time, None), &mut self.effects);
+        let mut context = Context::new(self.context(index, time, Caller::NONE), &mut self.effects);
         let service = &mut self.service;
         catch(|| callback(service, &mut context)).map_err(|message| {
             (self.broken, self.halted) = (true, Some(index));
@@ -124,8 +127,8 @@ impl<S: StateMachine> Applier<S> {
             if is_open {
                 self.unacknowledged.acknowledge(update.client, update.acknowledged);
             }
-            if is_open && update.closes {
-                self.sessions.close(update.client);
+            if let Some(end) = update.end.filter(|_| is_open) {
+                self.sessions.close(update.client, if mutated!(AbandonedClosed) { SessionEnd::Closed } else { end });
             }
             if entry.replier == self.me {
                 let session = Session { client: update.client, seq: 0, first_unacked: update.number.into() };

@@ -150,6 +150,16 @@ impl Endpoint {
         self.core.close(now);
     }
 
+    /// See [`Client::abandon`].
+    pub fn abandon(&mut self, now: Instant) {
+        self.core.abandon(now);
+    }
+
+    /// See [`Client::renew`].
+    pub fn renew(&mut self, now: Instant) {
+        self.core.renew(now);
+    }
+
     /// See [`Client::session_until`].
     pub fn session_until(&self) -> Option<Instant> {
         self.core.session_until()

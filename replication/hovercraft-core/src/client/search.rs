@@ -180,12 +180,16 @@ impl Search {
             self.counters.other_cluster += 1;
             return None;
         }
+        let is_first = directory.epoch() == 0;
         if !directory.learn(&report.membership) {
             self.counters.nothing_new += 1;
             return None;
         }
         self.counters.found += 1;
-        tracing::info!(epoch = directory.epoch(), nodes = ?directory.nodes(), "the membership has changed");
+        // Every new client learns the members once, and a front end has one for each session.
+        if !is_first {
+            tracing::info!(epoch = directory.epoch(), nodes = ?directory.nodes(), "the membership has changed");
+        }
         core.set_nodes(now, &directory.addresses());
         None
     }

@@ -34,6 +34,9 @@ impl Mutation {
                 | Self::SessionsOfOthersUsed
                 | Self::PlainHintIgnored
                 | Self::ReadersWrite
+                | Self::AnonymousSessionShown
+                | Self::AbandonedClosed
+                | Self::IdempotencyKeysShared
                 | Self::RevocationIgnored
                 | Self::FirstComeFirstServed
                 | Self::OneClientBelieved

@@ -152,6 +152,7 @@ pub use membership_changes::CommandError;
 pub use output::{AdminRequest, Destination, Output, StopReason};
 pub use queues::Queue;
 pub use readiness::LAG_MAX;
+pub use requests::ONLY_READS;
 pub use snapshots::{cluster_of_snapshot, for_new_group};
 pub use status::{CounterValue, ElectionStatus, PeerStatus, StatusReport};
 

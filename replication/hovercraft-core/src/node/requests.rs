@@ -26,6 +26,9 @@ pub(super) fn server_config(config: &NodeConfig) -> ServerConfig {
     server
 }
 
+/// The error with which a node answers a write of a client whose key lacks that right.
+pub const ONLY_READS: &str = "not executed: the key of this client permits only reads";
+
 impl Node {
     /// Handles everything that the R2P2 server has received, and sends what it has written.
     pub(super) fn drain_server(&mut self, now: Instant) {
@@ -153,7 +156,7 @@ impl Node {
         if (self.leading.is_some() || self.config.mode == Mode::Unreplicated) && head.session.is_some() {
             let extensions =
                 Extensions { session: head.session, status: Some(ReplyStatus::ServiceError), ..Extensions::default() };
-            self.respond(head, extensions, b"not executed: the key of this client permits only reads");
+            self.respond(head, extensions, ONLY_READS.as_bytes());
         }
         true
     }

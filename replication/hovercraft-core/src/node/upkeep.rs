@@ -22,8 +22,9 @@ use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
 use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
+use crate::service::SessionEnd;
 use crate::service::UnixTime;
-use crate::upkeep::{SessionUpdate, UPDATES_MAX, Upkeep};
+use crate::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
 
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);
@@ -148,11 +149,11 @@ impl Timekeeper {
             self.turns.push(update.key, (update.client, update.key));
         }
         let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
-        let (acknowledged, closes) = (waiting.acknowledged.max(update.acknowledged), waiting.closes || update.closes);
+        let (acknowledged, end) = (waiting.acknowledged.max(update.acknowledged), waiting.end.or(update.end));
         // Copies that followers pass on come later. Behind NAT, this node may not reach their
         // source (§7.16).
         let address = if waiting.rid == update.rid { waiting.address } else { update.address };
-        *waiting = SessionUpdate { acknowledged, closes, address, ..update };
+        *waiting = SessionUpdate { acknowledged, end, address, ..update };
         self.updated_at.get_or_insert(now);
         true
     }
@@ -202,11 +203,11 @@ impl Node {
     pub(super) fn take_session_update(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
         let RequestHead { client: address, rid, key, session: Some(session), .. } = head else { return };
         let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
-        let Some((acknowledged, closes)) = parse_update(&body).filter(|_| client < NUMBER_MAX) else {
+        let Some((acknowledged, end)) = parse_update(&body).filter(|_| client < NUMBER_MAX) else {
             self.counters.requests_refused_invalid_session += 1;
             return;
         };
-        let update = SessionUpdate { client, key, acknowledged, closes, address, rid, number };
+        let update = SessionUpdate { client, key, acknowledged, end, address, rid, number };
         if self.config.mode == Mode::Unreplicated {
             self.execute_upkeep(now, &Upkeep { clock: None, updates: vec![update] });
         } else if self.leading.is_none() {
@@ -363,13 +364,10 @@ fn is_near(agreed: Option<UnixTime>, clock: UnixTime) -> bool {
 
 /// Parses the body of a session update: the number of the last message that the application has
 /// taken, and whether the session ends.
-fn parse_update(body: &[u8]) -> Option<(u64, bool)> {
+fn parse_update(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
     let (acknowledged, rest) = body.split_first_chunk()?;
     let acknowledged = u64::from_be_bytes(*acknowledged);
-    let closes = match rest {
-        [0] => false,
-        [1] => true,
-        _ => return None,
-    };
-    (acknowledged < NUMBER_MAX).then_some((acknowledged, closes))
+    let [code] = rest else { return None };
+    let end = *ENDS.get(usize::from(*code))?;
+    (acknowledged < NUMBER_MAX).then_some((acknowledged, end))
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Reply;
+use super::{KEY_OF_SESSION, Reply};
 
 /// Longest idempotency key in bytes.
 pub const KEY_LEN_MAX: usize = 255;
@@ -51,7 +51,9 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Op
         return Ok((request, None));
     }
     match postcard::take_from_bytes::<&str>(rest) {
-        Ok((key, [])) if (1..=KEY_LEN_MAX).contains(&key.len()) => Ok((request, Some(key))),
+        Ok((key, [])) if (1..=KEY_LEN_MAX).contains(&key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len()) => {
+            Ok((request, Some(key)))
+        }
         _ => Err(trailing::<T>(rest)),
     }
 }

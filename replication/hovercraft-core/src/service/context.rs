@@ -26,6 +26,20 @@ impl fmt::Display for ClientId {
     }
 }
 
+/// The sender of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Caller {
+    /// The session of the request, unless it has none or an anonymous one.
+    pub(crate) client: Option<ClientId>,
+    /// Number of the client key that the sender has proved, or 0 without one.
+    pub(crate) key: u32,
+}
+
+impl Caller {
+    /// The caller of timers and callbacks, which no client has sent.
+    pub(crate) const NONE: Self = Self { client: None, key: 0 };
+}
+
 /// Everything that a read may know beside the state and the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueryContext {
@@ -33,7 +47,7 @@ pub struct QueryContext {
     pub(crate) now: Instant,
     pub(crate) version: u32,
     pub(crate) seed: u64,
-    pub(crate) client: Option<ClientId>,
+    pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
 }
 
@@ -46,7 +60,7 @@ impl QueryContext {
             now: Instant::ZERO,
             version: 1,
             seed: 0,
-            client: None,
+            caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
         }
     }
@@ -54,7 +68,7 @@ impl QueryContext {
     /// Replaces the client that has sent the request.
     #[must_use]
     pub const fn with_client(self, client: ClientId) -> Self {
-        Self { client: Some(client), ..self }
+        Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
     }
 
     /// Replaces the time.
@@ -119,10 +133,11 @@ impl QueryContext {
         self.seed
     }
 
-    /// The client that has sent the request. `None` for requests without a session, which only
-    /// plain R2P2 clients send.
+    /// The client that has sent the request. `None` if the caller has no session of its own: an
+    /// HTTP call outside a session, a client that acts for anyone, or a plain R2P2 client. Refuse
+    /// such a caller anything that needs an owner, such as a lock.
     pub const fn client(&self) -> Option<ClientId> {
-        self.client
+        self.caller.client
     }
 }
 
@@ -223,7 +238,8 @@ impl<E> Deref for Context<'_, E> {
 pub enum SessionEnd {
     /// The client has ended it.
     Closed,
-    /// The client has not been heard for the session's expiry time.
+    /// The client has not been heard for the session's expiry time, or its front end has lost it.
+    /// The client may still run, and rely on its leases.
     Expired,
     /// There were too many sessions, or an operator has revoked the client's key.
     Evicted,

@@ -3,29 +3,40 @@
 //! A session recognises the retransmissions of one client. If that client ends without a reply,
 //! another one may repeat the request, and only a key tells the group that the two are the same.
 //! The keys and the replies to their writes are part of the replicated state.
+//!
+//! An idempotency key belongs to the client key that has used it, its *owner*. So no other owner
+//! can read its reply, take it first, or push it out of the table.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::wire::ClientKey;
 use r2p2::{Digest, DigestKey, Instant, digest};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::Reply;
 use super::codec::encode;
+use super::{QueryContext, Reply};
 
 /// Log time for which the group remembers a key.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of remembered keys. One more makes the group forget the oldest one.
+/// Maximum number of remembered keys. One more makes the group forget the oldest one of the owner
+/// with the most.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered keys and replies in bytes. The group forgets the oldest ones
-/// first.
+/// Maximum size of all remembered keys and replies in bytes. Beyond it, the group forgets the
+/// oldest ones of the owner with the most bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
 /// Error of the service if a key comes with another request than before.
-pub const KEY_REUSED: &str = "this idempotency key belongs to another request";
+pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
+
+/// Prefix of an idempotency key whose reply is true only in its own session, as that to a claim of
+/// a lock. In any other session the key is refused with [`KEY_REUSED`]. The prefix is no part of
+/// the key.
+pub const KEY_OF_SESSION: char = '\0';
 
 /// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
 /// of a [`Service`](super::Service).
@@ -40,21 +51,29 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
 ///
 /// Only its entries are part of a snapshot. The rest follows from them.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(from = "VecDeque<Executed>")]
+#[serde(from = "Vec<Executed>")]
 pub(super) struct KeyTable {
-    /// Oldest first.
-    executed: VecDeque<Executed>,
-    /// Number of entries that were removed, which is the number of the first one that is left.
-    removed: u64,
-    /// Number of each entry by its key.
-    numbers: BTreeMap<String, u64>,
+    /// The entries by their numbers, which rise with time.
+    executed: BTreeMap<u64, Executed>,
+    owners: BTreeMap<u32, Share>,
     /// Size of all entries in bytes.
+    bytes: usize,
+}
+
+/// The entries of one owner. There is at least one.
+#[derive(Clone, Debug, Default)]
+struct Share {
+    /// Number of each entry by its key.
+    by_key: BTreeMap<String, u64>,
+    /// Numbers of the entries, oldest first.
+    numbers: VecDeque<u64>,
     bytes: usize,
 }
 
 /// An executed write.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Executed {
+    owner: u32,
     key: String,
     at: Instant,
     /// Digest of the request with its key.
@@ -72,13 +91,16 @@ impl Executed {
 
 impl KeyTable {
     /// Repeats the reply to the write with this key. Returns false if the write is to be executed.
-    pub(super) fn repeat(&mut self, now: Instant, key: &str, request: &[u8], reply: &mut Reply) -> bool {
-        while self.executed.front().is_some_and(|oldest| now.since(oldest.at) >= KEY_EXPIRY) {
-            self.forget_oldest();
+    pub(super) fn repeat(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
+        while let Some((_, oldest)) = self.executed.first_key_value()
+            && at.now().since(oldest.at) >= KEY_EXPIRY
+        {
+            self.forget_oldest_of(oldest.owner);
         }
-        let Some(number) = self.numbers.get(key) else { return false };
-        let executed = &self.executed[(number - self.removed) as usize];
-        if executed.request != digest_of(request) {
+        let (key, request) = identify(at, key, request);
+        let Some(number) = self.owners.get(&owner(at)).and_then(|share| share.by_key.get(key)) else { return false };
+        let executed = &self.executed[number];
+        if executed.request != request {
             reply.fail(KEY_REUSED);
         } else if executed.failed {
             reply.fail(&String::from_utf8_lossy(&executed.reply));
@@ -89,40 +111,69 @@ impl KeyTable {
     }
 
     /// Remembers the reply to a write that was executed just now.
-    pub(super) fn record(&mut self, now: Instant, key: &str, request: &[u8], reply: &Reply) {
+    pub(super) fn record(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &Reply) {
         let (failed, reply) = if reply.overflowed() {
             (true, b"executed, but the reply was too long".to_vec())
         } else {
             (reply.failed(), reply.as_bytes().to_vec())
         };
-        self.push(Executed { key: key.to_owned(), at: now, request: digest_of(request), failed, reply });
-        while self.executed.len() > KEYS_MAX || self.bytes > KEY_BYTES_MAX {
-            self.forget_oldest();
+        let (key, request) = identify(at, key, request);
+        self.push(Executed { owner: owner(at), key: key.to_owned(), at: at.now(), request, failed, reply });
+        while self.executed.len() > KEYS_MAX {
+            self.shrink_largest(|share| share.numbers.len());
+        }
+        while self.bytes > KEY_BYTES_MAX {
+            self.shrink_largest(|share| share.bytes);
         }
     }
 
     fn push(&mut self, executed: Executed) {
-        self.numbers.insert(executed.key.clone(), self.removed + self.executed.len() as u64);
+        let number = self.executed.last_key_value().map_or(0, |(newest, _)| newest + 1);
+        let share = self.owners.entry(executed.owner).or_default();
+        share.by_key.insert(executed.key.clone(), number);
+        share.numbers.push_back(number);
+        share.bytes += executed.size();
         self.bytes += executed.size();
-        self.executed.push_back(executed);
+        self.executed.insert(number, executed);
     }
 
-    fn forget_oldest(&mut self) {
-        if let Some(oldest) = self.executed.pop_front() {
-            self.bytes -= oldest.size();
-            self.removed += 1;
-            self.numbers.remove(&oldest.key);
+    /// Forgets the oldest entry of the share that is largest by `size`. Of equal shares, that with
+    /// the oldest entry counts.
+    fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
+        let largest = self.owners.iter().max_by_key(|(_, share)| (size(share), Reverse(share.numbers.front())));
+        if let Some((&owner, _)) = largest {
+            self.forget_oldest_of(owner);
+        }
+    }
+
+    fn forget_oldest_of(&mut self, owner: u32) {
+        let Some(share) = self.owners.get_mut(&owner) else { return };
+        let Some(oldest) = share.numbers.pop_front().and_then(|number| self.executed.remove(&number)) else { return };
+        share.by_key.remove(&oldest.key);
+        share.bytes -= oldest.size();
+        self.bytes -= oldest.size();
+        if share.numbers.is_empty() {
+            self.owners.remove(&owner);
         }
     }
 }
 
-fn digest_of(request: &[u8]) -> u128 {
-    let Digest(digest) = digest(&DigestKey::default(), None, request);
-    digest
+/// The owner of a request's idempotency key. It lacks the epoch of the client key, so that users of
+/// the cluster's key file keep their idempotency keys when its secrets are replaced.
+fn owner(at: &QueryContext) -> u32 {
+    if mutated!(IdempotencyKeysShared) { 0 } else { ClientKey::number(0, at.caller.key) }
 }
 
-impl From<VecDeque<Executed>> for KeyTable {
-    fn from(executed: VecDeque<Executed>) -> Self {
+/// Returns a key without its prefix, and the digest that a repetition of its request must have.
+fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u128) {
+    let bare = key.strip_prefix(KEY_OF_SESSION);
+    let session = bare.and(at.client()).map(|client| (client.0, 0));
+    let Digest(digest) = digest(&DigestKey::default(), session, request);
+    (bare.unwrap_or(key), digest)
+}
+
+impl From<Vec<Executed>> for KeyTable {
+    fn from(executed: Vec<Executed>) -> Self {
         let mut table = Self::default();
         executed.into_iter().for_each(|executed| table.push(executed));
         table
@@ -131,14 +182,19 @@ impl From<VecDeque<Executed>> for KeyTable {
 
 impl Serialize for KeyTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.executed.serialize(serializer)
+        serializer.collect_seq(self.executed.values())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::decode;
+    use crate::service::{Caller, decode};
+
+    /// The context of a request with this client key.
+    fn by(key: u32, now: Instant) -> QueryContext {
+        QueryContext { caller: Caller { client: None, key }, ..QueryContext::at(1).with_time(now) }
+    }
 
     fn reply(bytes: &[u8]) -> Reply {
         let mut reply = Reply::new(KEY_BYTES_MAX);
@@ -149,14 +205,14 @@ mod tests {
     /// Asks for a key, and returns the repeated reply.
     fn repeated(table: &mut KeyTable, now: Instant, key: &str, request: &[u8]) -> Option<Vec<u8>> {
         let mut reply = Reply::new(KEY_BYTES_MAX);
-        table.repeat(now, key, request, &mut reply).then(|| reply.as_bytes().to_vec())
+        table.repeat(&by(7, now), key, request, &mut reply).then(|| reply.as_bytes().to_vec())
     }
 
     #[test]
     fn a_key_stands_for_one_request() {
         let (now, mut table) = (Instant::ZERO, KeyTable::default());
         assert_eq!(repeated(&mut table, now, "a", b"buy"), None);
-        table.record(now, "a", b"buy", &reply(b"bought"));
+        table.record(&by(7, now), "a", b"buy", &reply(b"bought"));
         assert_eq!(repeated(&mut table, now, "a", b"buy").unwrap(), b"bought");
         assert_eq!(repeated(&mut table, now, "a", b"sell").unwrap(), KEY_REUSED.as_bytes());
         assert_eq!(repeated(&mut table, now, "b", b"buy"), None);
@@ -165,10 +221,37 @@ mod tests {
     }
 
     #[test]
+    fn a_key_of_a_session_is_refused_in_another() {
+        let (key, mut table) = (format!("{KEY_OF_SESSION}a"), KeyTable::default());
+        let within = |session| by(7, Instant::ZERO).with_client(crate::ClientId(session));
+        table.record(&within(1), &key, b"claim", &reply(b"held"));
+        for (session, expected) in [(1, "held"), (2, KEY_REUSED)] {
+            let mut reply = reply(b"");
+            assert!(table.repeat(&within(session), &key, b"claim", &mut reply));
+            assert_eq!(reply.as_bytes(), expected.as_bytes());
+        }
+        assert_eq!(repeated(&mut table, Instant::ZERO, "a", b"claim").unwrap(), KEY_REUSED.as_bytes());
+    }
+
+    #[test]
+    fn another_owner_neither_reads_nor_evicts_a_key() {
+        let (now, mut table) = (Instant::ZERO, KeyTable::default());
+        table.record(&by(7, now), "0", b"buy", &reply(b"bought"));
+        let mut table: KeyTable = decode(&encode(&table)).unwrap();
+        assert!(!table.repeat(&by(8, now), "0", b"buy", &mut reply(b"")));
+        for number in 0..=KEYS_MAX {
+            table.record(&by(8, now), &number.to_string(), b"", &reply(b"x"));
+        }
+        table.record(&by(9, now), "long", b"", &reply(&vec![0; KEY_BYTES_MAX - 1000]));
+        assert_eq!(repeated(&mut table, now, "0", b"buy").unwrap(), b"bought");
+        assert!(table.repeat(&by(ClientKey::number(2, 7), now), "0", b"buy", &mut reply(b"")), "another epoch");
+    }
+
+    #[test]
     fn keys_are_forgotten_by_age_number_and_size() {
         let (now, mut table) = (Instant::ZERO, KeyTable::default());
         for number in 0..=KEYS_MAX {
-            table.record(now, &number.to_string(), b"", &reply(b"x"));
+            table.record(&by(7, now), &number.to_string(), b"", &reply(b"x"));
         }
         assert_eq!((repeated(&mut table, now, "0", b""), table.executed.len()), (None, KEYS_MAX));
         assert!(repeated(&mut table, now, "1", b"").is_some());
@@ -176,11 +259,11 @@ mod tests {
         let last = now + KEY_EXPIRY - Duration::from_nanos(1);
         assert!(repeated(&mut table, last, "1", b"").is_some());
         assert_eq!(repeated(&mut table, now + KEY_EXPIRY, "1", b""), None);
-        assert_eq!((table.executed.len(), table.bytes, table.numbers.len()), (0, 0, 0));
+        assert_eq!((table.executed.len(), table.bytes, table.owners.len()), (0, 0, 0));
 
         let half = reply(&vec![0; KEY_BYTES_MAX / 2]);
         for key in ["a", "b"] {
-            table.record(now, key, b"", &half);
+            table.record(&by(7, now), key, b"", &half);
         }
         assert_eq!(repeated(&mut table, now, "a", b""), None);
         assert!(repeated(&mut table, now, "b", b"").is_some());

@@ -20,9 +20,10 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 
 pub use codec::{KEY_LEN_MAX, Message, decode, encode};
+pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use interface::Interface;
-pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_REUSED, KEYS_MAX, with_key};
+pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,

@@ -99,7 +99,7 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 ///
 /// A client whose request cannot be decoded gets an error of the service, and the state does not
 /// change. A write with an [idempotency key](super::with_key) is executed once, whichever clients
-/// send it.
+/// with the same client key send it.
 #[derive(Clone, Debug, Default)]
 pub struct Typed<S>(pub S, KeyTable);
 
@@ -126,12 +126,12 @@ impl<S: Service> StateMachine for Typed<S> {
             Ok(decoded) => decoded,
             Err(error) => return reply.fail(&error),
         };
-        if key.is_some_and(|key| self.1.repeat(context.now(), key, request, reply)) {
+        if key.is_some_and(|key| self.1.repeat(context, key, request, reply)) {
             return;
         }
         encode_into(&self.0.apply(value, &mut context.with_events()), reply);
         if let Some(key) = key {
-            self.1.record(context.now(), key, request, reply);
+            self.1.record(context, key, request, reply);
         }
     }
 

@@ -11,9 +11,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
+use r2p2::wire::SessionTerms;
 use r2p2::{Address, Instant};
 
-use super::{SessionState, SessionTable};
+use super::{SessionState, SessionTable, anonymous_hash};
 use crate::id::LogIndex;
 use crate::service::SessionEnd;
 
@@ -37,18 +38,22 @@ impl SessionState {
 }
 
 impl SessionTable {
-    /// Opens a session that expires when it is unused for `own_expiry`, or for the cluster's expiry
-    /// time if that is shorter. Zero means the cluster's. See [`Self::open`].
-    pub fn open_with_expiry(
+    /// Opens a session that expires when it is unused for the time in `terms`, or for the cluster's
+    /// expiry time if that is shorter. Zero means the cluster's. See [`Self::open`].
+    pub fn open_with_terms(
         &mut self,
         index: LogIndex,
         time: Instant,
         (address, owner): (Address, u32),
-        own_expiry: Duration,
+        terms: SessionTerms,
     ) -> u64 {
         let client = self.open(index, time, address, owner);
-        if !own_expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
-            self.set_own_expiry(client, own_expiry.max(OWN_EXPIRY_MIN));
+        if !terms.expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
+            self.set_own_expiry(client, terms.expiry.max(OWN_EXPIRY_MIN));
+        }
+        if terms.is_anonymous {
+            self.anonymous.insert(client);
+            self.sum = self.sum.wrapping_add(anonymous_hash(client));
         }
         client
     }
@@ -119,9 +124,9 @@ impl SessionTable {
     }
 
     /// Ends a session because its client wants that. Returns whether it was open.
-    pub fn close(&mut self, client: u64) -> bool {
+    pub fn close(&mut self, client: u64, reason: SessionEnd) -> bool {
         let Some(&key) = self.by_client.get(&client) else { return false };
-        self.end(key, SessionEnd::Closed);
+        self.end(key, reason);
         true
     }
 

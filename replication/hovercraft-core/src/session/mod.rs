@@ -18,14 +18,15 @@ mod snapshot;
 mod tests;
 mod window;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use r2p2::wire::{ReplyStatus, Session};
 use r2p2::{Address, Instant, Shares};
 
+use crate::entry::RequestHead;
 use crate::id::LogIndex;
-use crate::service::{ClientId, SessionEnd};
+use crate::service::{Caller, ClientId, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
 use lifetime::Lifetimes;
 pub(crate) use mixing::{mix, mix_bytes};
@@ -95,6 +96,8 @@ pub struct SessionTable {
     time: Instant,
     by_client: BTreeMap<u64, Key>,
     owners: Owners,
+    /// The sessions that the service never sees. They are few, so a request finds out cheaply.
+    anonymous: BTreeSet<u64>,
     /// The sessions, least recently used first.
     sessions: OrderedSlab<SessionState>,
     /// The cached replies in log order.
@@ -152,6 +155,7 @@ impl SessionTable {
             time: Instant::ZERO,
             by_client: BTreeMap::new(),
             owners: Owners::default(),
+            anonymous: BTreeSet::new(),
             sessions: OrderedSlab::new(),
             replies: OrderedSlab::new(),
             reply_bytes: Shares::default(),
@@ -288,11 +292,25 @@ impl SessionTable {
         })
     }
 
-    /// The client of a direct read, if `key` owns its session. Such a read bypasses `admit`, so the
-    /// check is needed here: the service may grant access by client id.
-    pub(crate) fn reader(&self, session: Option<Session>, key: u32) -> Option<ClientId> {
-        let client = session?.client;
-        (self.owner(client).map_or(0, |(_, owner)| owner) == key).then_some(ClientId(client))
+    /// The sender of a request that the table has admitted, as the service sees it.
+    #[inline]
+    pub(crate) fn caller(&self, request: &RequestHead) -> Caller {
+        let client = request.session.map(|session| session.client).filter(|client| !self.is_anonymous(*client));
+        Caller { client: client.map(ClientId), key: request.key }
+    }
+
+    /// The sender of a direct read, which has a client only if its key owns its session. Such a
+    /// read bypasses `admit`, so the check is needed here: the service may grant access by client
+    /// id.
+    pub(crate) fn reader(&self, request: &RequestHead) -> Caller {
+        let Caller { client, key } = self.caller(request);
+        Caller { client: client.filter(|client| self.owner(client.0).map_or(0, |(_, owner)| owner) == key), key }
+    }
+
+    /// Whether this session is open, and hidden from the service.
+    #[inline]
+    pub(crate) fn is_anonymous(&self, client: u64) -> bool {
+        self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
     }
 
     /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
@@ -402,7 +420,11 @@ impl SessionTable {
     /// Removes a session and everything it has executed.
     fn end(&mut self, key: Key, reason: SessionEnd) {
         let session = self.sessions.remove(key);
-        self.lifetimes.ended.push_back((session.client, reason));
+        if self.anonymous.remove(&session.client) {
+            self.sum = self.sum.wrapping_sub(anonymous_hash(session.client));
+        } else {
+            self.lifetimes.ended.push_back((session.client, reason));
+        }
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
         self.sum = self.sum.wrapping_sub(session.hash);
@@ -423,7 +445,8 @@ impl SessionTable {
             executed.fold(session.hash_now(), u64::wrapping_add)
         });
         let replies = self.replies.iter().map(|cached| cached.hash);
-        sessions.chain(replies).fold(0, u64::wrapping_add)
+        let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
+        sessions.chain(replies).chain(anonymous).fold(0, u64::wrapping_add)
     }
 }
 
@@ -467,6 +490,10 @@ impl Cached {
 #[inline]
 pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
     earlier.client == later.client && (earlier.seq == later.seq || earlier.first_unacked > later.seq)
+}
+
+fn anonymous_hash(client: u64) -> u64 {
+    mix(&[4, client])
 }
 
 fn executed_hash(client: u64, seq: u64) -> u64 {

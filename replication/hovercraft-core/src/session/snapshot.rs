@@ -6,16 +6,14 @@
 //! 1. Head: format version u16, log time.
 //! 2. Sessions: their number; each session, least recently used first: client id, key of its owner
 //!    u32, address of the client (16 bytes as in an entry) and port u16, time of opening, last
-//!    index, last time, expiry of its own in ns, first unacknowledged seq, number of executed seqs,
-//!    the executed seqs. An expiry that the client has not chosen is 0.
+//!    index, last time, its [`SessionTerms`], first unacknowledged seq, number of executed seqs,
+//!    the executed seqs.
 //! 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length of
 //!    the body, the body.
 //! 4. Tail: [`SessionTable::hash`].
 
-use std::time::Duration;
-
 use bytes::{Buf, BufMut, TryGetError};
-use r2p2::wire::ReplyStatus;
+use r2p2::wire::{ReplyStatus, SessionTerms};
 use r2p2::{Address, Instant};
 use thiserror::Error;
 
@@ -66,7 +64,8 @@ impl SessionTable {
             to.put_u64(session.opened.as_nanos());
             to.put_u64(session.used_index);
             to.put_u64(session.used_time.as_nanos());
-            to.put_u64(session.own_expiry.as_nanos() as u64);
+            let is_anonymous = self.anonymous.contains(&session.client);
+            to.put_u64(SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word());
             to.put_u64(session.window.first());
             to.put_u64(session.window.len());
             session.window.iter().for_each(|seq| to.put_u64(seq));
@@ -128,7 +127,7 @@ impl SessionTable {
         let address = Address::v6(from.try_get_u128()?.into(), from.try_get_u16()?);
         let opened = Instant::from_nanos(from.try_get_u64()?);
         let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
-        let own_expiry = Duration::from_nanos(from.try_get_u64()?);
+        let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.try_get_u64()?);
         if opened > used.1 {
             return Err(SnapshotError::Damaged("a session was used before it was opened"));
         }
@@ -156,6 +155,9 @@ impl SessionTable {
         self.owners.insert(owner, client);
         if !own_expiry.is_zero() {
             self.set_own_expiry(client, own_expiry);
+        }
+        if is_anonymous {
+            self.anonymous.insert(client);
         }
         Ok(used)
     }

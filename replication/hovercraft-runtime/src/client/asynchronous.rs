@@ -16,6 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use hovercraft_core::service::Interface;
+use r2p2::Instant;
 use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -33,6 +34,9 @@ const EVENTS_MAX: usize = 1024;
 /// Clones are cheap and share one socket and one session. Any number of tasks can use them at the
 /// same time. Operations in flight are concurrent: the group may execute them in any order. To
 /// execute one after another, await the first before you start the second.
+///
+/// The service takes all clones for one client, which holds the same locks. If the tasks serve
+/// different users, set [`ClientOptions::acts_for`], or give each user a client.
 ///
 /// At most [`ClientOptions::outstanding_max`] operations are in flight. Further ones wait for their
 /// turn.
@@ -119,6 +123,36 @@ impl<S: Interface> AsyncClient<S> {
     /// the group has confirmed it, after [`ClientOptions::give_up`] at the latest. The next
     /// operation opens another session.
     pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
+        self.end(Connection::begin_close)
+    }
+
+    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
+    /// for a server whose caller has vanished. That caller may still rely on its leases, which a
+    /// service may end at once when a session is closed.
+    pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
+        self.end(Connection::begin_abandon)
+    }
+
+    /// Keeps the session alive now, and opens one if there is none. Returns whether the group has
+    /// confirmed that within [`ClientOptions::give_up`]. The session then exists for its expiry
+    /// time, counted from this call.
+    pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
+        let driver = Arc::clone(&self.driver);
+        async move {
+            let (renewed, confirmed) = oneshot::channel();
+            let patience = {
+                let mut state = driver.shared.state();
+                let asked = state.connection.begin_renewal();
+                state.renewing.retain(|(_, caller)| !caller.is_closed());
+                state.renewing.push((asked, renewed));
+                state.connection.core().core().config().give_up
+            };
+            driver.shared.changed.notify_one();
+            tokio::time::timeout(patience, confirmed).await == Ok(Ok(()))
+        }
+    }
+
+    fn end(&self, begin: fn(&mut Connection)) -> impl Future<Output = ()> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
             let (closed, confirmed) = oneshot::channel();
@@ -127,7 +161,7 @@ impl<S: Interface> AsyncClient<S> {
                 if state.has_ended {
                     return;
                 }
-                state.connection.begin_close();
+                begin(&mut state.connection);
                 state.closing.push(closed);
             }
             driver.shared.changed.notify_one();
@@ -254,6 +288,8 @@ struct State {
     waiting: BTreeMap<Ticket, oneshot::Sender<Completion>>,
     /// Callers that wait for the end of the session.
     closing: Vec<oneshot::Sender<()>>,
+    /// Callers that wait for a renewal of the session, with the time at which each has asked.
+    renewing: Vec<(Instant, oneshot::Sender<()>)>,
     /// The subscriptions by their numbers.
     feeds: BTreeMap<u64, Feed>,
     /// Number of subscriptions so far.
@@ -273,6 +309,7 @@ impl Driver {
             connection,
             waiting: BTreeMap::new(),
             closing: Vec::new(),
+            renewing: Vec::new(),
             feeds: BTreeMap::new(),
             subscriptions: 0,
             has_ended: false,
@@ -331,6 +368,7 @@ impl Drop for EndOnDrop {
         state.has_ended = true;
         state.waiting.clear();
         state.closing.clear();
+        state.renewing.clear();
         for mut feed in std::mem::take(&mut state.feeds).into_values() {
             feed.wake();
         }
@@ -351,6 +389,13 @@ impl State {
         }
         if !self.connection.core().core().is_updating() {
             self.closing.drain(..).for_each(|caller| _ = caller.send(()));
+        }
+        if !self.renewing.is_empty() {
+            let used = self.connection.core().core().session_used();
+            self.renewing.extract_if(.., |(asked, _)| used >= Some(*asked)).for_each(|(_, caller)| _ = caller.send(()));
+            if !self.connection.core().core().is_renewing() {
+                self.renewing.clear();
+            }
         }
         self.connection.poll_after()
     }

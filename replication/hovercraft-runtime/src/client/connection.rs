@@ -159,6 +159,21 @@ impl Connection {
         self.core.close(self.clock.now());
     }
 
+    /// Like [`begin_close`](Self::begin_close), but the service learns that the session has
+    /// expired.
+    #[cfg(feature = "tokio")]
+    pub(super) fn begin_abandon(&mut self) {
+        self.core.abandon(self.clock.now());
+    }
+
+    /// Begins to keep the session alive, or to open one. Returns the time from which that counts.
+    #[cfg(feature = "tokio")]
+    pub(super) fn begin_renewal(&mut self) -> Instant {
+        let now = self.clock.now();
+        self.core.renew(now);
+        now
+    }
+
     /// Ends the session, and waits for at most `patience` until the group has confirmed it.
     pub(super) fn close(&mut self, patience: Duration) -> io::Result<()> {
         let end = self.clock.now() + patience;

@@ -53,7 +53,7 @@ pub use hovercraft_core::client::Obstacle;
 pub use operator::{Accepted, Operator, OperatorError};
 pub use pipelined::PipelinedClient;
 pub use r2p2::client::{
-    ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
+    ActsFor, ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
 };
 pub use status::{StatusError, role_status, status};
 
@@ -104,6 +104,9 @@ pub struct ClientOptions {
     /// [`Event::ContactLost`] if that fails. `None` for the expiry time of the group, without
     /// keep-alives.
     pub session_expiry: Option<Duration>,
+    /// The callers whose operations the client sends. A server whose users share a client needs
+    /// [`ActsFor::Anyone`]. Otherwise the service takes them for one client, with the same locks.
+    pub acts_for: ActsFor,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Key of the digests on long requests. It must be the same as that of the nodes.
@@ -198,6 +201,7 @@ impl ClientOptions {
             direct_reads: self.direct_reads,
             give_up: self.give_up,
             session_expiry: self.session_expiry,
+            acts_for: self.acts_for,
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
             request_max: self.request_max,

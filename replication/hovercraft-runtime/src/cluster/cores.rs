@@ -107,6 +107,7 @@ impl ClusterConfig {
             trace_one_in: self.telemetry.trace_one_in,
             give_up: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,
+            acts_for: crate::client::ActsFor::Itself,
             outstanding_max: self.client.outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,

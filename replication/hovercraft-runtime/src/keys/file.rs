@@ -199,10 +199,7 @@ impl KeyFile {
         let file = trusted::open(path).map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         let (mode, owner) = (metadata.mode() & 0o777, metadata.uid());
-        // Kubernetes and systemd hand secrets over as read-only files of root that a group may
-        // read.
-        let is_handed_over = (mode, owner) == (0o440, 0);
-        if mode & 0o077 != 0 && !is_handed_over {
+        if !trusted::is_secret(&metadata) {
             return Err(KeyError::Exposed { path: path.to_owned(), mode, owner });
         }
         let text = io::read_to_string(file).map_err(unreadable)?;

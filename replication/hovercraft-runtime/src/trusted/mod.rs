@@ -187,6 +187,13 @@ pub fn open(path: &Path) -> io::Result<File> {
     if check(path)? { File::open(path) } else { Err(io::Error::from_raw_os_error(libc::ENOENT)) }
 }
 
+/// Whether the permissions of a file keep other users from reading it.
+pub fn is_secret(file: &Metadata) -> bool {
+    // Kubernetes and systemd hand secrets over as read-only files of root that a group may read.
+    let is_handed_over = (file.mode() & 0o777, file.uid()) == (0o440, 0);
+    file.mode() & 0o077 == 0 || is_handed_over
+}
+
 /// Reads the text of a trusted file.
 ///
 /// # Errors

@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, changes, clients, clusters, divergence, elections, fast_path, keys, leaders, leases, members,
-    messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
+    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, keys, leaders, leases,
+    members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -129,6 +129,9 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::MessagesNotRepeated, upkeep::a_lost_message_is_repeated_until_the_client_has_it),
     (Mutation::SnapshotWithoutTimers, upkeep::timers_and_messages_survive_a_restart_from_a_snapshot),
     (Mutation::OwnExpiryIgnored, upkeep::a_dead_client_loses_its_session_after_the_time_that_it_has_chosen),
+    (Mutation::AnonymousSessionShown, callers::an_anonymous_request_has_no_client_and_is_executed_once),
+    (Mutation::AbandonedClosed, callers::an_abandoned_session_ends_at_once_and_counts_as_expired),
+    (Mutation::IdempotencyKeysShared, keys::an_idempotency_key_belongs_to_its_client_key),
     (Mutation::KeepAliveIgnored, upkeep::a_dead_client_loses_its_session_after_the_time_that_it_has_chosen),
     (Mutation::UpdatesNotPassed, leases::an_idle_session_survives_a_deaf_leader),
     (Mutation::TimeOfLeader, upkeep::the_time_of_day_is_that_of_most_clocks),

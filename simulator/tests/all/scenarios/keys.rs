@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
+use hovercraft_core::StateMachine;
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
+use hovercraft_core::service::{Typed, decode, encode, with_key};
 use r2p2::message::{Message, MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
@@ -12,6 +14,8 @@ use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 use simulator::world::request_address;
 use simulator::{Registers, Scenario};
+
+use super::callers::{Seen, Visitors};
 
 const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;
 
@@ -25,7 +29,7 @@ struct Client {
 
 impl Client {
     /// Opens a session with a key.
-    fn open(s: &mut Scenario<Registers>, number: u32, rights: u8) -> Self {
+    fn open(s: &mut Scenario<impl StateMachine>, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
         let answer = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
@@ -34,7 +38,7 @@ impl Client {
     }
 
     /// Sends an operation of `session` to the group, and returns the answer.
-    fn ask(&mut self, s: &mut Scenario<Registers>, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
+    fn ask(&mut self, s: &mut Scenario<impl StateMachine>, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
         let packet = self.request(session, seq, body);
         s.send_raw_to_group(self.at, packet);
         s.run_for(Duration::from_millis(5));
@@ -64,7 +68,7 @@ impl Client {
         packets.remove(0)
     }
 
-    fn answer(&self, s: &mut Scenario<Registers>) -> Option<Message> {
+    fn answer(&self, s: &mut Scenario<impl StateMachine>) -> Option<Message> {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
         let mut answers = s.mailbox(self.at).into_iter().filter_map(|packet| {
             let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
@@ -102,6 +106,18 @@ pub(crate) fn a_client_cannot_use_the_session_of_another() {
     assert_eq!(value(victim.ask(&mut s, victim.session, 2, &add(1))), Ok(6));
     assert_eq!(value(thief.ask(&mut s, thief.session, 1, &Get(1).encode())), Ok(6));
     s.converge();
+}
+
+#[test]
+pub(crate) fn an_idempotency_key_belongs_to_its_client_key() {
+    let mut s = Scenario::cluster(3).of(Typed::<Visitors>::default);
+    s.elect();
+    let writes = [1, 2, 1, 2].map(|number| {
+        let mut client = Client::open(&mut s, number, ALL);
+        let answer = client.ask(&mut s, client.session, 1, &with_key(&encode(&true), "order 1"));
+        decode::<Seen>(&answer.expect("the group answers").body).expect("the reply is valid").0
+    });
+    assert_eq!(writes, [1, 2, 1, 2]);
 }
 
 #[test]

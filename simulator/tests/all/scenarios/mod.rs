@@ -159,6 +159,7 @@ mod aggregator;
 mod bodies;
 #[cfg(feature = "mutations")]
 mod broken;
+mod callers;
 mod changes;
 mod clients;
 mod clusters;

@@ -107,8 +107,8 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
                 clients = [&clients[clients.len().saturating_sub(2)..], &[index]].concat();
             }
             3..5 => {
-                let update =
-                    SessionUpdate { client, key: 0, acknowledged: 1, closes: rng.random(), address, rid, number: 0 };
+                let end = rng.random::<bool>().then_some(SessionEnd::Closed);
+                let update = SessionUpdate { client, key: 0, acknowledged: 1, end, address, rid, number: 0 };
                 (kind, body) = (EntryKind::Upkeep, Upkeep { clock: None, updates: vec![update] }.emit());
             }
             5 => log.push(Work::Checkpoint),

@@ -22,6 +22,21 @@ pub enum Route {
     Sticky,
 }
 
+/// The callers for which a client acts. A service identifies a caller by its session, so callers
+/// that must not share locks or messages must not share a session that the service sees.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ActsFor {
+    /// The client's own program. When a session has ended, the next operation opens another one.
+    #[default]
+    Itself,
+    /// Many unrelated callers, as in a web server. Each write is executed once, but the service
+    /// sees no client in it, and never learns of the session.
+    Anyone,
+    /// One caller in another program, which would not notice a change of the session. The client
+    /// opens only one session, and sends no operation after its end.
+    OneCaller,
+}
+
 /// How a client probes the network.
 #[derive(Clone, Debug)]
 pub struct Probing {
@@ -105,6 +120,8 @@ pub struct ClientConfig {
     ///
     /// [`Client::session_until`]: super::Client::session_until
     pub session_expiry: Option<Duration>,
+    /// The callers whose operations the client sends.
+    pub acts_for: ActsFor,
     /// Number of timeouts after which retransmissions of an operation also go to single nodes,
     /// which take turns.
     pub unicast_after: u32,
@@ -150,6 +167,7 @@ impl Default for ClientConfig {
             packet_max: HEADER_LEN + PAYLOAD_MAX,
             session_idle: Duration::from_secs(60),
             session_expiry: None,
+            acts_for: ActsFor::Itself,
             unicast_after: 2,
             probing: None,
             remote: false,

@@ -34,7 +34,7 @@ use crate::rtt::RttEstimator;
 use crate::wire::{Header, MessageType, Packet};
 use crate::{Address, Instant};
 
-pub use config::{ClientConfig, Probing, Route};
+pub use config::{ActsFor, ClientConfig, Probing, Route};
 pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
@@ -308,7 +308,7 @@ impl Client {
     /// [`Outcome::Unknown`], because the key may have been valid when they arrived. Later operations
     /// are tried again.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
-        self.refusal = Some(refusal);
+        (self.refusal, self.upkeep.renewal) = (Some(refusal), None);
         while let Some(&ticket) = self.held.first() {
             self.end(ticket, Outcome::NotExecuted(NotExecuted::Key(refusal)), None, None);
         }
@@ -358,7 +358,8 @@ impl Client {
 
     /// Returns whether operations are held because the cluster is not known.
     pub fn waits_for_cluster(&self) -> bool {
-        self.config.sessions && self.config.needs_cluster && self.cluster == 0 && !self.held.is_empty()
+        let is_waiting = !self.held.is_empty() || self.upkeep.renewal.is_some();
+        self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
     }
 
     /// Returns the highest membership epoch in any answer. See
@@ -412,6 +413,9 @@ impl Client {
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
         if self.transmits.is_empty() && !self.held.is_empty() {
             self.send_held(now);
+        }
+        if self.upkeep.renewal.is_some() {
+            self.pursue_renewal(now);
         }
         if self.upkeep.owes_acknowledgement() {
             self.keep_up(now);

@@ -50,9 +50,9 @@ impl Client {
 
         let session = match operation.role {
             Role::Open { nonce } => {
-                // No seq of the new session is in use, so the field has the expiry time.
-                let expiry = self.config.session_expiry.map_or(0, |expiry| expiry.as_nanos() as u64);
-                Some(wire::Session { client: 0, seq: nonce, first_unacked: expiry })
+                let expiry = self.config.session_expiry.unwrap_or_default();
+                let terms = wire::SessionTerms { expiry, is_anonymous: self.config.acts_for == super::ActsFor::Anyone };
+                Some(wire::Session { client: 0, seq: nonce, first_unacked: terms.to_word() })
             }
             Role::Update { client, number, .. } => Some(wire::Session { client, seq: 0, first_unacked: number.into() }),
             Role::Session { client, seq } => self.sessions.get(&client).map(|session| session.extension(seq)),

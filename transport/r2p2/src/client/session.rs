@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rand::Rng;
 
-use super::Client;
 use super::operations::{Operation, Role};
 use super::outcome::{Kind, Outcome, Ticket};
+use super::{ActsFor, Client};
 use crate::Instant;
 use crate::message::Message;
 use crate::wire;
@@ -134,6 +134,9 @@ impl Session {
 
 impl Client {
     pub(super) fn ask_for_session(&mut self, now: Instant) {
+        if self.config.acts_for == ActsFor::OneCaller && self.counters.sessions_opened > 0 {
+            return;
+        }
         // A caller may give two clients the same seed, to repeat a run.
         let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
         // The request ends when no held operation needs the session any longer; see `end`.

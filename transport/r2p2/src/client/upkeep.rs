@@ -23,6 +23,14 @@ pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
 /// 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
 const CLOCK_RATIO: u32 = 500;
 
+/// The effect of an update on its session, with its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Fate {
+    Lives = 0,
+    Closed = 1,
+    Abandoned = 2,
+}
+
 /// State of the upkeep.
 #[derive(Debug)]
 pub(super) struct Upkeep {
@@ -34,11 +42,20 @@ pub(super) struct Upkeep {
     told: u64,
     /// The servers have repeated a message that was taken. They have not heard that yet.
     is_asked_again: bool,
+    /// Time of the last call of [`Client::renew`], until the servers have confirmed it.
+    pub(super) renewal: Option<Instant>,
 }
 
 impl Upkeep {
     pub(super) fn new() -> Self {
-        Self { inbox: Inbox::new(), contact: Contact::default(), in_flight: None, told: 0, is_asked_again: false }
+        Self {
+            inbox: Inbox::new(),
+            contact: Contact::default(),
+            in_flight: None,
+            told: 0,
+            is_asked_again: false,
+            renewal: None,
+        }
     }
 
     /// Whether to acknowledge messages now.
@@ -76,12 +93,53 @@ impl Client {
     /// or after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation
     /// opens another session.
     pub fn close(&mut self, now: Instant) {
+        self.end_session(now, Fate::Closed);
+    }
+
+    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
+    /// for a client whose caller has vanished: that caller may still rely on its leases, which a
+    /// service may end at once when a session is closed.
+    pub fn abandon(&mut self, now: Instant) {
+        self.end_session(now, Fate::Abandoned);
+    }
+
+    /// Keeps the session alive now, and opens one if there is none. The client keeps trying until
+    /// [`session_used`](Self::session_used) has reached `now`, or until it is closed.
+    pub fn renew(&mut self, now: Instant) {
+        self.upkeep.renewal = self.config.sessions.then_some(now);
+    }
+
+    /// Whether the client still tries to complete a [`renew`](Self::renew).
+    pub const fn is_renewing(&self) -> bool {
+        self.upkeep.renewal.is_some()
+    }
+
+    /// Latest time at which the servers certainly counted the open session as used.
+    pub fn session_used(&self) -> Option<Instant> {
+        Some(self.sessions.get(&self.session()?)?.used())
+    }
+
+    /// Sends what a renewal needs next, or notes that it is complete.
+    pub(super) fn pursue_renewal(&mut self, now: Instant) {
+        if self.session_used() >= self.upkeep.renewal {
+            self.upkeep.renewal = None;
+        } else if let Current::Open(client) = self.current {
+            if self.upkeep.in_flight.is_none() {
+                self.send_update(now, client, Fate::Lives);
+            }
+        } else {
+            self.may_send(now);
+        }
+    }
+
+    fn end_session(&mut self, now: Instant, fate: Fate) {
+        self.upkeep.renewal = None;
         let Current::Open(client) = self.current else { return };
         if let Some(ticket) = self.upkeep.in_flight {
             self.end(ticket, Outcome::Unknown, None, None);
         }
         self.current = Current::Closed;
-        self.send_update(now, client, true);
+        self.send_update(now, client, fate);
         if self.sessions.get(&client).is_some_and(|session| session.outstanding() == 0) {
             self.sessions.remove(&client);
         }
@@ -133,15 +191,16 @@ impl Client {
         if let Current::Open(client) = self.current
             && (self.upkeep.owes_acknowledgement() || self.keep_alive_at().is_some_and(|at| at <= now))
         {
-            self.send_update(now, client, false);
+            self.send_update(now, client, Fate::Lives);
         }
     }
 
-    fn send_update(&mut self, now: Instant, client: u64, closes: bool) {
+    fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
         let acknowledged = self.upkeep.inbox.taken();
         self.upkeep.is_asked_again = false;
-        let body = [&acknowledged.to_be_bytes()[..], &[u8::from(closes)]].concat();
-        let role = Role::Update { client, number: self.nonces.take_update(), acknowledged, closes };
+        let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
+        let role =
+            Role::Update { client, number: self.nonces.take_update(), acknowledged, closes: fate != Fate::Lives };
         let operation = Operation::new(role, Kind::Write, body.into(), now, now + self.config.give_up);
         if !self.awaits_answers() {
             self.heard = now;

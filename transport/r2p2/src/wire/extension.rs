@@ -1,6 +1,7 @@
 //! Typed extensions between header and body (protocol.md §3.3).
 
 use std::fmt;
+use std::time::Duration;
 
 use super::{Digest, HEADER_LEN, ParseError};
 use crate::Address;
@@ -117,8 +118,38 @@ pub struct Session {
 }
 
 impl Session {
-    /// Highest number of a session update. The log has 31 bits for it.
+    /// Highest number of a session update, which has 31 bits.
     pub const UPDATE_NUMBER_MAX: u32 = u32::MAX >> 1;
+}
+
+/// The properties that a client chooses for its session. The request that opens the session has
+/// them in place of [`Session::first_unacked`], because no seq is in use yet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SessionTerms {
+    /// Time without any request after which the session ends; zero for that of the servers.
+    pub expiry: Duration,
+    /// Whether the service never sees the session, which then only deduplicates requests.
+    pub is_anonymous: bool,
+}
+
+impl SessionTerms {
+    const ANONYMOUS: u64 = 1 << 63;
+
+    /// Decodes the terms. Every number is valid.
+    pub const fn from_word(word: u64) -> Self {
+        Self { expiry: Duration::from_nanos(word & !Self::ANONYMOUS), is_anonymous: word & Self::ANONYMOUS != 0 }
+    }
+
+    /// Encodes the terms: the highest bit for an anonymous session, and the expiry time in ns.
+    pub fn to_word(self) -> u64 {
+        let expiry = self.expiry.as_nanos().min(u128::from(!Self::ANONYMOUS)) as u64;
+        expiry | if self.is_anonymous { Self::ANONYMOUS } else { 0 }
+    }
+
+    /// Returns the terms of a request that opens a session.
+    pub fn of(opening: Option<Session>) -> Self {
+        Self::from_word(opening.map_or(0, |opening| opening.first_unacked))
+    }
 }
 
 /// Origin of a forwarded packet.

@@ -22,7 +22,7 @@ pub use error::{ParseError, ParseErrors};
 pub(crate) use extension::SEAL_GROWTH;
 pub use extension::{
     ClientKey, Extensions, Forwarded, KEY, KEY_LEN, RawExtension, RawExtensions, ReplyStatus, SEAL_LEN, SEAL_TAG_LEN,
-    SEALED_KEY_LEN, Session,
+    SEALED_KEY_LEN, Session, SessionTerms,
 };
 pub use header::{Header, MessageType, Policy};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use r2p2::wire::Session;
+use r2p2::wire::{Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::slot::{Claim, Request, Slot, State};
@@ -11,7 +11,7 @@ use crate::applier::failure::catch;
 use crate::applier::{Committed, Work};
 use crate::entry::EntryKind;
 use crate::id::LogIndex;
-use crate::service::{Class, ClientId, Partitions, SessionEnd};
+use crate::service::{Class, ClientId, Partitions};
 use crate::session::SessionTable;
 use crate::upkeep::Upkeep;
 
@@ -87,14 +87,14 @@ impl Scheduler {
             match (entry.kind, entry.request.session) {
                 (EntryKind::Request, Some(session)) => self.fences.push(*index, session),
                 (EntryKind::SessionOpen, nonce) => {
-                    let own = nonce.map(|nonce| Duration::from_nanos(nonce.first_unacked)).filter(|own| !own.is_zero());
+                    let own = Some(SessionTerms::of(nonce).expiry).filter(|own| !own.is_zero());
                     let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
                     self.expiry_of_new = self.expiry_of_new.min(self.last.1 + expiry);
                 }
                 (EntryKind::Upkeep, _) => {
                     let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
                     // The end of a session excludes every seq.
-                    for update in updates.filter(|update| update.closes) {
+                    for update in updates.filter(|update| update.end.is_some()) {
                         self.fences
                             .push(*index, Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX });
                     }
@@ -156,8 +156,8 @@ impl Scheduler {
             EntryKind::SessionOpen => call_back(committed.index, None)?,
             EntryKind::Upkeep => {
                 let upkeep = Upkeep::parse(&committed.body).filter(|upkeep| upkeep.clock.is_none())?;
-                for update in upkeep.updates.iter().filter(|update| update.closes) {
-                    call_back(update.client, Some(SessionEnd::Closed))?;
+                for update in upkeep.updates.iter().filter(|update| update.end.is_some()) {
+                    call_back(update.client, update.end)?;
                 }
             }
         }

@@ -29,9 +29,8 @@ use r2p2::Instant;
 
 use super::failure::catch;
 use super::{ApplierCounters, Work};
-use crate::entry::RequestHead;
 use crate::id::{ClusterId, LogIndex, NodeId};
-use crate::service::{Access, Class, ClientId, Effects, Partitions, QueryContext, Reply};
+use crate::service::{Access, Class, Effects, Partitions, QueryContext, Reply};
 use crate::session::SessionTable;
 use fences::Fences;
 pub use intake::{Plan, Route};
@@ -310,10 +309,10 @@ impl Scheduler {
             Class::Read => Access::Shared,
             Class::Write => Access::Exclusive,
         };
-        let (mut head, mut client): (RequestHead, _) =
-            (*request.head, request.head.session.map(|of| ClientId(of.client)));
+        let mut head = *request.head;
+        let mut caller = lender.sessions.caller(&head);
         if matches!(slot.work, Work::Query { .. }) {
-            client = lender.sessions.reader(head.session, head.key);
+            caller = lender.sessions.reader(&head);
         } else if slot.answer_at.0 == index {
             head.client = slot.answer_at.1;
         }
@@ -328,7 +327,7 @@ impl Scheduler {
             loan: view.or_else(|| lender.service.lend(partitions, access)),
             partitions,
             body: request.body.clone(),
-            context: QueryContext { client, ..QueryContext::at(index).with_time(time) },
+            context: QueryContext { caller, ..QueryContext::at(index).with_time(time) },
             answer_to: request.is_answered.then_some(head),
             origin: lender.origin,
             reply,

@@ -92,11 +92,11 @@ impl Node {
     }
 
     fn upkeep(&mut self, millis: u64, replier: u16, updates: &[(u64, u64, bool)]) {
-        let update = |&(client, acknowledged, closes)| SessionUpdate {
+        let update = |&(client, acknowledged, closes): &(u64, u64, bool)| SessionUpdate {
             key: 0,
             client,
             acknowledged,
-            closes,
+            end: closes.then_some(SessionEnd::Closed),
             address: super::client(),
             rid: 3,
             number: 0,

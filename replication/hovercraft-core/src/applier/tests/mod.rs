@@ -15,6 +15,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus, S
 
 use super::*;
 use crate::entry::identity;
+use crate::service::ClientId;
 use crate::service::{Class, Context};
 use crate::session::mix_bytes;
 use crate::upkeep::{SessionUpdate, Upkeep};
@@ -47,7 +48,7 @@ impl StateMachine for Text {
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         match str::from_utf8(request).unwrap() {
             "read" => reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]),
-            "read client" => reply.write(&[context.client.map_or(0, |client| client.0 as u8)]),
+            "read client" => reply.write(&[context.client().map_or(0, |client| client.0 as u8)]),
             "read long 101" => reply.write(&[b'L'; 101]),
             request => panic!("asked for: {request}"),
         }

@@ -163,3 +163,32 @@ fn operations_wait_while_the_key_changes_and_then_get_another_session() {
     world.client.end_key_change(false);
     assert_eq!((world.only_sent().session().client, world.done().len()), (0, 1));
 }
+
+#[test]
+fn a_renewal_counts_when_the_servers_have_answered_a_later_update() {
+    let mut world = World::open(config());
+    world.pass(ms(5));
+    world.client.renew(world.now);
+    let (first, asked) = (world.only_sent(), world.now);
+    world.pass(ms(1));
+    world.client.renew(world.now);
+    assert!(world.sent().is_empty() && world.client.session_used() < Some(asked));
+    world.answer(&first, NODES[0], b"");
+    assert_eq!(world.client.session_used(), Some(asked));
+    let second = world.only_sent();
+    world.answer(&second, NODES[0], b"");
+    assert_eq!((update(&second), world.client.session_used()), ((0, 0), Some(asked + ms(1))));
+    assert!(world.sent().is_empty());
+}
+
+#[test]
+fn a_client_for_one_caller_opens_no_second_session() {
+    let mut world = World::open(ClientConfig { acts_for: ActsFor::OneCaller, ..config() });
+    world.client.abandon(world.now);
+    let last = world.only_sent();
+    assert_eq!(update(&last), (0, 2));
+    world.answer(&last, NODES[0], b"");
+    world.client.submit(world.now, Kind::Write, "late".into()).unwrap();
+    world.client.renew(world.now);
+    assert!(world.sent().is_empty());
+}
