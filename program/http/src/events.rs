@@ -1,84 +1,74 @@
 //! Messages of the service as server-sent events.
-//!
-//! A service sends messages to sessions. So each stream has a client, and with it a session, of its
-//! own. The service learns that the session has ended when the HTTP client is gone.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{AsyncClient, ClientOptions, Event, Subscription};
 use http_body_util::BodyExt;
 use http_body_util::channel::{Channel, Sender};
-use hyper::body::Frame;
-use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
-use hyper::{Response, StatusCode};
-use tokio::sync::watch;
+use hyper::Response;
+use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
+use tokio::task::JoinSet;
 
-use crate::answer::{Body, Problem, send};
-use crate::api::Api;
+use crate::answer::Body;
+use crate::caller::Caller;
+use crate::session::{End, Held, Reader};
 use crate::state::State;
 
-/// Time without a sign of life after which the group ends the session of a stream.
-const SESSION_EXPIRY: Duration = Duration::from_secs(10);
 /// Interval of the comments that show whether the HTTP client is still there.
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
+/// A line that clients ignore.
+pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
-/// Answers `GET /events` with this query.
-pub(crate) async fn stream(state: &State, query: &str) -> Result<Response<Body>, Problem> {
-    let text = query_parameter(query, "request")
-        .ok_or_else(|| Problem::invalid("name the request that begins the stream: /events?request=…"))?;
-    let options = ClientOptions { session_expiry: Some(SESSION_EXPIRY), ..state.options.clone() };
-    let client = AsyncClient::connect(&options).map_err(|error| {
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no further stream is possible", error.to_string())
-    })?;
-    let messages = client.subscribe();
-    let reply = send(state.api, &client, &text, None).await?;
+/// Returns a stream of the event `first`, and then those of `reader`. The session `held` ends with
+/// the stream.
+pub(crate) fn stream(
+    state: Arc<State>,
+    caller: Caller,
+    first: Bytes,
+    reader: Reader,
+    held: Option<Held>,
+) -> Response<Body> {
     let (to, body) = Channel::new(1);
-    let stream = Stream { api: state.api, client, messages, to, stopping: state.stopping.subscribe() };
-    tokio::spawn(stream.run(reply));
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        _ = send_all(&state, &caller, first, reader, to).await;
+        drop(held);
+    });
+    // The body owns the task, so that a closed connection ends it at once.
+    let body = body.map_frame(move |frame| {
+        let _owned = &task;
+        frame
+    });
     let mut response = Response::new(body.boxed_unsync());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    Ok(response)
+    // The connection has the slot of a stream until it closes.
+    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    response
 }
 
-struct Stream {
-    api: Api,
-    client: AsyncClient<Bytes>,
-    messages: Subscription<Bytes>,
-    to: Sender<Bytes, Infallible>,
-    stopping: watch::Receiver<bool>,
-}
-
-impl Stream {
-    /// Sends events until the HTTP client is gone, the session has ended, or the server stops.
-    async fn run(mut self, reply: Bytes) {
-        let mut next = event("reply", None, &reply);
-        while self.to.send(Frame::data(next)).await.is_ok() {
-            next = tokio::select! {
-                message = self.messages.next() => match message {
-                    Some(Event::Message { number, body }) => match (self.api.codec.show_event)(&body) {
-                        Ok(shown) => event("message", Some(number), &shown),
-                        Err(error) => {
-                            tracing::warn!(number, error, "a message of the service cannot be shown");
-                            event("missed", None, b"1")
-                        }
-                    },
-                    Some(Event::Missed { count }) => event("missed", None, count.to_string().as_bytes()),
-                    Some(Event::SessionEnded | Event::ContactLost { .. }) | None => break,
-                },
-                () = tokio::time::sleep(COMMENT_EVERY) => Bytes::from_static(b":\n\n"),
-                _ = self.stopping.changed() => break,
-            };
-        }
-        _ = self.to.send(Frame::data(event("end", None, b""))).await;
-        self.client.close().await;
-    }
+/// Sends events until the stream ends. Returns `None` if the HTTP client is gone.
+async fn send_all(
+    state: &State,
+    caller: &Caller,
+    mut next: Bytes,
+    mut reader: Reader,
+    mut to: Sender<Bytes, Infallible>,
+) -> Option<()> {
+    let end = loop {
+        to.send_data(next).await.ok()?;
+        next = match tokio::time::timeout(COMMENT_EVERY, reader.next()).await.unwrap_or(Ok(COMMENT)) {
+            _ if !state.admits(caller) => break End::Unauthorized,
+            Ok(event) => event,
+            Err(end) => break end,
+        };
+    };
+    to.send_data(end.event()).await.ok()
 }
 
 /// Encodes an event. Its data has one field for each line.
-fn event(name: &str, id: Option<u64>, data: &[u8]) -> Bytes {
+pub(crate) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Bytes {
     let mut text = format!("event: {name}\n").into_bytes();
     if let Some(id) = id {
         text.extend_from_slice(format!("id: {id}\n").as_bytes());
@@ -93,7 +83,7 @@ fn event(name: &str, id: Option<u64>, data: &[u8]) -> Bytes {
 }
 
 /// Value of a parameter in the query of a URL, without its escapes.
-fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
+pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     let mut bytes = value.bytes();
     let mut decoded = Vec::new();

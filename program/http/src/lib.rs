@@ -2,19 +2,48 @@
 //!
 //! | request | does |
 //! |---|---|
-//! | `POST /call` | sends the request in its body to the service, and returns the reply |
-//! | `GET /events?request=…` | sends a request in a session of its own, and streams what the service sends to it |
+//! | `POST /call` | sends the request in its body without a client, and returns the reply |
+//! | `POST /sessions` | opens a session, and returns its secret |
+//! | `POST /sessions/…/call` | sends a request in that session |
+//! | `POST /sessions/…/keep-alive` | keeps it alive |
+//! | `GET /sessions/…/events` | streams the messages to it, from `Last-Event-ID` on |
+//! | `DELETE /sessions/…` | closes it |
+//! | `POST /events` | sends a request in a new session, and streams its messages |
+//! | `GET /events?request=…` | the same for a read |
+//! | `GET /limits` | returns the limits of the server, and their use |
 //! | `GET /openapi.json` | describes all of this for tools |
 //!
-//! The server keeps no state that a client depends on. Any number of them can run, and a client may
-//! repeat a request at another one: the group itself remembers idempotency keys.
+//! A session lives in the process that has opened it, so no other process uses its sequence
+//! numbers. The server keeps no other state that a caller depends on. A caller may repeat a call at
+//! another process, because the group itself remembers idempotency keys.
 
 mod answer;
 mod api;
+mod backlog;
+mod caller;
+mod connections;
 mod events;
+mod limits;
 mod openapi;
+mod problem;
+mod routes;
+mod secret;
 mod server;
+mod session;
+mod sessions;
+mod sites;
 mod state;
+mod tls;
+mod tokens;
+mod watched;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use self::api::{Api, Codec};
-pub use self::server::Server;
+pub use self::server::{Access, Server};
+pub use self::sites::Sites;
+
+/// Locks a mutex. A panic while one request is answered must not make all others fail.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

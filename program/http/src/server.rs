@@ -2,56 +2,98 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{AsyncClient, ClientOptions};
+use hovercraft_runtime::client::ClientOptions;
+use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::local_user::is_own_connection;
-use hyper::body::Incoming;
+use hovercraft_runtime::open_files;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
-use crate::answer::{Body, Problem, call};
 use crate::api::Api;
+use crate::caller::Caller;
+use crate::limits::Limits;
+use crate::routes::{Peer, answer};
+use crate::sites::Sites;
 use crate::state::State;
-use crate::{events, openapi};
+use crate::tls::Tls;
+use crate::tokens::Tokens;
 
-/// Maximum number of connections. Further ones wait in the queue of the listening socket.
-const CONNECTIONS_MAX: usize = 1024;
 /// Time in which a client must send the header of its next request. Then the connection is closed.
 const HEADER_PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum size of a request's header in bytes.
 const HEADER_MAX: usize = 16 << 10;
+/// Time in which a client must complete the handshake of TLS.
+const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+/// Time for which a client may take none of the bytes that wait for it. Then the kernel closes the
+/// connection. So a stream ends if its reader has stopped, or if its machine has vanished.
+const WRITE_PATIENCE: Duration = Duration::from_secs(20);
 /// Time for requests in flight after the server was asked to stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
 /// Pause after a failure to accept a connection, for example because there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// An HTTP server with its threads and its client of the cluster.
+/// The callers that a server admits, and how it protects their connections.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// File of bearer tokens and their key files. Without it, the server acts with its own key.
+    pub tokens: Option<PathBuf>,
+    /// Whether only processes of this user and of root are served, which needs a loopback address.
+    pub is_private: bool,
+    /// Files of the certificate chain and of its private key, for TLS.
+    pub tls: Option<(PathBuf, PathBuf)>,
+    /// Further names of the server, and the web pages that may use it.
+    pub sites: Sites,
+}
+
+/// An HTTP server with its threads and its clients of the cluster.
 #[derive(Debug)]
 pub struct Server {
     state: Arc<State>,
+    tls: Option<Tls>,
+    is_private: bool,
     stop: Arc<Notify>,
     runtime: Runtime,
 }
 
+/// A connection with or without TLS.
+trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
+
 impl Server {
-    /// Creates a server for the cluster that `options` describe.
+    /// Creates a server for the cluster that `options` describe. It raises the limit of open files
+    /// of this process as far as permitted.
     ///
     /// # Errors
-    /// The threads or the client cannot be created.
-    pub fn new(api: Api, options: ClientOptions) -> io::Result<Self> {
-        let runtime = Runtime::new()?;
+    /// A sentence about the file that cannot be used, or about the threads or the client that
+    /// cannot be created.
+    pub fn new(api: Api, options: ClientOptions, access: Access) -> Result<Self, String> {
+        if access.tokens.is_some() && options.keys == KeySource::Insecure {
+            return Err(
+                "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
+            );
+        }
+        let limits = Limits::within(open_files::raise_limit(), access.tokens.is_some())?;
+        let tokens = access.tokens.map(|path| Tokens::load(&path, limits.keys)).transpose()?;
+        let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key)).transpose()?;
+        let runtime = Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
-        let client = AsyncClient::connect(&options).map_err(io::Error::other)?;
-        let state = Arc::new(State { api, client, options, stopping: watch::Sender::new(false) });
-        Ok(Self { state, stop: Arc::default(), runtime })
+        let state = Arc::new(State::new(api, options, access.sites, tokens, limits));
+        if !state.has_tokens() {
+            state.shared_client(&Caller::default()).map_err(|error| error.to_string())?;
+        }
+        Ok(Self { state, tls, is_private: access.is_private, stop: Arc::default(), runtime })
     }
 
     /// Returns a function with which any thread ends [`run`](Self::run).
@@ -60,67 +102,67 @@ impl Server {
         move || stop.notify_one()
     }
 
-    /// Serves connections until it is stopped, and then completes the requests in flight. With
-    /// `is_private`, it serves only this user and root.
+    /// Serves connections until it is stopped, and then completes the requests in flight.
     ///
     /// # Errors
     /// The system cannot watch the listener.
-    pub fn run(self, listener: std::net::TcpListener, is_private: bool) -> io::Result<()> {
+    pub fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
+        let Self { state, mut tls, is_private, stop, runtime } = self;
         listener.set_nonblocking(true)?;
-        self.runtime.block_on(async {
-            serve(self.state, TcpListener::from_std(listener)?, is_private, &self.stop).await;
+        runtime.block_on(async {
+            let listener = TcpListener::from_std(listener)?;
+            loop {
+                let accepted = async { (accept(&listener).await, state.room().connections.admit().await) };
+                let (stream, connection) = tokio::select! {
+                    accepted = accepted => accepted,
+                    () = stop.notified() => break,
+                };
+                let (Ok(local), Ok(remote)) = (stream.local_addr(), stream.peer_addr()) else { continue };
+                let is_other_user = is_private && !is_own_connection(local, remote);
+                let peer = Peer { connection, local: local.ip(), tls: tls.as_mut().map(Tls::present), is_other_user };
+                let (state, stopping) = (Arc::clone(&state), state.stopping());
+                tokio::spawn(async move {
+                    tokio::select! {
+                        served = serve(&state, &peer, stream, stopping) => if let Err(error) = served {
+                            tracing::debug!(%error, "connection closed");
+                        },
+                        () = peer.connection.displaced() => {}
+                    }
+                });
+            }
+            drop(listener);
+            if tokio::time::timeout(STOP_PATIENCE, state.stop()).await.is_err() {
+                tracing::warn!(after = ?STOP_PATIENCE, "stopped before all requests were answered");
+            }
             Ok(())
         })
     }
 }
 
-async fn serve(state: Arc<State>, listener: TcpListener, is_private: bool, stop: &Notify) {
-    let open = GracefulShutdown::new();
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+/// Answers the requests of one connection.
+async fn serve(
+    state: &Arc<State>,
+    peer: &Peer,
+    stream: TcpStream,
+    mut stopping: watch::Receiver<bool>,
+) -> io::Result<()> {
+    // Replies are short, and their clients wait for them.
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_user_timeout(Some(WRITE_PATIENCE))?;
+    let transport: Box<dyn Transport> = match &peer.tls {
+        Some(tls) => Box::new(tokio::time::timeout(HANDSHAKE_PATIENCE, tls.acceptor().accept(stream)).await??),
+        None => Box::new(stream),
+    };
+    let service = service_fn(|request| async { Ok::<_, Infallible>(answer(state, peer, request).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_PATIENCE).max_header_size(HEADER_MAX);
-    loop {
-        let accepted = async {
-            let permit = Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
-            (accept(&listener).await, permit)
-        };
-        let (stream, permit) = tokio::select! {
-            accepted = accepted => accepted,
-            () = stop.notified() => break,
-        };
-        let ends = stream.local_addr().ok().zip(stream.peer_addr().ok());
-        let is_welcome = !is_private || ends.is_some_and(|(local, peer)| is_own_connection(local, peer));
-        let state = Arc::clone(&state);
-        let service = service_fn(move |request| {
-            let state = Arc::clone(&state);
-            async move { Ok::<_, Infallible>(answer(&state, request, is_welcome).await) }
-        });
-        let connection = open.watch(http.serve_connection(TokioIo::new(stream), service));
-        tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(%error, "connection closed");
-            }
-            drop(permit);
-        });
+    let mut connection = pin!(http.serve_connection(TokioIo::new(transport), service));
+    tokio::select! {
+        served = connection.as_mut() => return served.map_err(io::Error::other),
+        _ = stopping.changed() => {}
     }
-    drop(listener);
-    state.stopping.send_replace(true);
-    if tokio::time::timeout(STOP_PATIENCE, open.shutdown()).await.is_err() {
-        tracing::warn!(after = ?STOP_PATIENCE, "stopped before all requests were answered");
-    }
-}
-
-async fn answer(state: &State, request: Request<Incoming>, is_welcome: bool) -> Response<Body> {
-    let answered = match (request.method(), request.uri().path()) {
-        _ if !is_welcome => Err(Problem::other_user()),
-        (&Method::POST, "/call") => call(state, request).await,
-        (&Method::GET, "/events") => events::stream(state, request.uri().query().unwrap_or_default()).await,
-        (&Method::GET, "/openapi.json") => Ok(openapi::answer(state.api)),
-        (_, "/call") => Err(Problem::wrong_method("POST")),
-        (_, "/events" | "/openapi.json") => Err(Problem::wrong_method("GET")),
-        _ => Err(Problem::no_such_path()),
-    };
-    answered.unwrap_or_else(|problem| problem.response())
+    connection.as_mut().graceful_shutdown();
+    connection.await.map_err(io::Error::other)
 }
 
 /// Accepts the next connection. Tries again after an error, because errors are temporary or concern
@@ -128,11 +170,7 @@ async fn answer(state: &State, request: Request<Incoming>, is_welcome: bool) -> 
 async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => {
-                // Replies are short, and their clients wait for them.
-                _ = stream.set_nodelay(true);
-                return stream;
-            }
+            Ok((stream, _)) => return stream,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;

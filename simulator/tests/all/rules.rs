@@ -122,7 +122,7 @@ fn every_attack_in_the_table_of_attackers_names_its_tests() {
     functions(root, &mut tests);
     let cells: Vec<_> = document.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit("| ").next()).collect();
     assert_eq!(cells.first(), Some(&"tests"));
-    for name in cells[1..].iter().flat_map(|cell| cell.split(", ")) {
+    for name in cells.iter().filter(|cell| **cell != "tests").flat_map(|cell| cell.split(", ")) {
         assert!(name.len() > 2 && tests.contains(name.trim_matches('`')), "there is no test '{name}'");
     }
 }

@@ -1,61 +1,12 @@
-//! `hovercraft http`, as programs in other languages use it.
+//! Calls outside sessions.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread;
 
 use serde_json::{Value, json};
-use system_tests::{HANG, Up, program};
+use system_tests::Up;
 
-/// A running `hovercraft http`. Dropping it kills the process.
-struct Server {
-    process: Child,
-    address: String,
-}
-
-impl Server {
-    fn start(up: &Up, app: &str) -> Self {
-        let mut command = Command::new(program());
-        command.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60", "--app", app, "--config"]);
-        command.arg(up.config_path()).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut process = command.spawn().expect("the program can be started");
-        let mut line = String::new();
-        let stdout = process.stdout.take().expect("the stream is piped");
-        BufReader::new(stdout).read_line(&mut line).expect("the output can be read");
-        let address = line.trim().strip_prefix("listening on http://").expect(&line).to_owned();
-        Self { process, address }
-    }
-
-    /// Sends a request, and returns the status and the body of the answer.
-    fn send(&self, head: &str, body: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(&self.address).expect("the server accepts connections");
-        stream.set_read_timeout(Some(HANG)).expect("the timeout is valid");
-        let length = body.len();
-        write!(stream, "{head}\r\nhost: test\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}")
-            .expect("the server reads");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("the server answers");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("the answer has a header");
-        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("the answer has a status");
-        (status, body.to_owned())
-    }
-
-    fn call(&self, request: &Value) -> (u16, String) {
-        self.send("POST /call HTTP/1.1", &request.to_string())
-    }
-
-    fn call_with_key(&self, request: &Value, key: &str) -> (u16, String) {
-        self.send(&format!("POST /call HTTP/1.1\r\nidempotency-key: {key}"), &request.to_string())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        _ = self.process.kill();
-        _ = self.process.wait();
-    }
-}
+use super::server::Server;
 
 #[test]
 fn requests_are_json_and_errors_say_what_to_do() {
@@ -111,7 +62,7 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
 
 #[test]
 fn the_python_client_in_the_documentation_works() {
-    const PAGE: &str = include_str!("../../../docs/http.md");
+    const PAGE: &str = include_str!("../../../../docs/http.md");
     let (_, rest) = PAGE.split_once("```python\n").expect("the page has a Python client");
     let (client, _) = rest.split_once("```").expect("the code ends");
     let up = Up::start(&["--app", "counter"]);

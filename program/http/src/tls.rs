@@ -1,0 +1,82 @@
+//! The certificate of the server.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::ServerConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::ParsedCertificate;
+use tokio_rustls::TlsAcceptor;
+
+use crate::watched::{self, Watched};
+
+/// The files of a certificate and its private key. They are read again when one of them changes.
+#[derive(Debug)]
+pub(crate) struct Tls {
+    files: [PathBuf; 2],
+    watched: Watched,
+    present: Arc<Certified>,
+}
+
+/// A certificate with its private key.
+#[derive(Debug)]
+pub(crate) struct Certified {
+    config: Arc<ServerConfig>,
+    certificate: CertificateDer<'static>,
+}
+
+impl Tls {
+    pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, String> {
+        let watched = Watched::new(&[chain, key]);
+        let present = Arc::new(Certified::read(chain, key)?);
+        Ok(Self { files: [chain, key].map(Path::to_owned), watched, present })
+    }
+
+    /// The certificate for a new connection. The two files are never replaced at the same moment,
+    /// so the old certificate stays in use until they fit together again.
+    pub(crate) fn present(&mut self) -> Arc<Certified> {
+        if self.watched.has_changed() {
+            match Certified::read(&self.files[0], &self.files[1]) {
+                Ok(new) => {
+                    tracing::info!("the certificate was read again");
+                    self.present = Arc::new(new);
+                }
+                Err(error) => tracing::warn!("the server keeps its old certificate: {error}"),
+            }
+        }
+        Arc::clone(&self.present)
+    }
+}
+
+impl Certified {
+    fn read(chain_path: &Path, key_path: &Path) -> Result<Self, String> {
+        let (chain, key) = (watched::read(chain_path, false)?, watched::read(key_path, true)?);
+        let (chain_path, key_path) = (chain_path.display(), key_path.display());
+        let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
+            .collect::<Result<_, _>>()
+            .map_err(|error| format!("{chain_path} is not in the format PEM: {error}"))?;
+        let certificate = chain.first().ok_or_else(|| format!("{chain_path} has no certificate in the format PEM"))?;
+        let certificate = certificate.clone();
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
+            .map_err(|_| format!("{key_path} has no unencrypted private key in the format PEM"))?;
+        #[expect(deprecated, reason = "ring lacks post-quantum key exchange, but is part of the program anyway")]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
+            .map_err(|error| format!("cannot use {chain_path} with {key_path}: {error}"))?;
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        Ok(Self { config: Arc::new(config), certificate })
+    }
+
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+        Arc::clone(&self.config).into()
+    }
+
+    /// Whether the certificate is valid for this host name or IP address.
+    pub(crate) fn names(&self, host: &str) -> bool {
+        let both = ParsedCertificate::try_from(&self.certificate).ok().zip(ServerName::try_from(host).ok());
+        both.is_some_and(|(certificate, name)| rustls::client::verify_server_name(&certificate, &name).is_ok())
+    }
+}

@@ -1,0 +1,42 @@
+//! Streams, sessions and idle connections keep no call out.
+
+use std::io::Write;
+
+use serde_json::json;
+use system_tests::{Up, counter, until};
+
+use super::server::Server;
+
+#[test]
+fn calls_are_answered_when_everything_else_is_full() {
+    let up = Up::start(&["--app", "counter"]);
+    let server = Server::with(&up, "counter", 256, &[]);
+    let max = |of: &str| server.limits()[of]["max"].as_u64().expect("the limit is a number");
+    let stream = || server.begin("GET /events?request=Get HTTP/1.1", "");
+    let streams: Vec<_> = (0..max("streams")).map(|_| stream()).collect();
+    assert!(streams.iter().all(|(status, _)| *status == 200));
+    let sessions: Vec<_> = (0..max("sessions")).map(|_| server.open_session(120)).collect();
+    assert_eq!((stream().0, server.send("POST /sessions HTTP/1.1", "").0), (503, 503));
+
+    let beginnings = ["", "POST /ca", "POST /call HTTP/1.1\r\nhost: localhost\r\ncontent-length: 3\r\n\r\nG"];
+    let mut slow = Vec::new();
+    for (beginning, sum) in beginnings.iter().cycle().zip(1..=10) {
+        for _ in 0..30 {
+            slow.push(server.connect());
+            // The server may have displaced the connection already.
+            _ = slow.last().expect("there is one").write_all(beginning.as_bytes());
+        }
+        assert_eq!(server.reply("", &json!({ "Add": 1 })), sum);
+    }
+    assert_eq!(server.reply(&sessions[0], &json!("Get")), 10);
+    assert!(server.limits()["connections"]["displaced"].as_u64() >= Some(300 - max("connections")));
+
+    let opened = (streams.len() + sessions.len()) as u64;
+    drop((streams, slow));
+    for session in sessions {
+        assert_eq!(server.send(&format!("DELETE {session} HTTP/1.1"), "").0, 204);
+    }
+    server.until_empty();
+    until("the cluster has ended all sessions", || counter(&up.status(), 1, "applier.sessions_ended") >= opened);
+    assert_eq!(stream().0, 200);
+}

@@ -1,0 +1,130 @@
+//! A running `hovercraft http`, and a small client of it.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use system_tests::{HANG, KillOnDrop, Up, program, until};
+
+/// A running `hovercraft http`. Dropping it kills the process.
+pub(super) struct Server {
+    pub(super) process: KillOnDrop,
+    pub(super) address: String,
+}
+
+/// An open stream of events.
+pub(super) struct Stream(BufReader<TcpStream>);
+
+impl Server {
+    pub(super) fn start(up: &Up, app: &str) -> Self {
+        Self::with(up, app, 4096, &[])
+    }
+
+    /// Starts a server that may open so many files, with further arguments.
+    pub(super) fn with(up: &Up, app: &str, files: usize, args: &[&str]) -> Self {
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program());
+        command.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60", "--app", app, "--config"]);
+        command.arg(up.config_path()).args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut process = KillOnDrop(command.spawn().expect("the program can be started"));
+        let mut line = String::new();
+        let stdout = process.0.stdout.take().expect("the stream is piped");
+        BufReader::new(stdout).read_line(&mut line).expect("the output can be read");
+        let address = line.trim().split_once("://").expect(&line).1.to_owned();
+        Self { process, address }
+    }
+
+    pub(super) fn connect(&self) -> TcpStream {
+        let stream = TcpStream::connect(&self.address).expect("the server accepts connections");
+        stream.set_read_timeout(Some(HANG)).expect("the timeout is valid");
+        stream
+    }
+
+    /// Sends a request, and reads the header of the answer. Returns its status.
+    pub(super) fn begin(&self, head: &str, body: &str) -> (u16, Stream) {
+        let (mut stream, length) = (self.connect(), body.len());
+        let request =
+            format!("{head}\r\nhost: localhost\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+        stream.write_all(request.as_bytes()).expect("the server reads");
+        let mut stream = Stream(BufReader::new(stream));
+        let status = stream.line().split(' ').nth(1).and_then(|status| status.parse().ok());
+        while !stream.line().is_empty() {}
+        (status.expect("the answer has a status"), stream)
+    }
+
+    /// Sends a request, and returns the status and the body of the answer.
+    pub(super) fn send(&self, head: &str, body: &str) -> (u16, String) {
+        let ((status, mut stream), mut body) = (self.begin(head, body), String::new());
+        stream.0.read_to_string(&mut body).expect("the server answers");
+        (status, body)
+    }
+
+    pub(super) fn call(&self, request: &Value) -> (u16, String) {
+        self.send("POST /call HTTP/1.1", &request.to_string())
+    }
+
+    pub(super) fn call_with_key(&self, request: &Value, key: &str) -> (u16, String) {
+        self.send(&format!("POST /call HTTP/1.1\r\nidempotency-key: {key}"), &request.to_string())
+    }
+
+    /// Opens a session, and returns its path.
+    pub(super) fn open_session(&self, expiry: u32) -> String {
+        let (status, body) = self.send("POST /sessions HTTP/1.1", &json!({ "expiry": expiry }).to_string());
+        assert_eq!(status, 201, "{body}");
+        format!("/sessions/{}", parse(&body)["session"].as_str().expect("the answer has the secret"))
+    }
+
+    /// Sends a request to `path/call`, and returns the reply.
+    #[track_caller]
+    pub(super) fn reply(&self, path: &str, request: &Value) -> Value {
+        let (status, body) = self.send(&format!("POST {path}/call HTTP/1.1"), &request.to_string());
+        assert_eq!(status, 200, "{body}");
+        parse(&body)
+    }
+
+    pub(super) fn limits(&self) -> Value {
+        parse(&self.send("GET /limits HTTP/1.1", "").1)
+    }
+
+    /// Waits until the server has no stream and no session.
+    pub(super) fn until_empty(&self) {
+        until("all slots are free", || ["streams", "sessions"].iter().all(|of| self.limits()[of]["used"] == 0));
+    }
+}
+
+impl Stream {
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        assert_ne!(self.0.read_line(&mut line).expect("the server sends"), 0, "the connection is closed");
+        line.trim_end().to_owned()
+    }
+
+    /// Returns the name, the id and the data of the next event. Each event is a chunk of its own,
+    /// so the lines between chunks can be skipped like comments.
+    pub(super) fn next(&mut self) -> (String, Option<u64>, Value) {
+        let (mut name, mut id) = (String::new(), None);
+        for _ in 0..100 {
+            match self.line().split_once(": ") {
+                Some(("event", value)) => name = value.to_owned(),
+                Some(("id", value)) => id = value.parse().ok(),
+                Some(("data", value)) => return (name, id, parse(value)),
+                _ => {}
+            }
+        }
+        panic!("the stream has only comments");
+    }
+
+    /// Returns the reason in the next event, which must be the last one.
+    #[track_caller]
+    pub(super) fn end(&mut self) -> Value {
+        let (name, _, data) = self.next();
+        assert_eq!(name, "end", "{data}");
+        data["reason"].clone()
+    }
+}
+
+#[track_caller]
+pub(super) fn parse(text: &str) -> Value {
+    serde_json::from_str(text).expect(text)
+}
