@@ -26,7 +26,8 @@ struct Locks {
 struct Lock {
     /// The holder, and behind it the waiting clients.
     queue: VecDeque<ClientId>,
-    token: u64,
+    /// The holder's token. `None` while the first client waits for an earlier history.
+    token: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -51,9 +52,16 @@ impl Locks {
             context.cancel_timer(number.into());
             return;
         };
-        self.last_token += 1;
-        lock.token = self.last_token;
-        context.send(lock.queue[0], &Granted { lock: number, token: lock.token });
+        // After a restore or an empty start, the state may not know of the last holder.
+        let free_at = context.history().earlier_leases_end(LEASE);
+        if context.now() < free_at {
+            lock.token = None;
+            return context.set_timer(number.into(), free_at).expect("there are more timers than locks");
+        }
+        // A counter alone would go back with the state. One entry can cause several grants.
+        self.last_token = context.token().max(self.last_token + 1);
+        lock.token = Some(self.last_token);
+        context.send(lock.queue[0], &Granted { lock: number, token: self.last_token });
         renew(number, context);
     }
 }
@@ -77,8 +85,8 @@ impl Service for Locks {
         let client = context.client()?;
         match request {
             Request::Acquire(number) => {
-                let queue = &mut self.held.entry(number).or_default().queue;
-                if queue.front() == Some(&client) {
+                let Lock { queue, token } = self.held.entry(number).or_default();
+                if queue.front() == Some(&client) && token.is_some() {
                     renew(number, context);
                 } else if !queue.contains(&client) {
                     queue.push_back(client);
@@ -86,7 +94,7 @@ impl Service for Locks {
                         self.grant(number, context);
                     }
                 }
-                self.held.get(&number).filter(|lock| lock.queue[0] == client).map(|lock| lock.token)
+                self.held.get(&number).filter(|lock| lock.queue[0] == client)?.token
             }
             Request::Release(number) => {
                 let queue = &mut self.held.get_mut(&number)?.queue;
@@ -103,11 +111,13 @@ impl Service for Locks {
 
     fn query(&self, request: Request, _: &QueryContext) -> Option<u64> {
         let Request::Token(number) = request else { return None };
-        self.held.get(&number).map(|lock| lock.token)
+        self.held.get(&number)?.token
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_, Granted>) {
-        self.held.entry(id as u16).or_default().queue.pop_front();
+        if let Some(lock) = self.held.get_mut(&(id as u16)).filter(|lock| lock.token.is_some()) {
+            lock.queue.pop_front();
+        }
         self.grant(id as u16, context);
     }
 
@@ -126,9 +136,9 @@ fn main() -> ExitCode {
 #[test]
 fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
     use std::collections::BTreeSet;
-    let tokens = |locks: &Locks| locks.held.values().map(|lock| lock.token).collect::<BTreeSet<_>>();
+    let tokens = |locks: &Locks| locks.held.values().filter_map(|lock| lock.token).collect::<Vec<_>>();
     hovercraft::simulator::check(Locks::default)
         .invariant(|locks| locks.held.values().all(|lock| !lock.queue.is_empty()))
-        .invariant(move |locks| tokens(locks).len() == locks.held.len())
+        .invariant(move |locks| tokens(locks).len() == BTreeSet::from_iter(tokens(locks)).len())
         .runs(50);
 }

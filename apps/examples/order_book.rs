@@ -90,8 +90,8 @@ impl Service for Book {
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
-            Request::Buy { price, quantity } => self.place(context.index(), true, price, quantity),
-            Request::Sell { price, quantity } => self.place(context.index(), false, price, quantity),
+            Request::Buy { price, quantity } => self.place(context.token(), true, price, quantity),
+            Request::Sell { price, quantity } => self.place(context.token(), false, price, quantity),
             Request::Cancel { id } => {
                 let before = self.bids.len() + self.asks.len();
                 self.bids.retain(|(_, order), _| *order != id);

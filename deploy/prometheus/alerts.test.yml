@@ -207,6 +207,18 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftClockSkew"}', value: 1}
 
+  - name: ClockJumped
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_clock_refused{job="hovercraft", node="1"}'
+        values: 0x19 1x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftClockJumped"}', value: 1}
+
   - name: WrongKey
     interval: 1m
     input_series:

@@ -150,6 +150,14 @@ groups:
           summary: 'The clock of n{{ $labels.node }} differs from that of Prometheus by {{ humanizeDuration $value }}.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockskew'
 
+      - alert: HovercraftClockJumped
+        expr: hovercraft_node_clock_refused == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'n{{ $labels.node }} refuses a jump of the time of day.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockjumped'
+
       - alert: HovercraftWrongKey
         expr: |
           sum without (reason) (

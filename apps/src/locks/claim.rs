@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use r2p2::Instant;
+use hovercraft::Instant;
 
 use super::{Event, Refusal, Reply, Request};
 
@@ -35,6 +35,8 @@ pub struct Claim {
     lease: Duration,
     wait: bool,
     state: State,
+    /// End of the delay that the service has named last.
+    delayed_until: Instant,
     /// When the request in flight was sent.
     sent: Option<Instant>,
     /// When to send the next request.
@@ -53,7 +55,7 @@ pub enum State {
         /// Time on the client's clock until which no other client holds the lock.
         until: Instant,
     },
-    /// Another client holds the lock, and this one does not wait.
+    /// The lock is not free, and the client does not wait.
     Busy,
     /// The client held the lock, and can no longer rely on it.
     Lost,
@@ -65,7 +67,16 @@ impl Claim {
     /// Creates a claim, whose first request is due at once. The parameters are those of
     /// [`Request::Claim`].
     pub fn new(name: String, owner: String, lease: Duration, wait: bool) -> Self {
-        Self { name, owner, lease, wait, state: State::Waiting, sent: None, next: Instant::ZERO }
+        Self {
+            name,
+            owner,
+            lease,
+            wait,
+            state: State::Waiting,
+            delayed_until: Instant::ZERO,
+            sent: None,
+            next: Instant::ZERO,
+        }
     }
 
     /// Name of the lock.
@@ -81,6 +92,12 @@ impl Claim {
     /// State at the last call of another method.
     pub fn state(&self) -> State {
         self.state
+    }
+
+    /// Time for which the service does not grant this claim, because a holder from before a restore,
+    /// a recovery or an empty start may still rely on the lock.
+    pub fn delay(&self, now: Instant) -> Option<Duration> {
+        Some(self.delayed_until.since(now)).filter(|left| !left.is_zero())
     }
 
     /// Returns the request to send now, if any. There is at most one in flight.
@@ -127,6 +144,10 @@ impl Claim {
             }
             (Some(Reply::Held { token }), State::Held { token: known, .. }) if token == known => self.hold(token, sent),
             (Some(Reply::Waiting), State::Waiting) => {}
+            (Some(Reply::Delayed { left }), State::Waiting) => self.delayed_until = now + left,
+            (Some(Reply::TooEarly { left }), State::Waiting) => {
+                (self.state, self.delayed_until) = (State::Busy, now + left)
+            }
             (Some(Reply::Busy), State::Waiting) => self.state = State::Busy,
             (Some(Reply::Refused(reason)), State::Waiting) => self.state = State::Refused(reason),
             (None, State::Waiting | State::Held { .. }) => self.next = self.next.min(now + self.lease / RETRY_AFTER),

@@ -9,8 +9,11 @@
 //!   client knows from its own clock how long it may rely on the lock: [`Claim`] computes that.
 //! - *Fencing token.* Each claim has a token, and a later holder always has a greater one. A
 //!   resource that remembers the greatest token it has seen can refuse a former holder, such as one
-//!   whose machine was suspended. Tokens begin again at 1 if a cluster in memory mode loses its
-//!   state.
+//!   whose machine was suspended. This also holds after the cluster was restored, recovered or
+//!   started empty.
+//! - *New history.* After these events the service may not know of a holder. So a claim gets no
+//!   lock until the length of its own lease has passed since then. Claims that it does know are
+//!   never granted or renewed again, and block their lock for one more lease.
 //! - *Sessions.* When a session ends, the client leaves all queues. The locks that it holds stay
 //!   taken until their leases end, because the client may still rely on them. Only a client that
 //!   closes its session gives them back at once.
@@ -27,7 +30,7 @@ use std::time::Duration;
 
 use hovercraft::service::TIMERS_MAX;
 use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 pub use claim::{Claim, State};
 
@@ -85,7 +88,7 @@ pub enum Reply {
     },
     /// The client waits for the lock, and will receive [`Event::Granted`].
     Waiting,
-    /// Another client holds the lock, and the client did not want to wait.
+    /// Another client holds the lock or waits for it, and the client did not want to wait.
     Busy,
     /// The claim has ended because of [`Request::Release`].
     Released,
@@ -95,6 +98,17 @@ pub enum Reply {
     Locks(Vec<Lock>),
     /// The claim was refused, and nothing has changed.
     Refused(Refusal),
+    /// The client waits as with [`Reply::Waiting`]. But the cluster has just been started empty,
+    /// restored or recovered, and a holder from before may still rely on the lock.
+    Delayed {
+        /// Shortest time until the client gets the lock.
+        left: Duration,
+    },
+    /// The claim would be [delayed](Reply::Delayed), and the client did not want to wait.
+    TooEarly {
+        /// Time after which the same claim can succeed.
+        left: Duration,
+    },
 }
 
 /// A message to a waiting client.
@@ -145,13 +159,22 @@ pub enum Refusal {
 /// The lock service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locks {
-    /// All claims, by token. The token is the log index of the request, so later claims have
-    /// greater ones. The timer for the lease has the same number.
+    /// All claims, by token. Later claims have greater ones. The timer of a claim has the same
+    /// number.
     claims: BTreeMap<u64, Entry>,
     /// Tokens of the claims to each lock. The first claim holds the lock.
     queues: BTreeMap<String, BTreeSet<u64>>,
     /// Token of each client's claim to a lock.
     clients: BTreeMap<(ClientId, String), u64>,
+    /// Claims that are first in their queues, and wait for the leases of an earlier history to end.
+    #[serde(deserialize_with = "empty_if_absent")]
+    delayed: BTreeSet<u64>,
+}
+
+/// Decodes the last field of a snapshot, which the backups of earlier programs do not have.
+#[expect(clippy::unnecessary_wraps, reason = "serde demands this signature")]
+fn empty_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeSet<u64>, D::Error> {
+    Ok(BTreeSet::deserialize(from).unwrap_or_default())
 }
 
 /// A claim of a client to a lock.
@@ -201,16 +224,26 @@ impl Service for Locks {
         }
     }
 
-    /// Ends the claim whose lease is over.
+    /// Ends the delay of a claim, or its lease.
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
-        self.end(token, context);
+        if self.delayed.contains(&token) {
+            self.pass_to(token, context);
+        } else {
+            self.end(token, context);
+        }
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, Event>) {
         let all = (client, String::new())..(ClientId(client.0 + 1), String::new());
         let tokens: Vec<u64> = self.clients.range(all).map(|(_, token)| *token).collect();
         for token in tokens {
-            if reason == SessionEnd::Closed || !self.holds(token) {
+            if token < context.history().first_token() {
+                // In the lost end of the earlier history, this claim may have been renewed or have
+                // got the lock.
+                self.delayed.remove(&token);
+                let end = context.history().earlier_leases_end(self.claims[&token].lease);
+                context.set_timer(token, end).expect("there are fewer claims than timers");
+            } else if reason == SessionEnd::Closed || !self.holds(token) {
                 self.end(token, context);
             }
         }
@@ -239,13 +272,19 @@ impl Locks {
         if !wait && self.queues.contains_key(&name) {
             return Ok(Reply::Busy);
         }
+        if let Some(left) = delay(lease, context).filter(|_| !wait) {
+            return Ok(Reply::TooEarly { left });
+        }
         if self.claims.len() >= CLAIMS_MAX {
             return Err(Refusal::Full);
         }
-        let token = context.index();
+        let token = context.token();
         self.queues.entry(name.clone()).or_default().insert(token);
         self.clients.insert((client, name.clone()), token);
         self.claims.insert(token, Entry { client, name, owner, lease });
+        if self.is_first(token) {
+            self.delay_or_admit(token, context);
+        }
         Ok(self.renew(token, context))
     }
 
@@ -254,15 +293,38 @@ impl Locks {
         self.clients.get(&(context.client()?, name)).copied()
     }
 
+    fn is_first(&self, token: u64) -> bool {
+        self.queues[&self.claims[&token].name].first() == Some(&token)
+    }
+
     /// Whether the claim holds its lock.
     fn holds(&self, token: u64) -> bool {
-        self.queues[&self.claims[&token].name].first() == Some(&token)
+        self.is_first(token) && !self.delayed.contains(&token)
+    }
+
+    /// Decides whether the first claim of a queue holds the lock, or waits for its timer.
+    fn delay_or_admit(&mut self, token: u64, context: &mut Context<'_, Event>) {
+        if let Some(left) = delay(self.claims[&token].lease, context) {
+            self.delayed.insert(token);
+            context.set_timer(token, context.now() + left).expect("there are fewer claims than timers");
+        } else {
+            self.delayed.remove(&token);
+        }
+    }
+
+    /// Gives the lock to the first claim of a queue and notifies its client, as soon as possible.
+    fn pass_to(&mut self, token: u64, context: &mut Context<'_, Event>) {
+        self.delay_or_admit(token, context);
+        if let Reply::Held { token } = self.renew(token, context) {
+            let Entry { client, name, .. } = &self.claims[&token];
+            context.send(*client, &Event::Granted { name: name.clone(), token });
+        }
     }
 
     /// Begins the lease of the claim again if it holds the lock, and returns its state.
     fn renew(&self, token: u64, context: &mut Context<'_, Event>) -> Reply {
         if !self.holds(token) {
-            return Reply::Waiting;
+            return delay(self.claims[&token].lease, context).map_or(Reply::Waiting, |left| Reply::Delayed { left });
         }
         let end = context.now() + self.claims[&token].lease;
         context.set_timer(token, end).expect("there are fewer claims than timers");
@@ -274,7 +336,9 @@ impl Locks {
         if !self.claims.contains_key(&token) {
             return;
         }
-        let held = self.holds(token);
+        let was_first = self.is_first(token);
+        self.delayed.remove(&token);
+        context.cancel_timer(token);
         let Some(Entry { client, name, .. }) = self.claims.remove(&token) else { return };
         let Some(queue) = self.queues.get_mut(&name) else { return };
         queue.remove(&token);
@@ -282,24 +346,27 @@ impl Locks {
         if next.is_none() {
             self.queues.remove(&name);
         }
-        self.clients.remove(&(client, name.clone()));
-        if held {
-            context.cancel_timer(token);
-            if let Some(next) = next {
-                self.renew(next, context);
-                context.send(self.claims[&next].client, &Event::Granted { name, token: next });
-            }
+        self.clients.remove(&(client, name));
+        // A claim of an earlier history only waits for its end.
+        if let Some(next) = next.filter(|next| was_first && *next >= context.history().first_token()) {
+            self.pass_to(next, context);
         }
     }
 
     fn list(&self, after: Option<String>) -> Reply {
         let begin = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let held = self.queues.range((begin, Bound::Unbounded)).take(LIST_MAX);
+        let claimed = self.queues.range((begin, Bound::Unbounded));
         let lock = |(name, queue): (&String, &BTreeSet<u64>)| {
-            let token = *queue.first()?;
+            let token = *queue.first().filter(|first| !self.delayed.contains(first))?;
             let owner = self.claims[&token].owner.clone();
             Some(Lock { name: name.clone(), owner, token, waiting: queue.len() as u64 - 1 })
         };
-        Reply::Locks(held.filter_map(lock).collect())
+        Reply::Locks(claimed.filter_map(lock).take(LIST_MAX).collect())
     }
+}
+
+/// Time for which a claim with this lease cannot get a lock, because a holder of an earlier history
+/// may still rely on it.
+fn delay(lease: Duration, context: &QueryContext) -> Option<Duration> {
+    Some(context.history().earlier_leases_end(lease).since(context.now())).filter(|left| !left.is_zero())
 }

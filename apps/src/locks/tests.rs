@@ -1,6 +1,6 @@
-use hovercraft::service::{Effects, decode};
+use hovercraft::service::{Effects, History, decode, encode};
+use hovercraft::{Instant, UnixTime};
 use proptest::prelude::*;
-use r2p2::Instant;
 
 use super::*;
 
@@ -83,6 +83,71 @@ fn the_end_of_a_session_ends_the_wait_and_only_a_closed_one_gives_back_locks() {
         group.sleep(LEASE);
         assert_eq!(group.ask(1, renew("a")), Reply::NotClaimed);
     }
+}
+
+#[test]
+fn the_first_claim_of_a_history_waits_for_the_length_of_its_lease() {
+    let mut group = Group::default();
+    group.begin_history(&[]);
+    group.sleep(LEASE / 4);
+    let left = LEASE * 3 / 4;
+    let impatient = Request::Claim { name: "a".into(), owner: String::new(), lease: LEASE, wait: false };
+    assert_eq!(group.ask(1, impatient.clone()), Reply::TooEarly { left });
+    assert!(group.locks.claims.is_empty());
+    for client in [1, 2] {
+        assert_eq!(group.ask(client, claim("a")), Reply::Delayed { left });
+        assert_eq!(group.ask(client, renew("a")), Reply::Delayed { left });
+    }
+    assert_eq!(group.ask(3, Request::List { after: None }), Reply::Locks(Vec::new()));
+    assert_eq!(group.ask(1, release("a")), Reply::Released);
+    group.sleep(left - Duration::from_nanos(1));
+    assert_eq!(group.messages(), []);
+    group.sleep(Duration::from_nanos(1));
+    assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
+    assert_eq!(group.ask(1, impatient), Reply::Busy);
+    assert!(group.hold(1, "b") > group.history.first_token());
+}
+
+#[test]
+fn a_longer_wait_delays_waiting_claims_and_takes_no_lock_away() {
+    let mut group = Group::default();
+    group.begin_history(&[]);
+    group.sleep(LEASE);
+    let token = group.hold(1, "a");
+    group.ask(2, Request::Claim { name: "b".into(), owner: String::new(), lease: 2 * LEASE, wait: true });
+    group.history = group.history.with_lease_wait_s(3 * LEASE.as_secs());
+    assert_eq!(group.ask(1, renew("a")), Reply::Held { token });
+    group.sleep(LEASE);
+    assert_eq!((group.messages(), group.ask(2, renew("b"))), (vec![], Reply::Delayed { left: LEASE }));
+    group.sleep(LEASE);
+    assert!(matches!(group.messages()[..], [(ClientId(2), Event::Granted { .. })]));
+}
+
+/// After the backup was taken, its holder may have renewed, or its waiting client may have got the
+/// lock. Their tokens may be below lost ones.
+#[test]
+fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
+    let mut group = Group::default();
+    let with = |lease| Request::Claim { name: "a".into(), owner: String::new(), lease, wait: true };
+    group.hold(1, "a");
+    group.ask(2, with(2 * LEASE));
+    group.sleep(LEASE / 2);
+    group.begin_history(&[1, 2]);
+    group.ask(3, with(LEASE_MIN));
+    group.sleep(LEASE);
+    group.sleep(LEASE - Duration::from_nanos(1));
+    assert_eq!(group.messages(), []);
+    group.sleep(Duration::from_nanos(1));
+    let first = group.history.first_token();
+    assert!(matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first));
+}
+
+#[test]
+fn a_snapshot_from_before_delayed_claims_is_read() {
+    let mut group = Group::default();
+    group.hold(1, "a");
+    let Locks { claims, queues, clients, .. } = &group.locks;
+    assert_eq!(decode(&encode(&(claims, queues, clients))), Ok(group.locks.clone()));
 }
 
 #[test]
@@ -197,13 +262,14 @@ struct Group {
     effects: Effects,
     index: u64,
     now: Instant,
+    history: History,
 }
 
 impl Group {
     /// Context of the next entry. Timers that are due fire before the entry is executed.
     fn next_entry(&mut self) -> QueryContext {
         self.index += 1;
-        let context = QueryContext::at(self.index).with_time(self.now);
+        let context = QueryContext::at(self.index).with_time(self.now).with_history(self.history);
         while let Some(timer) = self.effects.timers.take_due(self.now) {
             self.locks.timer(timer, &mut Context::new(context, &mut self.effects));
         }
@@ -228,6 +294,13 @@ impl Group {
     fn close(&mut self, client: u64, reason: SessionEnd) {
         let context = self.next_entry();
         self.locks.session_closed(ClientId(client), reason, &mut Context::new(context, &mut self.effects));
+    }
+
+    /// Begins a new history with this state. The sessions of these clients end with its first entry.
+    fn begin_history(&mut self, clients: &[u64]) {
+        let date = UnixTime::EPOCH + Duration::from_secs(1_800_000_000) + self.now.since(Instant::ZERO);
+        self.history = self.history.next(self.index + 1, self.now, date);
+        clients.iter().for_each(|client| self.close(*client, SessionEnd::Evicted));
     }
 
     fn sleep(&mut self, time: Duration) {

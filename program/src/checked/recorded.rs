@@ -1,7 +1,9 @@
 //! A service that records its calls, and a copy that executes them again.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{AgreedClock, Effects, Reply, SessionEnd, StateMachine, UnixTime, decode, encode};
+use hovercraft_core::service::{
+    AgreedClock, Effects, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
+};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
@@ -13,7 +15,7 @@ pub(super) const RECORD: u8 = 1;
 /// Length of the first byte and the number.
 pub(super) const HEAD_LEN: usize = 9;
 /// Upper limit for the length of a [`Place`] in a reply.
-const PLACE_LEN_MAX: usize = 80;
+const PLACE_LEN_MAX: usize = 130;
 
 /// The context in which the nodes called the service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -25,18 +27,19 @@ pub(super) struct Place {
     client: Option<ClientId>,
     /// The two values of an [`AgreedClock`].
     clock: (UnixTime, UnixTime),
+    history: History,
 }
 
 impl Place {
     fn of(at: &QueryContext) -> Self {
         let clock = (at.clock().zero, at.clock().floor);
         let (index, now, version, seed) = (at.index(), at.now().as_nanos(), at.version(), at.seed());
-        Self { index, now, version, seed, client: at.client(), clock }
+        Self { index, now, version, seed, client: at.client(), clock, history: at.history() }
     }
 
     pub(super) fn context(self) -> QueryContext {
         let (zero, floor) = self.clock;
-        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now));
+        let at = QueryContext::at(self.index).with_time(Instant::from_nanos(self.now)).with_history(self.history);
         let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
         self.client.map_or(at, |client| at.with_client(client))
     }

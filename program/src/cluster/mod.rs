@@ -1,6 +1,7 @@
 //! `hovercraft cluster`: shows and changes the members and settings of a cluster. One file per
 //! subcommand; their shared parts are in [`contact`].
 
+mod accept_time;
 mod add;
 mod backup;
 mod can_stop;
@@ -55,6 +56,7 @@ enum Command {
     Set(set::Args),
     Revoke(revoke::Args),
     Skip(skip::Args),
+    AcceptTime(accept_time::Args),
     Snapshot(snapshot::Args),
     Backup(backup::Args),
     Restore(restore::Args),
@@ -73,6 +75,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Set(args) => set::run(args),
         Command::Revoke(args) => revoke::run(args),
         Command::Skip(args) => skip::run(args),
+        Command::AcceptTime(args) => accept_time::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),

@@ -27,7 +27,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(without_leader(interval));
     for node in &interval.nodes {
-        let rules = [diverged, halted, slow_disk, full_disk, clock, wrong_key];
+        let rules = [diverged, halted, slow_disk, full_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|_| behind(node)));
@@ -126,6 +126,25 @@ fn full_disk(node: &Activity) -> Option<Finding> {
     is_nearly_full(available, size).then(|| Warning.of("DiskNearlyFull", what).todo(todo))
 }
 
+fn clock_jump(node: &Activity) -> Option<Finding> {
+    let (id, side) =
+        (node.now.node, |seconds: i64, [ahead, behind]: [&'static str; 2]| if seconds > 0 { ahead } else { behind });
+    let what = match (node.now.clock_jump_s, node.now.median_jump_s) {
+        (Some(by), _) => {
+            let side = side(by, ["ahead", "back"]);
+            format!("the clock of n{id} has jumped {side} by {} s, and the node refuses that time", by.unsigned_abs())
+        }
+        (None, Some(by)) => {
+            let side = side(by, ["ahead of", "behind"]);
+            format!("most clocks are {} s {side} the cluster's time of day, and n{id} refuses them", by.unsigned_abs())
+        }
+        (None, None) => return None,
+    };
+    let todo =
+        "Check `date` on all nodes. Correct wrong clocks. If all are right, run `hovercraft cluster accept-time`.";
+    Some(Warning.of("ClockJumped", what).todo(todo))
+}
+
 fn clock(node: &Activity) -> Option<Finding> {
     let (seconds, side) = (node.clock_ahead.abs(), if node.clock_ahead > 0.0 { "ahead of" } else { "behind" });
     let what = format!("the clock of n{} is {seconds:.1} s {side} that of this machine", node.now.node);
@@ -221,6 +240,12 @@ mod tests {
         assert_eq!(causes(|all| cut_off(&mut all.nodes[2])), ["NodeBehind"]);
         assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), ["NoLeader"]);
         assert_eq!(causes(|all| all.silent.push(all.nodes.remove(0).now.node)), ["NodeDown"]);
+    }
+
+    #[test]
+    fn a_refused_time_is_a_cause() {
+        assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
+        assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
     }
 
     #[test]

@@ -61,6 +61,7 @@ pub use config::{Limits, Mode, NodeConfig, Timing};
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
+pub use r2p2::Instant;
 pub use service::{
     Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd, SnapshotView, StateMachine,
     TooManyTimers, UnixTime,

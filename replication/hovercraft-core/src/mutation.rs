@@ -270,6 +270,21 @@ mutations! {
         "The leader sets its own time of day, not the median of the members' clocks";
     TimeOfDayGoesBack "time-of-day-goes-back" "§3.6"
         "The agreed time of day goes back when it is corrected";
+    IdleTimeForgotten "idle-time-forgotten" "§3.3"
+        "An idle durable cluster does not record log time, and loses it in a restart";
+    ClockJumpsFollowed "clock-jumps-followed" "§3.6" "A node follows every jump of its clock";
+    RepairedClockRefused "repaired-clock-refused" "§3.6"
+        "A node refuses a jump of its clock although it ends at the agreed time";
+    WitnessOfJumpIgnored "witness-of-jump-ignored" "§3.6"
+        "The leader follows the clocks of restarted nodes although a member has seen them jump";
+    TimeOfDayFreezes "time-of-day-freezes" "§3.6"
+        "The agreed time of day stands still for clocks that are far behind it";
+    TokensIgnoreClock "tokens-ignore-clock" "§3.7" "A new history continues with the tokens of its state";
+    TokensFollowClockBack "tokens-follow-clock-back" "§3.7"
+        "The settings do not record that tokens are ahead of the corrected time of day";
+    EarlierLeasesForgotten "earlier-leases-forgotten" "§3.7"
+        "A new history tells services that no earlier lease can be running";
+    SessionsOutliveHistory "sessions-outlive-history" "§3.7" "The sessions of an earlier history stay open";
     // Internal messages that must be refused.
     AnyGroupAccepted "any-group-accepted" "§4" "A node accepts messages of other groups";
     AnyAddressAccepted "any-address-accepted" "§4"

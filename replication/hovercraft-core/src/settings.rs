@@ -8,6 +8,7 @@ use prost::Message as _;
 use r2p2::wire::ClientKey;
 
 use crate::id::{ClusterId, LogIndex};
+use crate::service::History;
 use crate::session::{REPLY_COST, SessionLimits};
 
 /// Maximum number of skipped entries.
@@ -19,6 +20,9 @@ pub const REVOKED_MAX: usize = 512;
 
 /// Upper bound on the lengths of requests and replies, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;
+
+/// Upper bound on the setting `timing.lease_wait_s`: 30 days.
+pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 
 /// Settings of a cluster.
 ///
@@ -45,6 +49,8 @@ pub struct Settings {
     pub spared: Vec<LogIndex>,
     /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
     pub revoked: Vec<u32>,
+    /// Where the history of this cluster begins (protocol.md §3.7).
+    pub history: History,
 }
 
 impl Default for Settings {
@@ -59,6 +65,7 @@ impl Default for Settings {
             skipped: Vec::new(),
             spared: Vec::new(),
             revoked: Vec::new(),
+            history: History::default(),
         }
     }
 }
@@ -72,6 +79,7 @@ impl Settings {
     /// Encodes the settings as protobuf. Equal settings give equal bytes.
     pub fn emit(&self) -> Bytes {
         let SessionLimits { sessions_max, session_expiry, seq_window, cache_bytes_max } = self.sessions;
+        let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.history.to_numbers();
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service_version: self.service_version,
@@ -85,6 +93,11 @@ impl Settings {
             skipped: self.skipped.clone(),
             spared: self.spared.clone(),
             revoked: self.revoked.clone(),
+            first_index,
+            first_token,
+            began_ns,
+            token_lead,
+            lease_wait_s,
         };
         message.encode_to_vec().into()
     }
@@ -108,6 +121,13 @@ impl Settings {
             skipped: message.skipped,
             spared: message.spared,
             revoked: message.revoked,
+            history: History::from_numbers([
+                message.first_index,
+                message.first_token,
+                message.began_ns,
+                message.token_lead,
+                message.lease_wait_s,
+            ]),
         };
         let SessionLimits { sessions_max, seq_window, .. } = settings.sessions;
         let is_valid = sessions_max > 0
@@ -122,7 +142,7 @@ impl Settings {
 
     /// The settings that an operator can change, with their values. Their names are those of the
     /// configuration.
-    pub fn values(&self) -> [(&'static str, u64); 6] {
+    pub fn values(&self) -> [(&'static str, u64); 7] {
         KEYS.map(|Key { name, get, .. }| (name, get(self)))
     }
 
@@ -229,7 +249,7 @@ const CACHE: &str = "limits.reply_cache_bytes_max";
 const CACHE_MAX: u64 = 1 << 36;
 
 /// The bounds are those of the configuration.
-const KEYS: [Key; 6] = [
+const KEYS: [Key; 7] = [
     Key {
         name: "limits.request_max",
         min: 1,
@@ -264,6 +284,13 @@ const KEYS: [Key; 6] = [
         max: 1 << 32,
         get: |settings| settings.sessions.session_expiry.as_secs(),
         set: |settings, value| settings.sessions.session_expiry = Duration::from_secs(value),
+    },
+    Key {
+        name: "timing.lease_wait_s",
+        min: 0,
+        max: LEASE_WAIT_S_MAX,
+        get: |settings| settings.history.lease_wait_s(),
+        set: |settings, value| settings.history = settings.history.with_lease_wait_s(value),
     },
     Key {
         name: "seed",
@@ -303,6 +330,16 @@ struct SettingsMessage {
     spared: Vec<u64>,
     #[prost(fixed32, repeated, tag = "15")]
     revoked: Vec<u32>,
+    #[prost(uint64, tag = "20")]
+    first_index: u64,
+    #[prost(uint64, tag = "21")]
+    first_token: u64,
+    #[prost(uint64, tag = "22")]
+    began_ns: u64,
+    #[prost(uint64, tag = "23")]
+    token_lead: u64,
+    #[prost(uint64, tag = "24")]
+    lease_wait_s: u64,
 }
 
 #[cfg(test)]
@@ -318,6 +355,7 @@ mod tests {
             seed: 9,
             skipped: vec![3, 5],
             spared: vec![5],
+            history: History::from_numbers([1, 2, 3, 4, 5]),
             ..Settings::default()
         }
     }

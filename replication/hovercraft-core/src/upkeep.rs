@@ -15,6 +15,8 @@ pub const UPDATES_MAX: usize = 256;
 pub struct Upkeep {
     /// The agreed time of day at log time 0, if the entry corrects it.
     pub clock: Option<UnixTime>,
+    /// Whether an operator has allowed that the agreed time goes back with this correction.
+    pub goes_back: bool,
     /// At most [`UPDATES_MAX`] updates, each of another session, ordered by session and key.
     pub updates: Vec<SessionUpdate>,
 }
@@ -43,6 +45,9 @@ pub struct SessionUpdate {
 /// The values of [`SessionUpdate::end`] by their codes, in entries and in the updates of clients.
 pub(crate) const ENDS: [Option<SessionEnd>; 3] = [None, Some(SessionEnd::Closed), Some(SessionEnd::Expired)];
 
+/// The bit of the time of day that encodes [`Upkeep::goes_back`].
+const GOES_BACK: u64 = 1 << 63;
+
 const HEAD_LEN: usize = 8;
 const UPDATE_LEN: usize = 45;
 
@@ -50,7 +55,7 @@ impl Upkeep {
     /// Encodes the contents, in network byte order.
     pub fn emit(&self) -> Bytes {
         let mut to = Vec::with_capacity(HEAD_LEN + self.updates.len() * UPDATE_LEN);
-        to.put_u64(self.clock.unwrap_or_default().as_nanos());
+        to.put_u64(self.clock.unwrap_or_default().as_nanos() | if self.goes_back { GOES_BACK } else { 0 });
         for update in &self.updates {
             to.put_u64(update.client);
             to.put_u64(update.acknowledged);
@@ -66,13 +71,15 @@ impl Upkeep {
 
     /// Decodes the contents. Any bytes are safe. `None` if a value is out of range or out of order.
     pub fn parse(mut bytes: &[u8]) -> Option<Self> {
-        let clock = Some(bytes.try_get_u64().ok()?).filter(|clock| *clock > 0).map(UnixTime::from_nanos);
+        let head = bytes.try_get_u64().ok()?;
+        let clock = Some(head & !GOES_BACK).filter(|clock| *clock > 0).map(UnixTime::from_nanos);
+        let goes_back = head & GOES_BACK != 0;
         let (updates, rest) = bytes.as_chunks::<UPDATE_LEN>();
         if !rest.is_empty() || updates.len() > UPDATES_MAX {
             return None;
         }
         let updates = updates.iter().map(|bytes| SessionUpdate::parse(bytes)).collect::<Option<Vec<_>>>()?;
-        updates.is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key)).then_some(Self { clock, updates })
+        updates.is_sorted_by(|a, b| (a.client, a.key) < (b.client, b.key)).then_some(Self { clock, goes_back, updates })
     }
 }
 
@@ -112,7 +119,7 @@ mod tests {
     #[test]
     fn contents_are_decoded_unchanged() {
         let clock = Some(UnixTime::from_nanos(1_800_000_000_000_000_000));
-        let full = Upkeep { clock, updates: (1..=UPDATES_MAX as u64).map(update).collect() };
+        let full = Upkeep { clock, goes_back: true, updates: (1..=UPDATES_MAX as u64).map(update).collect() };
         for upkeep in [full, Upkeep::default()] {
             assert_eq!(Upkeep::parse(&upkeep.emit()), Some(upkeep));
         }
@@ -122,14 +129,14 @@ mod tests {
     fn too_many_unordered_and_unknown_updates_are_refused() {
         let parse = |clients: &[u64]| {
             let updates = clients.iter().map(|client| update(*client)).collect();
-            Upkeep::parse(&Upkeep { clock: None, updates }.emit())
+            Upkeep::parse(&Upkeep { updates, ..Upkeep::default() }.emit())
         };
         let many: Vec<u64> = (1..=UPDATES_MAX as u64 + 1).collect();
         assert!(parse(&many[1..]).is_some());
         for wrong in [&many[..], &[3, 2], &[2, 2], &[0], &[NUMBER_MAX]] {
             assert_eq!(parse(wrong), None);
         }
-        let bytes = Upkeep { clock: None, updates: vec![update(1)] }.emit();
+        let bytes = Upkeep { updates: vec![update(1)], ..Upkeep::default() }.emit();
         assert_eq!(Upkeep::parse(&bytes[..bytes.len() - 1]), None);
     }
 

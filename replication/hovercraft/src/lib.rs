@@ -81,7 +81,7 @@ pub use client::{Client, Outcome};
 #[doc(inline)]
 pub use config::ClusterConfig;
 #[doc(inline)]
-pub use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Service, SessionEnd, UnixTime};
+pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]
 pub use hovercraft_program::{App, Program, Runnable, main};

@@ -4,9 +4,9 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    Bytewise, Effects, Interface, IntoStateMachine, Message, Needs, PARTITIONS_MAX, Parallel, ParallelMachine,
-    ParallelService, Partitions, Parts, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed,
-    Valuewise, decode, encode, partition_of,
+    AgreedClock, Bytewise, Effects, History, Interface, IntoStateMachine, Message, Needs, PARTITIONS_MAX, Parallel,
+    ParallelMachine, ParallelService, Partitions, Parts, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timers,
+    TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
 };
 
 #[doc(no_inline)]

@@ -99,8 +99,9 @@ impl SessionModel {
                     let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
                     self.sessions.remove(&oldest.unwrap_or_default());
                 }
-                let revoked = hovercraft_core::Settings::parse(body).unwrap_or_default().revoked;
-                self.sessions.retain(|_, session| !revoked.contains(&session.owner));
+                let hovercraft_core::Settings { revoked, history, .. } =
+                    hovercraft_core::Settings::parse(body).unwrap_or_default();
+                self.sessions.retain(|_, session| !revoked.contains(&session.owner) && !history.begins_at(index));
                 return Ok(());
             }
             (EntryKind::Upkeep, _) => {

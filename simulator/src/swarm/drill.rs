@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hovercraft_core::node::CLOCK_JUMP_MAX;
 use hovercraft_core::{MemberId, Mode, Node, StateMachine};
 use r2p2::client::{Kind, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
@@ -171,6 +172,11 @@ impl<M: StateMachine> Drill<'_, M> {
         let clocks = members.voters().map(|id| world.node(id.node().0).map(|_| world.time_of_day(id.node().0)));
         let Some(mut clocks) = clocks.collect::<Option<Vec<_>>>() else { return Ok(()) };
         clocks.sort_unstable();
+        // A long jump of log time takes the agreed time along, and only an operator takes it back.
+        let ahead = context.wall_clock().since(clocks[0]) + ANSWERED_WITHIN;
+        if self.options.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
+            return Ok(());
+        }
         // This leaves out that the agreed time stands still after it was set back.
         let agreed = context.clock().zero + context.now().since(r2p2::Instant::ZERO);
         let waited = world.now().since(self.workload.operations[before].call);

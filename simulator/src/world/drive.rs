@@ -164,11 +164,12 @@ impl<S: StateMachine> World<S> {
             end: End::Waits(Instant::FAR_FUTURE),
         };
         let group = self.group_of(id);
-        let time_of_day = self.time_of_day(id);
+        // Jumps and stalls of a host's monotonic clock do not change its time of day.
+        let (uptime, time_of_day) = (self.now.since(Instant::ZERO), self.time_of_day(id));
         let Host { running, disk, archive, crash_after, others, epoch, service, .. } =
             &mut self.hosts[usize::from(id - 1)];
         let Some(running) = running else { return drained };
-        running.node.set_time_of_day(now, time_of_day);
+        running.node.set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = running.node.poll_output(now);
             if !matches!(output, Output::Timeout(..))

@@ -343,14 +343,15 @@ impl<S: StateMachine> World<S> {
         self.run_until(duration, |_| false);
     }
 
-    /// Runs until a leader has committed an entry of its term and every running node has applied
-    /// it. Returns the leader.
+    /// Runs until a leader has committed the first settings and an entry of its term, and every
+    /// running node has applied them. Returns the leader.
     pub fn elect(&mut self) -> u16 {
         let elected = self.run_until(Duration::from_secs(10), |world| {
             world.leader().is_some_and(|leader| {
                 let Some(node) = world.node(leader) else { return false };
                 let commit = node.consensus().commit();
                 node.consensus().commit_is_current()
+                    && node.cluster().is_complete()
                     && world.running().iter().all(|id| {
                         world.host(*id).is_paused || world.node(*id).is_some_and(|node| node.applied() >= commit)
                     })

@@ -39,6 +39,15 @@ impl<S: StateMachine> World<S> {
         self.host_mut(id).time_of_day_error = nanos;
     }
 
+    /// Confirms the clock of a running node, as `hovercraft cluster accept-time` does.
+    pub fn accept_time(&mut self, id: u16) {
+        let now = self.local_now(Party::Node(id));
+        if let Some(running) = &mut self.host_mut(id).running {
+            running.node.accept_time(now);
+            self.drive_node(id);
+        }
+    }
+
     /// Makes a clock jump ahead.
     pub fn jump_clock(&mut self, party: Party, by: Duration) {
         self.faults.clock_jumps += 1;

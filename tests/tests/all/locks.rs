@@ -21,7 +21,7 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
     fs::write(&file, "0\n").expect("the file can be written");
     let script = format!(
         "i=0; while [ $i -lt {INCREMENTS} ]; do \
-            \"$1\" lock --config \"$2\" count -- sh -c 'read n < \"$0\"; sleep 0.002; echo $((n + 1)) > \"$0\"' \"$3\" || exit 1; \
+            \"$1\" lock --config \"$2\" --lease 4 count -- sh -c 'read n < \"$0\"; sleep 0.002; echo $((n + 1)) > \"$0\"' \"$3\" || exit 1; \
             i=$((i + 1)); \
         done"
     );
@@ -117,13 +117,13 @@ fn a_command_is_killed_when_its_lease_ends() {
 #[test]
 fn the_exit_code_is_that_of_the_command_and_tokens_grow() {
     let up = Up::start(&["--app", "locks"]);
-    let token =
-        || lock(&up, &["a", "--", "sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"]).good().parse::<u64>().expect("a token");
+    let under_lock = |command: &[&str]| lock(&up, &[&["--lease", "4", "a", "--"], command].concat());
+    let token = || under_lock(&["sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"]).good().parse::<u64>().expect("a token");
     let first = token();
     assert!(token() > first);
-    assert_eq!(lock(&up, &["a", "--", "sh", "-c", "exit 7"]).code, Some(7));
-    assert_eq!(lock(&up, &["a", "--", "sh", "-c", "kill -9 $$"]).code, Some(128 + 9));
-    lock(&up, &["a", "--", "/no/such/program"]).bad(127);
+    assert_eq!(under_lock(&["sh", "-c", "exit 7"]).code, Some(7));
+    assert_eq!(under_lock(&["sh", "-c", "kill -9 $$"]).code, Some(128 + 9));
+    under_lock(&["/no/such/program"]).bad(127);
 }
 
 #[test]
@@ -131,16 +131,16 @@ fn a_taken_lock_is_listed_and_passes_on_when_its_holder_ends() {
     let up = Up::start(&["--app", "locks"]);
     let scratch = Scratch::new();
     let file = scratch.path("runs");
-    let mut holder = start(&up, &["a", "--", "sh", "-c", "echo > \"$0\"; exec sleep 1000", &file]);
+    let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", "echo > \"$0\"; exec sleep 1000", &file]);
     until("the command runs", || fs::exists(&file).expect("the path can be checked"));
     assert!(lock(&up, &["--wait", "0", "a", "--", "true"]).bad(124).contains("not free"));
     assert!(lock(&up, &["--wait", "0.1", "a", "--", "true"]).bad(124).contains("not free"));
-    lock(&up, &["--wait", "0", "b", "--", "true"]).good();
+    lock(&up, &["--lease", "4", "--wait", "0", "b", "--", "true"]).good();
     let list = lock(&up, &["--list"]);
     let held: Vec<&str> = list.good().lines().skip(1).collect();
     assert!(matches!(held[..], [lock] if lock.contains(&format!("pid {}", holder.id()))), "{list:?}");
 
-    let mut next = start(&up, &["a", "--", "true"]);
+    let mut next = start(&up, &["--lease", "4", "a", "--", "true"]);
     until("another process waits", || lock(&up, &["--list"]).good().lines().any(|line| line.ends_with(" 1")));
     assert!(signal(holder.id(), libc::SIGTERM));
     assert_eq!(wait(&mut holder).code(), Some(128 + libc::SIGTERM));
@@ -159,7 +159,36 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
     holder.kill().expect("the process runs");
     holder.wait().expect("the process can be waited for");
     until("the command has ended", || !alive(pid));
-    lock(&up, &["a", "--", "true"]).good();
+    lock(&up, &["--lease", "4", "a", "--", "true"]).good();
+}
+
+/// One backup is restored twice, and then the cluster starts empty.
+#[test]
+fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
+    let mut config = ClusterConfig::local(1, &LocalPorts::free(1).expect("this machine has free ports"));
+    config.durability = Durability::Os;
+    let mut nodes = Nodes::new(config);
+    let (path, backup) = (nodes.path().display().to_string(), nodes.directory().join("backup").display().to_string());
+    let data = nodes.config.node_dir(nodes.config.nodes[0].node()).expect("the node is durable");
+    let lock = |args: &[&str]| run(["lock", "--config", &path].iter().chain(args));
+    let mut tokens = Vec::new();
+    for round in 0..4 {
+        nodes.start_with_options(1, "--app locks");
+        nodes.cluster(&["wait", "--timeout", "60"]).good();
+        let early = lock(&["--lease", "3600", "--wait", "0", "b", "--", "true"]);
+        assert!(early.bad(124).contains("restored or recovered"), "{early:?}");
+        if round == 0 {
+            nodes.cluster(&["backup", &backup]).good();
+        }
+        let held = lock(&["--lease", "2", "a", "--", "sh", "-c", "echo $HOVERCRAFT_LOCK_TOKEN"]);
+        tokens.push(held.good().parse::<u64>().expect("a token"));
+        nodes.stop(1);
+        fs::remove_dir_all(&data).expect("the node has data");
+        if round < 2 {
+            nodes.cluster(&["restore", &backup]).good();
+        }
+    }
+    assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[3] < 1 << 53, "{tokens:?}");
 }
 
 #[test]

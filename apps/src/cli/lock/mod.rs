@@ -37,8 +37,9 @@ use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 /// resource that the lock protects. A later holder has a greater token, so the resource can refuse
 /// smaller ones.
 ///
-/// A cluster that loses its data, or is restored from a backup, forgets its locks and tokens. Wait
-/// for the longest lease before you use it again.
+/// A cluster that starts empty, or is restored or recovered, may have forgotten a holder. So it
+/// grants no lock until --lease seconds have passed since then, and its tokens still rise. If
+/// processes use different leases for one lock, set `timing.lease_wait_s` to the longest.
 ///
 /// A process that waits for the lock gives up when the cluster has not answered for the time of the
 /// lease, and for at least 10 seconds (`client.operation_timeout_ms`).
@@ -80,6 +81,10 @@ const EXIT_BUSY: u8 = 124;
 const EXIT_LOCK_FAILED: u8 = 125;
 /// Exit code if the command cannot be started.
 const EXIT_NOT_STARTED: u8 = 127;
+
+/// Reason why the service delays a claim.
+const WHY_DELAYED: &str =
+    "the cluster has just been started empty, restored or recovered, and a holder from before may still run";
 
 /// Fraction of the lease that is left when the command is asked to end.
 const TERMINATE_AT: u32 = 4;
@@ -197,11 +202,11 @@ impl Holder {
     /// Waits for the lock, and runs the command. A signal that ends the wait has the same effect as
     /// one that ends the command.
     fn run(&mut self, words: &[OsString], limits: &Limits) -> Result<ExitStatus, Stop> {
-        let busy = || Stop { code: EXIT_BUSY, failure: Failure::new("the lock is not free: another process holds it") };
+        let mut has_told = false;
         let token = loop {
             match self.claim.state() {
                 State::Held { token, .. } => break token,
-                State::Busy => return Err(busy()),
+                State::Busy => return Err(self.busy()),
                 State::Refused(reason) => return Err(Failure::new(reason).into()),
                 State::Waiting => {}
                 State::Lost => unreachable!("only a lock that was held can be lost"),
@@ -213,11 +218,15 @@ impl Holder {
             if self.is_confirmed() && !self.has_failed {
                 self.silent_since = None;
             }
+            if let Some(left) = self.claim.delay(now).filter(|_| !has_told) {
+                tell(format_args!("waiting at least {:.1} s for the lock: {WHY_DELAYED}", left.as_secs_f64()));
+                has_told = true;
+            }
             let end = self.silent_since.map_or(limits.free, |since| limits.free.min(since + limits.silence));
             match self.silent_since {
                 _ if now < end => self.turn(end)?,
                 Some(_) => return Err(no_answer(self.client.obstacle()).means("The command was not started.").into()),
-                None => return Err(busy()),
+                None => return Err(self.busy()),
             }
         };
         let mut command = RunningCommand::start(words, token).map_err(|error| Stop {
@@ -236,6 +245,18 @@ impl Holder {
     /// Whether the service has answered, and the session certainly exists.
     fn is_confirmed(&self) -> bool {
         self.has_reply && self.client.session_until().is_some_and(|until| self.client.now() < until)
+    }
+
+    /// The reason to give up on a lock that is not free.
+    fn busy(&self) -> Stop {
+        let failure = match self.claim.delay(self.client.now()) {
+            Some(left) => {
+                Failure::new(format!("the lock is not free for another {:.1} s: {WHY_DELAYED}", left.as_secs_f64()))
+                    .todo("Repeat the command after that time, or use a longer --wait.")
+            }
+            None => Failure::new("the lock is not free: another process holds it, or has asked for it first"),
+        };
+        Stop { code: EXIT_BUSY, failure }
     }
 
     /// Renews the lease until the command has ended. After an error the command must be killed.

@@ -24,7 +24,7 @@ pub struct AppendAck {
     /// aggregator repeats it, and cannot compute it. 0 without an arm id, and without keys.
     pub tag: u64,
     /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm
-    /// id.
+    /// id. The lowest bit says whether the sender refuses a jump of its clock.
     pub clock: u64,
     /// Version of the node's service.
     pub version: u32,

@@ -65,6 +65,9 @@ pub enum AdminCommand {
     },
     /// Take a snapshot of the present state.
     Snapshot,
+    /// Confirm that the clock of the receiving node is right, although it has jumped. For a short
+    /// time that node, as a leader, lets the agreed time of day follow the clocks in any direction.
+    AcceptTime,
     /// List the node's snapshots. The answer is a [`SnapshotsReport`](super::SnapshotsReport).
     Snapshots,
     /// Read a chunk of a snapshot. The answer is a [`ChunkReport`](super::ChunkReport), or a
@@ -95,6 +98,7 @@ impl AdminCommand {
             Self::Skip { .. } => "skip",
             Self::Revoke { .. } => "revoke",
             Self::Snapshot => "snapshot",
+            Self::AcceptTime => "accept-time",
             Self::Snapshots => "snapshots",
             Self::Chunk { .. } => "chunk",
             Self::Recover { .. } => "recover",
@@ -120,6 +124,7 @@ impl AdminCommand {
             Self::Skip { index } => Arguments::Skip(SkipMessage { index }),
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot => Arguments::Snapshot(NoArguments {}),
+            Self::AcceptTime => Arguments::AcceptTime(NoArguments {}),
             Self::Chunk { id, number } => Arguments::Chunk(ChunkMessage { id, number }),
             Self::Recover { node } => Arguments::Recover(NodeMessage { node: node.0.into() }),
         };
@@ -165,6 +170,7 @@ impl AdminCommand {
             Arguments::Skip(SkipMessage { index }) => Self::Skip { index },
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
+            Arguments::AcceptTime(NoArguments {}) => Self::AcceptTime,
             Arguments::Chunk(ChunkMessage { id, number }) => Self::Chunk { id, number },
             Arguments::Recover(node) => Self::Recover { node: node_id(node.node)? },
         })
@@ -234,7 +240,7 @@ struct CommandMessage {
     /// Allows a node that does not know the command to name it in its refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20")]
     arguments: Option<Arguments>,
 }
 
@@ -258,6 +264,8 @@ enum Arguments {
     Skip(SkipMessage),
     #[prost(message, tag = "15")]
     Revoke(RevokeMessage),
+    #[prost(message, tag = "20")]
+    AcceptTime(NoArguments),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -354,6 +362,7 @@ mod tests {
             AdminCommand::Transfer { to: Some(NodeId(3)) },
             AdminCommand::Transfer { to: None },
             AdminCommand::Snapshot,
+            AdminCommand::AcceptTime,
             AdminCommand::Recover { node: NodeId(4) },
             AdminCommand::Snapshots,
             AdminCommand::Chunk { id: u64::MAX, number: 7 },

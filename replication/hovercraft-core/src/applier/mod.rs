@@ -338,7 +338,7 @@ impl<S: StateMachine> Applier<S> {
     /// The context of the entry at `index`, whose time is `now`.
     fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
         let (version, seed) = (self.version_in_force(), mix(&[self.settings.seed, index]));
-        QueryContext { index, now, version, seed, caller, clock: self.clock }
+        QueryContext { index, now, version, seed, caller, clock: self.clock, history: self.settings.history }
     }
 
     /// The pending timers of the service.
@@ -392,6 +392,9 @@ impl<S: StateMachine> Applier<S> {
                     self.sessions.set_limits(settings.sessions);
                 }
                 settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
+                if settings.history.begins_at(index) && !mutated!(SessionsOutliveHistory) {
+                    self.sessions.end_all();
+                }
                 self.adopt(settings);
                 self.close_sessions(index, time, entry)?;
                 Effect::Settings

@@ -28,11 +28,13 @@ pub struct Agenda {
     pub clock: AgreedClock,
     /// Whether a client has messages to acknowledge.
     pub has_messages: bool,
+    /// Whether a timer is pending.
+    pub has_timers: bool,
 }
 
 impl Default for Agenda {
     fn default() -> Self {
-        Self { due: Instant::FAR_FUTURE, clock: AgreedClock::default(), has_messages: false }
+        Self { due: Instant::FAR_FUTURE, clock: AgreedClock::default(), has_messages: false, has_timers: false }
     }
 }
 
@@ -42,7 +44,8 @@ impl<S: StateMachine> Applier<S> {
     pub fn agenda(&mut self) -> Agenda {
         let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
         let due = due.unwrap_or(Instant::FAR_FUTURE);
-        Agenda { due, clock: self.clock, has_messages: self.unacknowledged.is_awaiting() }
+        let has_timers = !self.effects.timers.is_empty();
+        Agenda { due, clock: self.clock, has_messages: self.unacknowledged.is_awaiting(), has_timers }
     }
 
     /// Whether a session has ended or a timer is due.
@@ -120,7 +123,11 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<Effect, ApplyPanic> {
         let upkeep = Upkeep::parse(body).expect("the node core has parsed the upkeep");
         if let Some(zero) = upkeep.clock {
-            self.clock.correct(time, zero);
+            // Mode `unreplicated` has no settings in a log. Its history begins with its process.
+            if self.settings.service_version == 0 && !self.clock.is_set() {
+                self.settings.history = self.settings.history.next(index, Instant::ZERO, zero);
+            }
+            self.clock.correct(time, zero, upkeep.goes_back);
         }
         for update in upkeep.updates {
             let is_open = self.sessions.keep_alive((update.client, update.key), index, update.address);

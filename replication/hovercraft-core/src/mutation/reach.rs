@@ -104,6 +104,15 @@ impl Mutation {
                 | Self::DeafLeaderKeepsPorts
                 | Self::ChangeWithoutQuorum
                 | Self::LogTimeStops
+                | Self::IdleTimeForgotten
+                | Self::ClockJumpsFollowed
+                | Self::RepairedClockRefused
+                | Self::WitnessOfJumpIgnored
+                | Self::TimeOfDayFreezes
+                | Self::TokensIgnoreClock
+                | Self::TokensFollowClockBack
+                | Self::EarlierLeasesForgotten
+                | Self::SessionsOutliveHistory
                 | Self::UpdatesNotPassed
         )
     }

@@ -89,6 +89,10 @@ impl Node {
             }
             AdminCommand::Set { ref name, value } => self.change_setting(now, name, value).map(|()| None),
             AdminCommand::Revoke { key, undo } => self.revoke(now, key, undo).map(|()| None),
+            AdminCommand::AcceptTime => {
+                self.accept_time(now);
+                Ok(None)
+            }
             AdminCommand::Skip { index } => self.skip_entry(now, index).map(|()| None),
             AdminCommand::Recover { node } if node == self.config.me.node() => {
                 let has_recovered = self.leading.is_some() && self.membership().members.len() == 1;

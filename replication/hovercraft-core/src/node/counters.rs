@@ -40,6 +40,8 @@ r2p2::counters! {
     session_updates_refused_full,
     /// Upkeep entries proposed.
     upkeep_entries_proposed,
+    /// Jumps of the time of day that this node has refused.
+    clock_jumps_refused,
     /// Requests refused because the unordered set was full.
     requests_refused_full,
     /// Requests dropped by the leader because they had waited too long to be ordered.

@@ -76,6 +76,7 @@ mod ack_tags;
 mod admin;
 mod aggregation;
 mod bodies;
+mod clocks;
 mod cluster;
 mod counters;
 mod divergence;
@@ -146,6 +147,7 @@ use crate::sessionless_dedup::SessionlessDedup;
 use crate::storage::{StorageError, Stored};
 use crate::unordered::UnorderedSet;
 
+pub use clocks::CLOCK_JUMP_MAX;
 pub use counters::Counters;
 pub use histogram::Histogram;
 pub use membership_changes::CommandError;

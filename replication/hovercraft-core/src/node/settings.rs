@@ -58,6 +58,12 @@ impl Node {
             _ if current.cluster.is_complete() => current.cluster,
             origin => origin.drawn(self.config.cluster_seed),
         };
+        if !self.has_own_settings() {
+            let Some((time, date)) = self.time_of_founding(now) else { return };
+            // A backup may be older than the operator's last word on the wait.
+            let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
+            next.history = next.history.next(self.consensus.log().last() + 1, time, date).with_lease_wait_s(wait);
+        }
         if self.propose_settings(now, &next) && next_version > version {
             tracing::info!(node = %self.config.me.node(), from = version, to = next_version, "service version");
             self.counters.versions_proposed += 1;

@@ -124,9 +124,26 @@ pub struct StatusReport {
     /// Node ids of the [awaited nodes](crate::Membership::awaited).
     #[prost(uint32, repeated, tag = "43")]
     pub awaited: Vec<u32>,
+    /// Seconds by which the clock of this node has jumped, while the node refuses that jump.
+    /// Negative for a jump back.
+    #[prost(sint64, optional, tag = "110")]
+    pub clock_jump_s: Option<i64>,
+    /// Seconds by which the median of the clocks is ahead of the agreed time of day, while this
+    /// leader refuses to follow it. Negative if the median is behind.
+    #[prost(sint64, optional, tag = "111")]
+    pub median_jump_s: Option<i64>,
+    /// Seconds by which the agreed time of day, as this node has executed it, is ahead of its
+    /// clock. Absent if the node knows no agreed time.
+    #[prost(sint64, optional, tag = "112")]
+    pub agreed_ahead_s: Option<i64>,
 }
 
 impl StatusReport {
+    /// Whether the node refuses a time of day until an operator confirms it.
+    pub fn refuses_clock(&self) -> bool {
+        self.clock_jump_s.or(self.median_jump_s).is_some()
+    }
+
     /// Why the node is not ready, or `None` if it is: this process has its vote, follows or is a
     /// leader, and has executed what is committed. [`Node::ready_until`] says the same as a time.
     pub fn unready(&self) -> Option<String> {
@@ -249,6 +266,9 @@ impl Node {
             diverged_at: self.divergence.diverged_at,
             disputed_at: self.divergence.disputed_at,
             confirmed: self.divergence.confirmed,
+            clock_jump_s: self.timekeeper.refused_own_s(),
+            median_jump_s: self.timekeeper.refused_median_s(),
+            agreed_ahead_s: self.agreed_ahead_s(now),
             node: u32::from(self.config.me.node().0),
             incarnation: self.config.me.incarnation().0,
             mode: self.config.mode.name().to_owned(),

@@ -1,7 +1,8 @@
 //! The leader keeps time and sessions (protocol.md §3.3, §3.6, §5.9 to §5.11).
 //!
 //! - Log time continues from the last heartbeat when a node begins to lead.
-//! - The agreed time of day is the median of the members' clocks.
+//! - The agreed time of day is the median of the members' clocks, without their long jumps.
+//! - An idle durable cluster records log time, so that a restart loses little of it.
 //! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
 //!   entry. The same entry has the updates of all sessions that have come in the meantime.
 //! - The leader repeats messages that clients have not acknowledged.
@@ -15,6 +16,7 @@ use r2p2::wire::Session;
 use r2p2::{Instant, Shares};
 
 use super::Node;
+use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
 use crate::applier::{Agenda, Committed, Work};
 use crate::config::Mode;
 use crate::entry::{Entry, RequestHead};
@@ -22,8 +24,8 @@ use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
 use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
-use crate::service::SessionEnd;
-use crate::service::UnixTime;
+use crate::service::{AgreedClock, SessionEnd, UnixTime};
+use crate::settings::Settings;
 use crate::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
 
 /// Time for which the leader collects session updates, so that many clients share one entry.
@@ -40,9 +42,20 @@ const WAITING_MAX: usize = 65_536;
 /// retransmission for a first copy, and passes on the next one.
 const SEEN_MAX: usize = 4096;
 
-/// Difference between the agreed time of day and the median of the members' clocks that the leader
-/// corrects.
-const CLOCK_ERROR_MAX: Duration = Duration::from_millis(100);
+/// Time after an operator's confirmation during which a leader refuses no median of the clocks. The
+/// confirmation reaches the members one after the other.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
+
+/// Time for which a leader waits for newer readings of the clocks, before it reports that it
+/// refuses their median or begins a history with a tie.
+const READINGS_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Maximum log time without an entry in a durable cluster, while a timer is pending.
+const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
+
+/// Maximum log time without an entry in a durable cluster, while a session is open. Sessions
+/// outlast most idle times, and a late end costs little.
+const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 
 /// Maximum time since the last heartbeat that counts when a leader is elected. Without a leader no
 /// client can keep its session alive.
@@ -54,8 +67,9 @@ const REPEAT_EVERY: Duration = Duration::from_millis(20);
 /// A node's view of log time and time of day, and the work that waits for an upkeep entry.
 #[derive(Debug, Default)]
 pub(super) struct Timekeeper {
-    /// This node's time of day at [`Instant::ZERO`] of its monotonic clock.
-    zero: UnixTime,
+    own: OwnClock,
+    /// End of the time for which an operator has confirmed the clocks.
+    confirmed_until: Instant,
     /// Term and log time of the last heartbeat, and when it came.
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
@@ -63,13 +77,19 @@ pub(super) struct Timekeeper {
     /// As a follower: recent session updates, by session and rid.
     seen: BTreeSet<(u64, u16)>,
 
-    /// As the leader: the time of day at log time 0 that it has proposed last.
-    proposed: Option<UnixTime>,
+    /// As the leader: when it was elected, and the first entry of its term.
+    term_start: (Instant, LogIndex),
+    /// The agreed time of day after the last correction that this leader has proposed.
+    proposed: Option<AgreedClock>,
     /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
     /// while there is no leader.
     is_checked: bool,
-    /// The correction that the next upkeep entry has.
-    correction: Option<UnixTime>,
+    /// The correction that the next upkeep entry has, and whether the time goes back with it.
+    correction: Option<(UnixTime, bool)>,
+    /// Since when the leader refuses the median of the clocks.
+    refusing_since: Option<Instant>,
+    /// Seconds by which the refused median is ahead, once the refusal has lasted for a while.
+    refused_median_s: Option<i64>,
     /// Session updates that wait for an entry, by session and key.
     updates: BTreeMap<(u64, u32), SessionUpdate>,
     /// The order in which they get entries. A client that floods the leader must not let other
@@ -88,9 +108,41 @@ pub(super) struct Timekeeper {
 }
 
 impl Timekeeper {
-    /// This node's time of day.
-    pub(super) fn time_of_day(&self, now: Instant) -> UnixTime {
-        self.zero + now.since(Instant::ZERO)
+    /// This node's clock, as its acknowledgements state it.
+    pub(super) fn stated_clock(&self, now: Instant) -> u64 {
+        self.own.stated(now)
+    }
+
+    /// Length of the jump of its own clock that this node refuses, in seconds.
+    pub(super) fn refused_own_s(&self) -> Option<i64> {
+        self.own.refused_s()
+    }
+
+    /// Seconds by which the median that this leader refuses is ahead of the agreed time.
+    pub(super) fn refused_median_s(&self) -> Option<i64> {
+        self.refused_median_s
+    }
+
+    /// The agreed time of day as the leader knows it.
+    fn agreed(&self) -> AgreedClock {
+        self.proposed.unwrap_or(self.agenda.clock)
+    }
+
+    /// Prepares the correction that a verdict on the clocks demands. Returns the length of a
+    /// refused jump, once for each refusal that lasts.
+    fn obey(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
+        self.correction = match verdict {
+            Verdict::Correct(zero) => Some((zero, false)),
+            Verdict::GoBack(zero) => Some((zero, true)),
+            Verdict::Keep | Verdict::Refuse(_) => None,
+        };
+        self.is_checked |= self.correction.is_none();
+        let Verdict::Refuse(seconds) = verdict else {
+            (self.refusing_since, self.refused_median_s) = (None, None);
+            return None;
+        };
+        let lasts = now.since(*self.refusing_since.get_or_insert(now)) >= READINGS_PATIENCE;
+        (lasts && self.refused_median_s.replace(seconds).is_none()).then_some(seconds)
     }
 
     /// Notes log time as the leader has stated it.
@@ -103,7 +155,7 @@ impl Timekeeper {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.updated_at, self.wake) = Default::default();
         (self.updates, self.turns, self.shares) = Default::default();
-        self.repeat_all_after = Some(last);
+        (self.term_start, self.repeat_all_after) = ((now, last), Some(last));
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
         heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
@@ -113,7 +165,7 @@ impl Timekeeper {
     pub(super) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
         self.follow(now, term, time);
         (self.updates, self.turns, self.shares) = Default::default();
-        (self.updated_at, self.wake) = (None, None);
+        (self.updated_at, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
     }
 
     /// Notes that a node has failed, which may have had to send messages for the entries up to
@@ -158,15 +210,26 @@ impl Timekeeper {
         true
     }
 
-    /// Takes the contents of the next upkeep entry.
-    fn take(&mut self, now: Instant) -> Upkeep {
-        let clock = self.correction.take();
-        self.proposed = clock.or(self.proposed);
+    /// Takes the contents of the next upkeep entry, whose log time is `time`.
+    fn take(&mut self, now: Instant, time: Instant) -> Upkeep {
+        let correction = self.correction.take();
+        if let Some((zero, goes_back)) = correction {
+            let mut agreed = self.agreed();
+            agreed.correct(time, zero, goes_back);
+            self.proposed = Some(agreed);
+        }
+        let (clock, goes_back) = (correction.map(|(zero, _)| zero), correction.is_some_and(|(_, back)| back));
         let updates = std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
         let mut updates: Vec<_> = updates.inspect(|update| self.shares.remove(update.key, 1)).collect();
         updates.sort_unstable_by_key(|update| (update.client, update.key));
         self.updated_at = (!self.updates.is_empty()).then_some(now - COLLECT_FOR);
-        Upkeep { clock, updates }
+        Upkeep { clock, goes_back, updates }
+    }
+
+    /// Whether a durable cluster, whose last entry is `age` old, has to record log time.
+    fn must_record(&self, age: Duration) -> bool {
+        let age_max = if self.agenda.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
+        self.agenda.due != Instant::FAR_FUTURE && age >= age_max && !mutated!(IdleTimeForgotten)
     }
 
     /// The work that repeats messages, if it is due.
@@ -184,9 +247,51 @@ impl Timekeeper {
 }
 
 impl Node {
-    /// Sets this node's time of day. The driver calls this at least once per second.
-    pub fn set_time_of_day(&mut self, now: Instant, time: UnixTime) {
-        self.timekeeper.zero = UnixTime::EPOCH + time.since(UnixTime::from_nanos(now.as_nanos()));
+    /// Sets the time of day that this node's machine shows. The driver calls this at least once per
+    /// second.
+    ///
+    /// `uptime` is a monotonic clock that also runs while the machine is suspended. The node
+    /// refuses a long jump of `time` against it (protocol.md §3.6).
+    pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
+        let (before, agreed) = (self.timekeeper.own.refused_s(), self.agreed_time(now));
+        self.timekeeper.own.read(now, uptime, time, agreed);
+        let node = self.config.me.node();
+        match (before, self.timekeeper.own.refused_s()) {
+            (None, Some(seconds)) => {
+                self.counters.clock_jumps_refused += 1;
+                tracing::warn!(
+                    %node,
+                    seconds,
+                    "the clock of this machine has jumped; the node refuses the jump, and its time of day runs on as \
+                     before; correct the clock, or if it is right now, run `hovercraft cluster accept-time`"
+                );
+            }
+            (Some(_), None) => tracing::info!(%node, "the node follows the clock of this machine again"),
+            _ => {}
+        }
+    }
+
+    /// Confirms that the clocks are right, as an operator demands.
+    pub fn accept_time(&mut self, now: Instant) {
+        self.timekeeper.own.confirm();
+        self.timekeeper.confirmed_until = now + CONFIRMED_FOR;
+        if self.config.mode == Mode::Unreplicated {
+            self.set_time_alone(now);
+        }
+        self.is_unsettled = true;
+    }
+
+    /// The agreed time of day, as far as this node has executed the log and knows log time.
+    fn agreed_time(&self, now: Instant) -> Option<UnixTime> {
+        let Timekeeper { heard, agenda, .. } = &self.timekeeper;
+        let heard = heard.map(|(_, time, at)| time + now.since(at));
+        let time = self.leading.as_ref().map(|leading| leading.time(now)).or(heard)?;
+        agenda.clock.is_set().then(|| agenda.clock.at(time))
+    }
+
+    /// Seconds by which the agreed time of day is ahead of this node's clock.
+    pub(super) fn agreed_ahead_s(&self, now: Instant) -> Option<i64> {
+        Some(seconds_ahead(self.agreed_time(now)?, self.timekeeper.own.time(now)))
     }
 
     /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
@@ -209,7 +314,7 @@ impl Node {
         };
         let update = SessionUpdate { client, key, acknowledged, end, address, rid, number };
         if self.config.mode == Mode::Unreplicated {
-            self.execute_upkeep(now, &Upkeep { clock: None, updates: vec![update] });
+            self.execute_upkeep(now, &Upkeep { updates: vec![update], ..Upkeep::default() });
         } else if self.leading.is_none() {
             let is_repeated = self.timekeeper.is_repeated(&update) && !mutated!(RepeatedUpdatesNotPassed);
             let is_overdue = via == Via::Unicast || is_repeated;
@@ -232,29 +337,63 @@ impl Node {
         self.timekeeper.proposed.is_some() || self.timekeeper.is_checked
     }
 
+    /// As the leader, returns the clock of a member, if it is known.
+    fn reading(&self, now: Instant, id: MemberId) -> Option<Reading> {
+        let leading = self.leading.as_ref()?;
+        if id == self.config.me || mutated!(TimeOfLeader) {
+            return Some(Reading::new(self.timekeeper.own.stated(now), leading.time(now)));
+        }
+        let follower = leading.follower(id)?;
+        let is_silent = follower.heard.is_none_or(|at| now.since(at) > READINGS_PATIENCE);
+        follower.clock.map(|clock| if is_silent { clock.of_silent_member() } else { clock })
+    }
+
+    /// As the leader, returns the clocks of the voters, if those of a quorum are known.
+    fn readings(&self, now: Instant) -> Option<Readings> {
+        let (membership, time) = (self.consensus.membership(), self.leading.as_ref()?.time(now));
+        let is_quorum = membership.is_quorum(|id| self.reading(now, id).is_some());
+        Readings::new(membership.voters().filter_map(|id| self.reading(now, id)), time).filter(|_| is_quorum)
+    }
+
+    /// As the leader, returns the log time and the time of day with which a history can begin now.
+    pub(super) fn time_of_founding(&self, now: Instant) -> Option<(Instant, UnixTime)> {
+        let readings = self.readings(now)?;
+        // One wrong clock must not decide the tokens while a third one is on its way.
+        let waits = readings.is_tied() && now.since(self.timekeeper.term_start.0) < READINGS_PATIENCE;
+        (!waits).then_some((self.leading.as_ref()?.time(now), readings.median()))
+    }
+
     /// As the leader, compares the agreed time of day with the members' clocks.
     pub(super) fn check_time_of_day(&mut self, now: Instant) {
-        let Some(leading) = &self.leading else { return };
-        let (me, time) = (self.config.me, leading.time(now));
-        let own = UnixTime::EPOCH + self.timekeeper.time_of_day(now).since(UnixTime::from_nanos(time.as_nanos()));
-        let clock = |id: MemberId| {
-            if id == me { Some(own) } else { leading.follower(id).and_then(|follower| follower.clock) }
-        };
-        let membership = self.consensus.membership();
-        let applied = self.timekeeper.agenda.clock;
-        let agreed = self.timekeeper.proposed.or(applied.is_set().then_some(applied.zero));
-        if !membership.is_quorum(|id| clock(id).is_some()) {
+        let agreed = self.timekeeper.agreed();
+        let Some(readings) = self.readings(now) else {
             // This node's own clock is enough, so that a failover need not wait for the other
             // clocks.
-            self.timekeeper.is_checked |= is_near(agreed, own);
+            self.timekeeper.is_checked |= self.reading(now, self.config.me).is_some_and(|own| own.confirms(agreed));
+            return;
+        };
+        let is_confirmed = now < self.timekeeper.confirmed_until;
+        let verdict = readings.judge(agreed, is_confirmed);
+        // An entry that is not executed yet may have changed the agreed time.
+        let is_current = self.execution.applied >= self.timekeeper.term_start.1;
+        if matches!(verdict, Verdict::Refuse(_) | Verdict::GoBack(_)) && !is_current {
             return;
         }
-        let mut clocks: Vec<UnixTime> = membership.voters().filter_map(clock).collect();
-        clocks.sort_unstable();
-        let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return };
-        let median = if mutated!(TimeOfLeader) { own } else { median };
-        self.timekeeper.is_checked |= is_near(agreed, median);
-        self.timekeeper.correction = (!is_near(agreed, median)).then_some(median);
+        if let Some(seconds) = self.timekeeper.obey(now, verdict) {
+            self.counters.clock_jumps_refused += 1;
+            tracing::warn!(
+                node = %self.config.me.node(),
+                seconds,
+                "the clocks of most members are far from the agreed time of day; the leader refuses the jump, and the \
+                 agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
+            );
+        }
+        if is_confirmed
+            && let Some(history) = self.settings().history.ahead_of(self.consensus.log().last(), readings.median())
+        {
+            // If the settings cannot change now, the next tick tries again.
+            _ = self.change_settings(now, &Settings { history, ..self.settings().clone() });
+        }
     }
 
     /// As the leader, orders an upkeep entry if one is due, and repeats messages to clients.
@@ -273,12 +412,15 @@ impl Node {
         let expires_in = (due > time && due != Instant::FAR_FUTURE).then(|| now + due.since(time));
         keeper.wake = expires_in.into_iter().chain(collected.filter(|at| *at > now)).min();
         let is_collected = collected.is_some_and(|at| at <= now) || keeper.updates.len() >= UPDATES_MAX;
-        let corrects = keeper.correction.is_some() && has_requests;
+        let corrects = keeper.correction.is_some() && (has_requests || now < keeper.confirmed_until);
         let log = self.consensus.log();
         // No upkeep entry is needed if the last entry is late enough to fire the timer.
         let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
         let fires = fires && !mutated!(TimersWaitForRequests);
-        if (fires || is_collected || corrects) && self.may_propose_upkeep(now) {
+        let records = self.config.durable
+            && self.execution.halted.is_none()
+            && keeper.must_record(time.since(log.time_at(log.last())));
+        if (fires || is_collected || corrects || records) && self.may_propose_upkeep(now) {
             self.propose_upkeep(now, fires || is_collected);
         }
     }
@@ -315,7 +457,7 @@ impl Node {
         // Without a replier the next tick tries again.
         let Some(replier) = replier.or(is_overdue.then_some(me)) else { return };
         let time = leading.time(now);
-        let body = self.timekeeper.take(now).emit();
+        let body = self.timekeeper.take(now, time).emit();
         let entry = Entry::upkeep(replier, body.len(), time);
         if self.consensus.propose(vec![AppendEntry { entry, body: Some(body) }]) {
             self.counters.upkeep_entries_proposed += 1;
@@ -342,10 +484,16 @@ impl Node {
 
     /// In mode `unreplicated`, sets the time of day if it has changed.
     pub(super) fn set_time_alone(&mut self, now: Instant) {
-        let (ours, agreed) = (self.timekeeper.zero, self.timekeeper.proposed);
-        if !is_near(agreed, ours) {
-            self.timekeeper.proposed = Some(ours);
-            self.execute_upkeep(now, &Upkeep { clock: Some(ours), updates: Vec::new() });
+        let own = Reading::new(self.timekeeper.own.stated(now), now);
+        if own.confirms(self.timekeeper.agreed()) {
+            return;
+        }
+        let Some(readings) = Readings::new([own].into_iter(), now) else { return };
+        let keeper = &mut self.timekeeper;
+        keeper.obey(now, readings.judge(keeper.agreed(), now < keeper.confirmed_until));
+        if keeper.correction.is_some() {
+            let upkeep = keeper.take(now, now);
+            self.execute_upkeep(now, &upkeep);
         }
     }
 
@@ -355,11 +503,6 @@ impl Node {
         let (index, entry) = (self.execution.dispatched, Entry::upkeep(self.config.me.node(), body.len(), now));
         self.outbox.apply(Work::Apply(Committed { index, entry, body, replayed: false }));
     }
-}
-
-/// Whether there is an agreed time, and `clock` would not correct it.
-fn is_near(agreed: Option<UnixTime>, clock: UnixTime) -> bool {
-    agreed.is_some_and(|agreed| clock.since(agreed).max(agreed.since(clock)) <= CLOCK_ERROR_MAX)
 }
 
 /// Parses the body of a session update: the number of the last message that the application has

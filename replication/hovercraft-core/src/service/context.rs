@@ -10,6 +10,7 @@ use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use super::codec::encode;
+use super::history::History;
 use super::timers::{Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
 
@@ -49,6 +50,7 @@ pub struct QueryContext {
     pub(crate) seed: u64,
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
+    pub(crate) history: History,
 }
 
 impl QueryContext {
@@ -62,6 +64,7 @@ impl QueryContext {
             seed: 0,
             caller: Caller::NONE,
             clock: AgreedClock { zero: UnixTime::EPOCH, floor: UnixTime::EPOCH },
+            history: History::from_numbers([0; 5]),
         }
     }
 
@@ -89,6 +92,12 @@ impl QueryContext {
         Self { clock, ..self }
     }
 
+    /// Replaces the history.
+    #[must_use]
+    pub const fn with_history(self, history: History) -> Self {
+        Self { history, ..self }
+    }
+
     /// Replaces the seed for random numbers.
     #[must_use]
     pub const fn with_seed(self, seed: u64) -> Self {
@@ -97,8 +106,26 @@ impl QueryContext {
 
     /// Index of the request in the log. A read that has no log entry of its own gets the index of
     /// the last executed entry.
+    ///
+    /// A cluster that has lost the end of its log uses the same indices again. For numbers that
+    /// leave the cluster, use [`token`](Self::token).
     pub const fn index(&self) -> u64 {
         self.index
+    }
+
+    /// A number that is greater for each later entry, also after the cluster was restored from a
+    /// backup, recovered, or started empty. Use it for fencing tokens, versions and ids.
+    ///
+    /// It is below 2^53 until the year 2255, so JSON keeps it exact. It needs roughly right clocks
+    /// when a [`History`] begins (protocol.md §3.7).
+    pub const fn token(&self) -> u64 {
+        self.history.token(self.index)
+    }
+
+    /// The present history of the cluster. A service that grants leases asks it when those of an
+    /// earlier history are over.
+    pub const fn history(&self) -> History {
+        self.history
     }
 
     /// Log time: when the leader ordered the request, in nanoseconds since the group was founded.
@@ -106,14 +133,18 @@ impl QueryContext {
     /// It is measured by the monotonic clocks of the group's leaders and has no relation to the
     /// time of day. It never decreases along the log, and it advances while the group is idle or
     /// has no leader (protocol.md §3.3). Use it for durations, such as leases.
+    ///
+    /// It stands still while the whole cluster is down. Idle time before that counts only while a
+    /// timer is pending or a session is open. So set a timer for each deadline that matters.
     pub const fn now(&self) -> Instant {
         self.now
     }
 
-    /// Time of day on which the members have agreed. It never decreases along the log.
+    /// Time of day on which the members have agreed. It never decreases along the log, unless an
+    /// operator takes a wrong time back with `hovercraft cluster accept-time`.
     ///
-    /// It differs from the median of the members' clocks by 0.2 s at most, unless these were set
-    /// back (protocol.md §3.5). Use it for dates. For durations, [`now`](Self::now) is more exact.
+    /// It differs from the median of the members' clocks by 0.2 s at most, unless these have jumped
+    /// (protocol.md §3.6). Use it for dates. For durations, [`now`](Self::now) is more exact.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now)
     }
@@ -241,6 +272,7 @@ pub enum SessionEnd {
     /// The client has not been heard for the session's expiry time, or its front end has lost it.
     /// The client may still run, and rely on its leases.
     Expired,
-    /// There were too many sessions, or an operator has revoked the client's key.
+    /// There were too many sessions, an operator has revoked the client's key, or the session
+    /// belongs to an earlier [`History`].
     Evicted,
 }

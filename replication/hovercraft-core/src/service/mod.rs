@@ -7,6 +7,7 @@
 
 mod codec;
 mod context;
+mod history;
 mod interface;
 mod keys;
 mod parallel;
@@ -22,6 +23,7 @@ use bytes::Bytes;
 pub use codec::{KEY_LEN_MAX, Message, decode, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
+pub use history::History;
 pub use interface::Interface;
 pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub(crate) use parallel::{Access, Loan, PartitionSet};

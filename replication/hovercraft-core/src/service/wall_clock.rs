@@ -67,7 +67,7 @@ impl fmt::Debug for UnixTime {
 /// The agreed time of day as a function of log time.
 ///
 /// It runs like log time, and log entries correct it. If an entry sets it back, it stands still
-/// until log time has caught up.
+/// until log time has caught up. Only an operator can make it go back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AgreedClock {
     /// Time of day at log time 0.
@@ -87,9 +87,9 @@ impl AgreedClock {
         self.zero > UnixTime::EPOCH
     }
 
-    /// Corrects the clock at the log time `now`.
-    pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime) {
-        let floor = if mutated!(TimeOfDayGoesBack) { UnixTime::EPOCH } else { self.at(now) };
+    /// Corrects the clock at the log time `now`. With `goes_back` it does not stand still.
+    pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
+        let floor = if goes_back || mutated!(TimeOfDayGoesBack) { UnixTime::EPOCH } else { self.at(now) };
         *self = Self { zero, floor: if self.is_set() { floor } else { UnixTime::EPOCH } };
     }
 }
@@ -103,12 +103,14 @@ mod tests {
         let [at, time] = [|nanos| Instant::from_nanos(nanos), |nanos| Instant::from_nanos(nanos)];
         let mut clock = AgreedClock::default();
         assert!(!clock.is_set());
-        clock.correct(at(10), UnixTime(1000));
+        clock.correct(at(10), UnixTime(1000), false);
         assert_eq!(clock.at(time(15)), UnixTime(1015));
-        clock.correct(at(20), UnixTime(990));
+        clock.correct(at(20), UnixTime(990), false);
         assert_eq!([20, 30, 31].map(|nanos| clock.at(time(nanos))), [1020, 1020, 1021].map(UnixTime));
-        clock.correct(at(40), UnixTime(2000));
+        clock.correct(at(40), UnixTime(2000), false);
         assert_eq!(clock.at(time(41)), UnixTime(2041));
+        clock.correct(at(50), UnixTime(1000), true);
+        assert_eq!(clock.at(time(51)), UnixTime(1051));
     }
 
     #[test]

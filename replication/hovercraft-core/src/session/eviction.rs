@@ -36,6 +36,13 @@ impl SessionTable {
         heavy.or_else(|| self.replies.front().filter(|_| !self.reply_bytes.is_heavy(owner)))
     }
 
+    /// Ends all sessions, in the order in which they were opened.
+    pub fn end_all(&mut self) {
+        while let Some((_, &key)) = self.by_client.first_key_value() {
+            self.end(key, SessionEnd::Evicted);
+        }
+    }
+
     /// Ends all sessions of a client key, in the order in which they were opened.
     pub fn revoke(&mut self, owner: u32) {
         while let Some(client) = self.owners.first(owner) {

@@ -7,6 +7,7 @@ use hovercraft_core::applier::ApplierConfig;
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
+use hovercraft_core::service::History;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::settings::Settings;
 use network_roles::aggregator;
@@ -82,6 +83,7 @@ impl ClusterConfig {
             reply_max: self.limits.reply_max,
             request_max: self.limits.request_max,
             seed: self.seed.unwrap_or(0) ^ u64::from(self.group).rotate_left(32),
+            history: History::default().with_lease_wait_s(self.timing.lease_wait_s),
             ..Settings::default()
         }
     }

@@ -2,6 +2,7 @@
 
 use hovercraft_core::config::Timing;
 use hovercraft_core::session::REPLY_COST;
+use hovercraft_core::settings::LEASE_WAIT_S_MAX;
 
 use super::addresses::check_host;
 use super::config::ClusterConfig;
@@ -109,6 +110,7 @@ impl ClusterConfig {
             ("timing.think_time_us", timing.think_time_us, 0, 5000),
             // Clients replace a session after one idle minute, so it must live longer than that.
             ("timing.session_expiry_s", timing.session_expiry_s, 120, 1 << 32),
+            ("timing.lease_wait_s", timing.lease_wait_s, 0, LEASE_WAIT_S_MAX),
             ("client.operation_timeout_ms", self.client.operation_timeout_ms, 1, HOUR_MS),
             ("telemetry.slow_operation_ms", self.telemetry.slow_operation_ms, 1, HOUR_MS),
             ("telemetry.trace_one_in", self.telemetry.trace_one_in, 0, 1 << 32),

@@ -198,6 +198,9 @@ pub struct TimingSection {
     pub think_time_us: u64,
     /// Time after which an unused session ends, in seconds of log time.
     pub session_expiry_s: u64,
+    /// Shortest time for which services grant no lease after a restore, a recovery or an empty
+    /// start, in seconds (protocol.md §3.7).
+    pub lease_wait_s: u64,
 }
 
 impl Default for TimingSection {
@@ -216,6 +219,7 @@ impl Default for TimingSection {
             applied_report_us: micros(timing.applied_report),
             think_time_us: micros(timing.think_time),
             session_expiry_s: SessionLimits::default().session_expiry.as_secs(),
+            lease_wait_s: 0,
         }
     }
 }

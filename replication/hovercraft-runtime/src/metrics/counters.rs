@@ -154,6 +154,8 @@ r2p2::counters! {
     log_confirmed_index,
     /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
     diverged,
+    /// 1 while this node refuses a jump of the time of day.
+    clock_refused,
     /// Requests that were received but are not in the log yet.
     unordered_requests,
     /// Requests that the leader has not ordered yet.

@@ -26,6 +26,7 @@ pub(super) fn of_node(report: &StatusReport) -> String {
         log_applied_index: report.applied,
         log_confirmed_index: report.confirmed,
         diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
+        clock_refused: report.refuses_clock().into(),
         unordered_requests: report.unordered,
         pending_requests: report.pending,
         missing_bodies: report.missing,

@@ -35,6 +35,10 @@ use crate::metrics::{RuntimeCounters, of_part};
 use crate::storage::DiskStorage;
 use crate::telemetry::Stopwatch;
 
+/// Maximum age of the time of day when a request arrives. An unreplicated node may have no
+/// timeouts.
+const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
+
 /// Maximum number of datagrams read from one client socket before the other sockets have their
 /// turn. It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports
 /// them as missing (protocol.md §5.5).
@@ -137,6 +141,8 @@ pub(super) struct Driver {
     clock: Clock,
     /// Time at which the node core needs its next timeout.
     timeout: Instant,
+    /// Time at which the node core needs the time of day, if no timeout comes before.
+    time_of_day_due: Instant,
     /// End of the time that a stopping leader waits for a successor; far in the future until the
     /// node is asked to stop.
     resigned_until: Instant,
@@ -185,6 +191,7 @@ impl Driver {
             settings,
             stop,
             timeout: Instant::ZERO,
+            time_of_day_due: Instant::ZERO,
             resigned_until: Instant::FAR_FUTURE,
             from_clients: ReceiveBatch::new(),
             from_peers: ReceiveBatch::new(),
@@ -224,6 +231,10 @@ impl Driver {
             let more = self.receive(reads_everything)?;
             let now = self.clock.now();
             self.note_delay(now, reads_everything);
+            if now >= self.timeout.min(self.time_of_day_due) {
+                self.node.set_time_of_day(now, uptime(), time_of_day());
+                self.time_of_day_due = now + TIME_OF_DAY_EVERY;
+            }
             self.deliver(now);
             self.old_copy.follow(&self.node);
             for (member, boot_id) in ended {
@@ -233,7 +244,6 @@ impl Driver {
                 self.settings.set_aggregator(self.surroundings.aggregator());
             }
             if now >= self.timeout {
-                self.node.set_time_of_day(now, time_of_day());
                 self.node.handle_timeout(now);
             }
             self.report_applied(now);
@@ -494,4 +504,13 @@ impl Driver {
 #[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
 fn time_of_day() -> UnixTime {
     SystemTime::now().into()
+}
+
+/// Time since this machine has started. Unlike the node's monotonic clock it includes suspensions,
+/// so a laptop that wakes up sees no jump of the time of day.
+fn uptime() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call only writes to `time`. It cannot fail, because every Linux has this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

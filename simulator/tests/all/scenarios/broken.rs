@@ -136,6 +136,15 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::UpdatesNotPassed, leases::an_idle_session_survives_a_deaf_leader),
     (Mutation::TimeOfLeader, upkeep::the_time_of_day_is_that_of_most_clocks),
     (Mutation::TimeOfDayGoesBack, upkeep::the_time_of_day_never_goes_back),
+    (Mutation::IdleTimeForgotten, super::time::idle_time_before_a_restart_counts_for_timers),
+    (Mutation::ClockJumpsFollowed, super::time::a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader),
+    (Mutation::RepairedClockRefused, super::time::a_node_that_has_started_with_a_wrong_clock_accepts_its_repair),
+    (Mutation::WitnessOfJumpIgnored, super::time::one_node_that_has_seen_a_jump_outweighs_restarted_ones),
+    (Mutation::TimeOfDayFreezes, super::time::a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back),
+    (Mutation::TokensIgnoreClock, super::time::a_new_history_has_greater_tokens_than_a_lost_end_can_have),
+    (Mutation::TokensFollowClockBack, super::time::tokens_of_a_wrong_time_still_rise_after_it_was_taken_back),
+    (Mutation::EarlierLeasesForgotten, super::time::a_new_history_waits_for_earlier_leases_and_a_restart_does_not),
+    (Mutation::SessionsOutliveHistory, super::time::a_new_history_ends_all_sessions),
     (Mutation::AcknowledgeWithoutBody, bodies::followers_fetch_a_body_that_only_the_leader_received),
 ];
 

@@ -44,6 +44,8 @@ pub(super) enum Request {
     /// Takes the lock for this time, if it is free.
     Acquire(Duration),
     Time,
+    /// Returns a token, and the time until earlier leases of this length are over.
+    Token(Duration),
 }
 
 #[derive(PartialEq, Debug, Serialize, Deserialize)]
@@ -51,6 +53,7 @@ pub(super) enum Answer {
     Done,
     Acquired(bool),
     Time(UnixTime),
+    Token(u64, Duration),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -109,6 +112,12 @@ impl Service for Desk {
                 return Answer::Acquired(is_free);
             }
             Request::Time => return Answer::Time(context.wall_clock()),
+            Request::Token(lease) => {
+                return Answer::Token(
+                    context.token(),
+                    context.history().earlier_leases_end(lease).since(context.now()),
+                );
+            }
         }
         Answer::Done
     }

@@ -24,6 +24,7 @@
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
 //!   `upkeep::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
 //! - §3.6, the leader's clock is one hour ahead: `upkeep::the_time_of_day_is_that_of_most_clocks`
+//! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
 //! - §5.6, a replier waits for the commit index:
@@ -185,6 +186,7 @@ mod reads;
 mod recordings;
 mod routers;
 mod strangers;
+mod time;
 mod upkeep;
 mod workers;
 

@@ -208,10 +208,11 @@ fn time_of_day(world: &mut Office) -> (UnixTime, UnixTime) {
 
 #[test]
 pub(crate) fn the_time_of_day_is_that_of_most_clocks() {
-    let hour = 3_600_000_000_000;
+    // The leader itself would refuse a longer jump.
+    let error = 20_000_000_000;
     let mut world = office(10, |_| ());
     let leader = world.elect();
-    world.set_time_of_day_error(leader, hour);
+    world.set_time_of_day_error(leader, error);
     world.run_for(50 * MS);
     let (agreed, right) = time_of_day(&mut world);
     assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");

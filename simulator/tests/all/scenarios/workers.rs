@@ -109,7 +109,7 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             3..5 => {
                 let end = rng.random::<bool>().then_some(SessionEnd::Closed);
                 let update = SessionUpdate { client, key: 0, acknowledged: 1, end, address, rid, number: 0 };
-                (kind, body) = (EntryKind::Upkeep, Upkeep { clock: None, updates: vec![update] }.emit());
+                (kind, body) = (EntryKind::Upkeep, Upkeep { updates: vec![update], ..Upkeep::default() }.emit());
             }
             5 => log.push(Work::Checkpoint),
             6 => log.push(Work::Answer { request: head }),

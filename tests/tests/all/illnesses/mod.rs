@@ -88,6 +88,25 @@ fn a_wrong_clock() {
     patient.suffers_from("ClockSkew", "n3 is 20.0 s ahead", &[]);
 }
 
+/// The clock of n3 jumps by a day while the node runs, until an operator confirms that.
+#[test]
+fn a_clock_that_jumps() {
+    let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1";
+    let Some(mut faketime) = wrapper("a_clock_that_jumps", faketime) else { return };
+    let mut patient = Patient::of_processes();
+    let (file, next) = (patient.nodes.directory().join("offset"), patient.nodes.directory().join("next"));
+    let set_clock = |offset| fs::write(&next, offset).and_then(|()| fs::rename(&next, &file)).unwrap();
+    set_clock("+0");
+    faketime.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()).into());
+    patient.restart_n3(&faketime, |_| {});
+    patient.is_healthy();
+    set_clock("+1d");
+    patient.suffers_from("ClockJumped", "n3 has jumped ahead by 86400 s", &["ClockSkew"]);
+    assert!(patient.nodes.log(3).contains("the node refuses the jump"));
+    patient.nodes.cluster(&["accept-time", "--timeout", "60"]).good();
+    patient.suffers_from("ClockSkew", "n3 is 86400.0 s ahead", &[]);
+}
+
 #[test]
 fn a_wrong_key() {
     let mut patient = Patient::of_processes();

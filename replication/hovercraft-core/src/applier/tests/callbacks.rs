@@ -101,7 +101,7 @@ impl Node {
             rid: 3,
             number: 0,
         };
-        let body = Upkeep { clock: None, updates: updates.iter().map(update).collect() }.emit();
+        let body = Upkeep { updates: updates.iter().map(update).collect(), ..Upkeep::default() }.emit();
         self.apply(millis, replier, Entry { kind: EntryKind::Upkeep, ..Entry::term_start() }, body).unwrap();
     }
 

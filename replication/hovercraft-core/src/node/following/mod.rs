@@ -277,7 +277,7 @@ impl Node {
             arm: 0,
             epoch: 0,
             tag: 0,
-            clock: self.timekeeper.time_of_day(now).as_nanos(),
+            clock: self.timekeeper.stated_clock(now),
             version: self.config.service_version,
             heartbeat: self.following.heartbeat_ack_due,
             of_copy: self.following.heartbeat_ack_due && !self.following.heard_group,

@@ -5,7 +5,7 @@ use r2p2::Instant;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::AppendAck;
 use crate::node::Node;
-use crate::service::UnixTime;
+use crate::node::clocks::Reading;
 
 impl Node {
     pub(in crate::node) fn handle_ack(&mut self, now: Instant, from: MemberId, term: Term, ack: &AppendAck) {
@@ -35,7 +35,7 @@ impl Node {
         let Some(follower) = leading.follower_mut(from) else { return };
         follower.heard = Some(now);
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
-            follower.clock = Some(UnixTime::from_nanos(ack.clock.saturating_sub(time.as_nanos())));
+            follower.clock = Some(Reading::new(ack.clock, time));
         }
         let is_deaf = follower.reach.acknowledged(ack);
         if is_deaf == Some(false) {

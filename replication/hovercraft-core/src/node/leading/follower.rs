@@ -7,7 +7,7 @@ use r2p2::{Instant, RttEstimator};
 use super::reach::Reach;
 use crate::config::Timing;
 use crate::id::{LogIndex, MemberId};
-use crate::service::UnixTime;
+use crate::node::clocks::Reading;
 
 /// A follower as its leader sees it. Everything is forgotten when the term ends.
 #[derive(Debug)]
@@ -39,8 +39,8 @@ pub(in crate::node) struct Follower {
     pub(super) hold: Option<LogIndex>,
     /// Whether its last acknowledgement was lower than an earlier one.
     pub(super) acknowledged_less: bool,
-    /// Time of day at log time 0, by its clock.
-    pub(in crate::node) clock: Option<UnixTime>,
+    /// The clock that it has stated last.
+    pub(in crate::node) clock: Option<Reading>,
     /// Version of its service, once it has reported one.
     pub(super) version: Option<u32>,
     /// Raft wants to know whether its log matches at this index. The probe leaves together with new

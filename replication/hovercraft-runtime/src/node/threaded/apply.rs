@@ -74,20 +74,27 @@ pub(super) struct SharedAgenda {
     due: AtomicU64,
     clock: [AtomicU64; 2],
     has_messages: AtomicBool,
+    has_timers: AtomicBool,
 }
 
 impl Default for SharedAgenda {
     fn default() -> Self {
         let due = AtomicU64::new(Instant::FAR_FUTURE.as_nanos());
-        Self { due, clock: [AtomicU64::new(0), AtomicU64::new(0)], has_messages: AtomicBool::new(false) }
+        Self {
+            due,
+            clock: [AtomicU64::new(0), AtomicU64::new(0)],
+            has_messages: AtomicBool::new(false),
+            has_timers: AtomicBool::new(false),
+        }
     }
 }
 
 impl SharedAgenda {
-    fn publish(&self, Agenda { due, clock: AgreedClock { zero, floor }, has_messages }: Agenda) {
+    fn publish(&self, Agenda { due, clock: AgreedClock { zero, floor }, has_messages, has_timers }: Agenda) {
         self.due.store(due.as_nanos(), Ordering::Relaxed);
         self.clock[0].store(zero.as_nanos(), Ordering::Relaxed);
         self.clock[1].store(floor.as_nanos(), Ordering::Relaxed);
+        self.has_timers.store(has_timers, Ordering::Relaxed);
         self.has_messages.store(has_messages, Ordering::Release);
     }
 
@@ -96,7 +103,12 @@ impl SharedAgenda {
         let [zero, floor] = [&self.clock[0], &self.clock[1]];
         let [zero, floor] = [zero, floor].map(|time| UnixTime::from_nanos(time.load(Ordering::Relaxed)));
         let due = Instant::from_nanos(self.due.load(Ordering::Relaxed));
-        Agenda { due, clock: AgreedClock { zero, floor }, has_messages }
+        Agenda {
+            due,
+            clock: AgreedClock { zero, floor },
+            has_messages,
+            has_timers: self.has_timers.load(Ordering::Relaxed),
+        }
     }
 }
 

@@ -1,0 +1,251 @@
+//! Promises about time and tokens that outlive restarts, wrong clocks and lost data (protocol.md
+//! §3.3, §3.6, §3.7).
+
+use std::time::Duration;
+
+use hovercraft_core::UnixTime;
+use simulator::Party;
+
+use super::desk::{Answer, MS, Office, Request, call, desk, last_index, office, submit};
+
+const SECOND: Duration = Duration::from_secs(1);
+const YEAR_S: i64 = 365 * 24 * 3600;
+
+fn durable(seed: u64) -> Office {
+    office(seed, |config| (config.node.durable, config.clients) = (true, 2))
+}
+
+/// A running cluster that has agreed on a time, with clocks that are so many seconds ahead.
+fn started(seed: u64, error_s: i64) -> Office {
+    let mut world = durable(seed);
+    set_clocks(&mut world, error_s);
+    // The first processes have read their clocks already, and would see a jump.
+    restart_all(&mut world, Duration::ZERO);
+    assert_agreed(&mut world, error_s);
+    world
+}
+
+fn set_clocks(world: &mut Office, error_s: i64) {
+    (1..=3).for_each(|id| world.set_time_of_day_error(id, error_s * 1_000_000_000));
+}
+
+fn restart_all(world: &mut Office, down: Duration) {
+    (1..=3).for_each(|id| world.kill(id));
+    world.run_for(down);
+    (1..=3).for_each(|id| world.start(id));
+    world.elect();
+}
+
+fn restart(world: &mut Office, id: u16) {
+    world.kill(id);
+    world.start(id);
+    world.elect();
+    world.run_for(200 * MS);
+}
+
+fn accept(world: &mut Office) {
+    world.running().into_iter().for_each(|id| world.accept_time(id));
+    world.run_for(200 * MS);
+}
+
+/// Asserts that the agreed time is so many seconds ahead of the true one.
+#[track_caller]
+fn assert_agreed(world: &mut Office, error_s: i64) {
+    let Answer::Time(agreed) = call(world, 0, &Request::Time) else { panic!("the answer is no time") };
+    let nanos = world.true_time_of_day().as_nanos().saturating_add_signed(error_s * 1_000_000_000);
+    let expected = UnixTime::from_nanos(nanos);
+    assert!(agreed.since(expected).max(expected.since(agreed)) < SECOND, "{agreed:?} instead of {expected:?}");
+}
+
+/// Number of nodes that report a refusal.
+fn refusing(world: &Office) -> usize {
+    let refuses = |id: &u16| world.node(*id).unwrap().status(world.local_now(Party::Node(*id))).refuses_clock();
+    world.running().iter().copied().filter(refuses).count()
+}
+
+/// A token, and the time until earlier leases of 5 s are over.
+fn token(world: &mut Office, client: usize) -> (u64, Duration) {
+    let Answer::Token(token, wait) = call(world, client, &Request::Token(5 * SECOND)) else { panic!("no token") };
+    (token, wait)
+}
+
+/// Lets the leader continue alone.
+fn recover(world: &mut Office) {
+    let survivor = world.elect();
+    (1..=3).for_each(|id| world.kill(id));
+    world.start(survivor);
+    world.recover(survivor).unwrap();
+    world.run_for(100 * MS);
+}
+
+#[test]
+pub(crate) fn idle_time_before_a_restart_counts_for_timers() {
+    let mut world = started(1, 0);
+    call(&mut world, 0, &Request::Remind(6 * SECOND));
+    world.run_for(4900 * MS);
+    restart_all(&mut world, 60 * SECOND);
+    world.run_for(900 * MS);
+    assert_eq!(desk(&world).fired, [], "the time during which the cluster was down does not count");
+    world.run_for(1300 * MS);
+    assert_eq!(desk(&world).fired.len(), 1, "at most one second is lost");
+}
+
+#[test]
+fn idle_time_before_a_restart_counts_for_sessions_and_then_the_writes_end() {
+    let mut world = office(2, |config| {
+        config.node.durable = true;
+        config.client.session_expiry = Some(14 * SECOND);
+    });
+    call(&mut world, 0, &Request::Time);
+    (1..=3).for_each(|id| world.block(Party::Client(0), Party::Node(id)));
+    world.run_for(11 * SECOND);
+    restart_all(&mut world, SECOND);
+    world.run_for(5 * SECOND);
+    assert_eq!(desk(&world).ended.len(), 1);
+    let last = last_index(&world);
+    world.run_for(11 * SECOND);
+    assert_eq!(last_index(&world), last, "without timers and sessions an idle cluster writes nothing");
+}
+
+#[test]
+pub(crate) fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
+    for error_s in [YEAR_S, -YEAR_S] {
+        let mut world = started(3, 0);
+        set_clocks(&mut world, error_s);
+        world.run_for(100 * MS);
+        assert_agreed(&mut world, 0);
+        assert_eq!(refusing(&world), 3);
+        let leader = world.elect();
+        restart(&mut world, leader);
+        assert_agreed(&mut world, 0);
+        set_clocks(&mut world, 0);
+        world.run_for(100 * MS);
+        assert_agreed(&mut world, 0);
+    }
+}
+
+#[test]
+pub(crate) fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
+    for witness in 1..=3 {
+        let mut world = started(4, 0);
+        set_clocks(&mut world, YEAR_S);
+        world.run_for(100 * MS);
+        for id in (1..=3).filter(|id| *id != witness) {
+            restart(&mut world, id);
+            assert_agreed(&mut world, 0);
+        }
+        accept(&mut world);
+        assert_agreed(&mut world, YEAR_S);
+    }
+}
+
+#[test]
+pub(crate) fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
+    let mut world = started(5, 0);
+    world.set_time_of_day_error(2, YEAR_S * 1_000_000_000);
+    restart(&mut world, 2);
+    set_clocks(&mut world, 0);
+    world.run_for(100 * MS);
+    assert_eq!(refusing(&world), 0);
+}
+
+#[test]
+fn a_confirmed_jump_is_followed_in_both_directions_and_fires_no_timer() {
+    let mut world = started(6, 0);
+    call(&mut world, 0, &Request::Remind(60 * SECOND));
+    let mut last = token(&mut world, 0).0;
+    for error_s in [YEAR_S, 0] {
+        set_clocks(&mut world, error_s);
+        world.run_for(100 * MS);
+        accept(&mut world);
+        assert_agreed(&mut world, error_s);
+        let next = token(&mut world, 0).0;
+        assert_eq!((refusing(&world), desk(&world).fired.len(), next > last), (0, 0, true));
+        last = next;
+    }
+}
+
+#[test]
+fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
+    let mut world = started(7, 0);
+    (1..=3).for_each(|id| world.kill(id));
+    set_clocks(&mut world, YEAR_S);
+    (1..=3).for_each(|id| world.start(id));
+    assert_agreed(&mut world, YEAR_S);
+    assert_eq!(refusing(&world), 0);
+}
+
+#[test]
+pub(crate) fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
+    let mut world = started(8, YEAR_S);
+    (1..=3).for_each(|id| world.kill(id));
+    set_clocks(&mut world, 0);
+    (1..=3).for_each(|id| world.start(id));
+    call(&mut world, 0, &Request::Time);
+    world.run_for(3 * SECOND);
+    assert_agreed(&mut world, YEAR_S);
+    assert_eq!(refusing(&world), 1, "the leader reports it");
+    accept(&mut world);
+    assert_agreed(&mut world, 0);
+    assert_eq!(refusing(&world), 0);
+}
+
+#[test]
+pub(crate) fn a_new_history_has_greater_tokens_than_a_lost_end_can_have() {
+    let mut world = started(9, 0);
+    let before = token(&mut world, 0).0;
+    world.run_for(2 * SECOND);
+    recover(&mut world);
+    let recovered = token(&mut world, 1).0;
+    assert!(recovered > before + 1_000_000, "{recovered} after {before}");
+    let empty = token(&mut started(10, 3), 0).0;
+    assert!(empty > recovered && empty < 1 << 53, "{empty} after {recovered}");
+}
+
+#[test]
+pub(crate) fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
+    let mut world = started(11, YEAR_S);
+    set_clocks(&mut world, 0);
+    world.run_for(100 * MS);
+    accept(&mut world);
+    assert_agreed(&mut world, 0);
+    let before = token(&mut world, 0).0;
+    world.run_for(2 * SECOND);
+    recover(&mut world);
+    let after = token(&mut world, 1).0;
+    assert!(after > before + 1_000_000, "{after} after {before}");
+}
+
+#[test]
+fn one_wrong_clock_does_not_decide_the_first_token() {
+    let right = token(&mut started(12, 0), 0).0;
+    for (id, error_s) in (1..=3).flat_map(|id| [(id, YEAR_S), (id, -YEAR_S)]) {
+        let mut world = durable(12);
+        world.set_time_of_day_error(id, error_s * 1_000_000_000);
+        restart_all(&mut world, Duration::ZERO);
+        assert!(token(&mut world, 0).0.abs_diff(right) < 1_000_000, "n{id} is {error_s} s ahead");
+    }
+}
+
+#[test]
+pub(crate) fn a_new_history_waits_for_earlier_leases_and_a_restart_does_not() {
+    let mut world = started(13, 0);
+    assert!(token(&mut world, 0).1 > 4 * SECOND);
+    world.run_for(5 * SECOND);
+    assert_eq!(token(&mut world, 0).1, Duration::ZERO);
+    restart_all(&mut world, SECOND);
+    assert_eq!(token(&mut world, 0).1, Duration::ZERO);
+    recover(&mut world);
+    assert!((4 * SECOND..5 * SECOND).contains(&token(&mut world, 1).1));
+    world.command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60)).unwrap();
+    assert!((59 * SECOND..60 * SECOND).contains(&token(&mut world, 1).1));
+}
+
+#[test]
+pub(crate) fn a_new_history_ends_all_sessions() {
+    let mut world = started(14, 0);
+    submit(&mut world, 1, &Request::Time);
+    world.run_for(100 * MS);
+    recover(&mut world);
+    assert_eq!(desk(&world).ended.len(), 2);
+}
