@@ -164,7 +164,10 @@ impl Connection {
 
 /// Runs the part of a command that looks up names, so that it counts towards the command's time
 /// limit. Returns its result, and the rest of the time.
-pub(crate) fn within<T>(timeout: Duration, work: impl FnOnce() -> Result<T, Failure>) -> Result<(T, Duration), Failure> {
+pub(crate) fn within<T>(
+    timeout: Duration,
+    work: impl FnOnce() -> Result<T, Failure>,
+) -> Result<(T, Duration), Failure> {
     let clock = Clock::new();
     let result = limit_look_ups(timeout, work)?;
     // Whole tenths of a second keep the time limit that messages name the same as the user's.

@@ -374,7 +374,8 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
         let limit = Duration::from_millis(50);
-        let options = Options { silence_max: Some(limit), ..options(server, Pace::Closed { window: 1 }, LONG, LONG, None) };
+        let options =
+            Options { silence_max: Some(limit), ..options(server, Pace::Closed { window: 1 }, LONG, LONG, None) };
         let ended = run(&options, &target(server, limit / 2), &|_| Box::new(Ping), &mut Unobserved);
         assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
     }

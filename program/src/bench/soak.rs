@@ -208,7 +208,7 @@ impl Soak<'_> {
                 ttl: client.ttl,
                 spin: Duration::ZERO,
                 keys: Some(Box::new(client.clone())),
-silence_max: None,
+                silence_max: None,
             };
             let writes =
                 WorkloadOptions { value_size: Some(self.args.value_size as usize), ..WorkloadOptions::default() };

@@ -161,7 +161,11 @@ impl Bench<'_> {
     fn options(&self, system: &System, pace: Pace) -> Options {
         // A cluster of this program may be overloaded on purpose.
         let silence_max = (!system.is_own()).then_some(SILENCE_MAX);
-        Options { keys: system.keys(), silence_max, ..self.load.options(pace, system.group(), system.ttl(), self.placement) }
+        Options {
+            keys: system.keys(),
+            silence_max,
+            ..self.load.options(pace, system.group(), system.ttl(), self.placement)
+        }
     }
 }
 

@@ -50,7 +50,14 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let address = |text: &Option<String>| text.as_deref().map(look_up).transpose().map_err(Failure::usage);
-    let prepare = || Ok((address(&args.requests)?, address(&args.peers)?, address(&args.group_requests)?, Contact::new(&args.options)?));
+    let prepare = || {
+        Ok((
+            address(&args.requests)?,
+            address(&args.peers)?,
+            address(&args.group_requests)?,
+            Contact::new(&args.options)?,
+        ))
+    };
     let ((requests, peers, group_requests, mut contact), left) = within(args.options.timeout, prepare)?;
     contact.timeout = left;
     let node = args.node;

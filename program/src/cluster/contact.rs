@@ -70,7 +70,9 @@ pub(super) fn explain(error: OperatorError) -> Failure {
     let failure = Failure::new(&error);
     match error {
         OperatorError::NoAnswer { .. } => failure
-            .means("The cluster is not running, does not know this key, or has replaced all nodes in the configuration.")
+            .means(
+                "The cluster is not running, does not know this key, or has replaced all nodes in the configuration.",
+            )
             .todo("Start the cluster, or add a current member to the configuration."),
         OperatorError::Refused { refusal, .. } => match refusal.reason {
             RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),

@@ -197,8 +197,11 @@ impl FrontEnd {
         loop {
             let links_due = self.links.iter().map(|link| link.client.poll_after()).min().unwrap_or_default();
             let due = self.links.iter().filter_map(|link| Some(link.hold?.until)).fold(self.next_probe, Instant::min);
-            let patience =
-                if self.ready.is_empty() && !self.has_to_accept() { links_due.min(due.since(self.clock.now())) } else { Duration::ZERO };
+            let patience = if self.ready.is_empty() && !self.has_to_accept() {
+                links_due.min(due.since(self.clock.now()))
+            } else {
+                Duration::ZERO
+            };
             match self.wait(&mut events, patience) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,

@@ -204,7 +204,8 @@ impl FrontEnd {
             tracing::warn!(reply = %info.trim_ascii().escape_ascii(), "no Redis server has answered; asking again");
             self.next_probe = self.now + Duration::from_secs(1);
             let why = String::from_utf8_lossy(info.trim_ascii()).replace("-ERR not executed: ", "");
-            self.refusal = self.version.is_none().then(|| format!("LOADING this front end has not reached its cluster: {why}"));
+            self.refusal =
+                self.version.is_none().then(|| format!("LOADING this front end has not reached its cluster: {why}"));
             return;
         };
         (self.version, self.refusal) = (Some(version.to_owned()), None);

@@ -6,7 +6,8 @@
 /// the first line can be one: `SET /key HTTP/1.1`.
 pub(super) fn is_of_browser(line: &[u8]) -> bool {
     let mut words = line.trim_ascii().splitn(3, |byte| *byte == b' ').skip(1);
-    let is_http = words.next().is_some_and(|path| path.starts_with(b"/")) && words.next().is_some_and(|rest| rest.starts_with(b"HTTP/1."));
+    let is_http = words.next().is_some_and(|path| path.starts_with(b"/"))
+        && words.next().is_some_and(|rest| rest.starts_with(b"HTTP/1."));
     is_http || line.first().is_some_and(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace())
 }
 

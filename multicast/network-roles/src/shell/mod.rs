@@ -120,7 +120,14 @@ pub fn start<R: Role>(
     };
     let thread = thread::Builder::new().name(R::NAME.to_owned()).spawn(move || shell.run())?;
     tracing::info!(role = R::NAME, %address, "role started");
-    Ok(RunningRole { name: R::NAME, address, relocator, rekeyer, stopper: RoleStopper { asked, waker }, thread: Some(thread) })
+    Ok(RunningRole {
+        name: R::NAME,
+        address,
+        relocator,
+        rekeyer,
+        stopper: RoleStopper { asked, waker },
+        thread: Some(thread),
+    })
 }
 
 fn new_guard(config: GuardConfig, joined: &[SocketId]) -> Guard {

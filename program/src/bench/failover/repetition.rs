@@ -143,7 +143,7 @@ impl Plan<'_> {
             ttl: client.ttl,
             spin: self.placement.spin(),
             keys: Some(Box::new(client.clone())),
-silence_max: None,
+            silence_max: None,
         }
     }
 }

@@ -105,7 +105,9 @@ impl Connections {
     fn accept(&mut self, answer: &mut impl FnMut(Request, u64) -> Answer) {
         self.accept_at = None;
         // A file without a token must not open the metrics to all.
-        if let Some((_, Some(token))) = self.watch.as_mut().and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token()))) {
+        if let Some((_, Some(token))) =
+            self.watch.as_mut().and_then(|watch| watch.replaced(|keys| Ok(keys.metrics_token())))
+        {
             self.bearer = Some(token);
         }
         loop {

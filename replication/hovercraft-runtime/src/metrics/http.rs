@@ -96,8 +96,15 @@ mod tests {
 
     #[test]
     fn a_web_page_in_the_browser_of_this_user_needs_the_token() {
-        let parse = |field| Request::parse(format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(), Some("t"), true);
-        for own in ["Host: localhost:7409", "Host: 127.0.0.1", "Host: [::1]:7409", "Host: [::1]", "Host: a\r\nAuthorization: Bearer t"] {
+        let parse =
+            |field| Request::parse(format!("GET /metrics HTTP/1.1\r\n{field}\r\n\r\n").as_bytes(), Some("t"), true);
+        for own in [
+            "Host: localhost:7409",
+            "Host: 127.0.0.1",
+            "Host: [::1]:7409",
+            "Host: [::1]",
+            "Host: a\r\nAuthorization: Bearer t",
+        ] {
             assert_eq!(parse(own), Some(Request::Metrics), "{own}");
         }
         for foreign in ["Host: example.com:7409", "Host: localhost.example.com", "Origin: http://example.com"] {
