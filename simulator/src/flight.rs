@@ -131,6 +131,7 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
         Some(27) => "located",
         Some(30 | 31) => "probe",
         Some(32) => "fast_append",
+        Some(33) => "welcome",
         Some(40) => "deaf",
         _ => "fragment",
     }

@@ -52,6 +52,7 @@ pub mod session;
 pub mod sessionless_dedup;
 pub mod settings;
 pub mod snapshot;
+pub mod starts;
 pub mod storage;
 mod storage_error;
 pub mod unordered;

@@ -103,6 +103,25 @@ mutations! {
     FollowersUnheard "followers-unheard" "§7.5" "Followers do not learn each other's boot id";
     OldCopyAccepted "old-copy-accepted" "§7.5"
         "The members accept a process that continues from an old copy of its data";
+    StartUncounted "start-uncounted" "§7.5"
+        "The members accept an old copy that lacks only the batch of a start";
+    WritersNotCompared "writers-not-compared" "§7.5"
+        "The members accept an old copy that has as many batches as they know, although other processes wrote them";
+    UnintroducedHeard "unintroduced-heard" "§7.5"
+        "The members accept a restarted process without its introduction, if it has stored enough batches by then";
+    WelcomeBeforeDisk "welcome-before-disk" "§7.5"
+        "A node welcomes a process before it has stored the start of that process";
+    WelcomeInherited "welcome-inherited" "§7.5" "A process accepts the Welcome for an earlier one";
+    EarlyCommitUnwelcome "early-commit-unwelcome" "§5.6"
+        "A follower commits early although its leader has not welcomed its process";
+    AggregatedUnwelcome "aggregated-unwelcome" "§8"
+        "A follower acknowledges to the aggregator although its leader has not welcomed its process";
+    RefusedCannotRefuse "refused-cannot-refuse" "§7.5"
+        "A node does not introduce itself again to a process that it refuses";
+    RefusedLeftLost "refused-left-lost" "§7.5"
+        "A node tells a refused process neither the members nor its own new address";
+    RefusalAnswered "refusal-answered" "§4" "A node answers the refusal of a stranger at once, with a question";
+    LocateEndless "locate-endless" "§7.14" "A node answers every Located with a wrong number by another Locate";
     OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
     NamelessStrangerBelieved "nameless-stranger-believed" "§3.4"
         "A node believes the membership of a stranger that names no cluster";

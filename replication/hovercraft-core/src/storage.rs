@@ -19,14 +19,15 @@
 //! The core waits for nothing else.
 //!
 //! After a crash [`Storage::load`] returns everything up to the last sync. Of the batches written
-//! later it may return any *prefix*, in the order: hard state, compaction, the records one by one,
-//! and then the number. A store that cannot keep this order must make its batches atomic.
+//! later it may return any *prefix*, in the order: hard state, starts, compaction, the records one
+//! by one, and then the number. A store that cannot keep this order must make its batches atomic.
 
 use bytes::Bytes;
 
 use crate::entry::ENTRY_LEN;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::snapshot::SnapshotInfo;
+use crate::starts::Starts;
 pub use crate::storage_error::{StorageError, io_error};
 
 /// Term and vote, which Raft must never forget. They always change together.
@@ -83,6 +84,9 @@ pub struct Persist {
     pub boot_ids: Vec<(MemberId, u64)>,
     /// Progress of other members' storage. It replaces older values of the same members.
     pub peers: Vec<PeerStorage>,
+    /// The starts of this node, which replace the stored ones. They are empty except in the first
+    /// batch of a process.
+    pub starts: Starts,
     /// Index and term of the last entry of a snapshot that is safe. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
@@ -103,6 +107,8 @@ pub struct Stored {
     pub boot_ids: Vec<(MemberId, u64)>,
     /// Progress of the other members' storage.
     pub peers: Vec<PeerStorage>,
+    /// The latest starts of this node.
+    pub starts: Starts,
     /// Index and term of the last entry before the first record, up to which a snapshot contains
     /// the state. (0, 0) if nothing was removed.
     pub base: (LogIndex, Term),

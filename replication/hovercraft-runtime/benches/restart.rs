@@ -91,6 +91,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         hard_state: Some(HardState { term: 1, vote: None }),
         boot_ids: Vec::new(),
         peers: Vec::new(),
+        starts: Default::default(),
         compacted: None,
         first: 1,
         records: vec![record; per_batch as usize],

@@ -49,6 +49,7 @@ fn measure(directory: &Path, entries: u64) {
         hard_state: None,
         boot_ids: Vec::new(),
         peers: Vec::new(),
+        starts: Default::default(),
         compacted: None,
         first: 1,
         records: vec![record; entries as usize],

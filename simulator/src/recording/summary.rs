@@ -143,6 +143,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             Refusal::OtherProcess => "another process has used this node identity".to_owned(),
             Refusal::OtherIncarnation => "the group knows another incarnation".to_owned(),
             Refusal::OldCopy => format!("the data is an old copy; the node had stored batch {}", refused.stored),
+            Refusal::Unintroduced => "the process has not introduced itself".to_owned(),
             Refusal::Removed => "the node has been removed from the group".to_owned(),
         },
         Message::ReadIndex(question) => format!("term {term}: read index request {}", question.number),
@@ -184,6 +185,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),
         Message::StateHash(state) => format!("state after entry {}: hash {:016x}", state.index, state.hash),
+        Message::Welcome(_) => "accepts the process".to_owned(),
         Message::MembersQuery(_) => "asks for the membership".to_owned(),
         Message::Members(membership) => {
             format!("epoch {}: {}", membership.epoch, list(membership.members.keys().map(|id| format!("{id:?}"))))

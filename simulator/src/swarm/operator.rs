@@ -55,12 +55,9 @@ enum Task {
         number: u64,
         epoch: u64,
     },
-    /// Waits until the group refuses the old copy. The others know of batch `known`, and there had
-    /// been so many restarts in the world.
+    /// Waits until the group refuses the old copy.
     RollsBack {
         id: u16,
-        known: u64,
-        restarts: u64,
     },
     /// Restarts a node that has lost its state under the same identity, as a careless operator
     /// would, until the group refuses it.
@@ -101,7 +98,7 @@ impl Operator {
     /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not
     /// restart.
     pub(super) fn has_rolled_back(&self, id: u16) -> bool {
-        matches!(self.task, Some(Task::RollsBack { id: other, .. }) if other == id)
+        matches!(self.task, Some(Task::RollsBack { id: other }) if other == id)
     }
 
     /// Ends the fault phase. The operator finishes its current task and starts no other.
@@ -145,16 +142,12 @@ impl Operator {
         };
         self.task = match task {
             Task::KeepsCopy { id, number, epoch } => match known_batch(world, id).filter(|known| *known > number) {
-                Some(known) => self.roll_back(world, id, known, epoch),
+                Some(_) => self.roll_back(world, id, epoch),
                 None => (!self.healed).then_some(task),
             },
-            Task::RollsBack { id, known, restarts } => {
+            Task::RollsBack { id } => {
                 let is_refused = world.node(id).is_none_or(|node| node.old_copy().is_some());
-                // A node that was not heard until it had stored as much again may stay undetected
-                // by a member that restarts or is cut off (protocol.md §7.5).
-                let has_caught_up = world.stored(id).is_some_and(|stored| stored.number >= known);
-                let may_escape = has_caught_up && (world.faults().restarts > restarts || world.leader().is_none());
-                if is_refused || may_escape { self.admits(world, id, true) } else { Some(task) }
+                if is_refused { self.admits(world, id, true) } else { Some(task) }
             }
             Task::ReusesIdentity { id, until } => {
                 let over = world.node(id).is_none() || world.now() >= until;
@@ -232,7 +225,7 @@ impl Operator {
     }
 
     /// Restarts a node with the kept copy of its data, if the group can do without the node.
-    fn roll_back<S: StateMachine>(&mut self, world: &mut World<S>, id: u16, known: u64, epoch: u64) -> Option<Task> {
+    fn roll_back<S: StateMachine>(&mut self, world: &mut World<S>, id: u16, epoch: u64) -> Option<Task> {
         if self.settled(world)?.epoch != epoch || !self.is_alive(world, world.member(id)?) || !self.can_spare(world, id)
         {
             return None;
@@ -241,7 +234,7 @@ impl Operator {
         world.kill(id);
         world.put_back_data(id, copy);
         world.start(id);
-        Some(Task::RollsBack { id, known, restarts: world.faults().restarts })
+        Some(Task::RollsBack { id })
     }
 
     /// Prepares an empty host for a node, which starts when the group has admitted it.

@@ -34,7 +34,7 @@ const KINDS: &[&[&str]] = &[
     &["vote", "vote_reply", "timeout_now"],
     &["read_index", "read_place"],
     &["fetch", "bodies", "hint"],
-    &["arm", "armed", "members", "members_query", "refused", "state_hash"],
+    &["arm", "armed", "members", "members_query", "welcome", "refused", "state_hash"],
     &["behind", "snapshot_chunk", "snapshot_missing", "receiving", "installed"],
 ];
 

@@ -141,6 +141,7 @@ fn for_node(
             | Message::Refused(_)
             | Message::MembersQuery(_)
             | Message::Members(_)
+            | Message::Welcome(_)
             | Message::Locate(_)
             | Message::Located(_)
             | Message::Probe(_)
@@ -420,5 +421,6 @@ fn refused(node: &Node) -> u64 {
         + counters.snapshots_offered
         + counters.bodies_unexpected
         + counters.peer_messages_ignored_old_copy
+        + counters.peer_messages_ignored_unintroduced
         + counters.peer_messages_ignored_other_cluster
 }

@@ -25,6 +25,7 @@ pub const KINDS: [&str; 38] = [
     "refused",
     "members_query",
     "members",
+    "welcome",
     "behind",
     "snapshot_fetch",
     "snapshot_chunk",

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::{Cluster, call, cluster_of, converge, drain};
 use bytes::Bytes;
 use hovercraft_core::entry::{Entry, EntryKind};
-use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, Vote};
+use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, Vote, Welcome};
 use hovercraft_core::storage::{HardState, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
@@ -223,6 +223,7 @@ fn entries_before_a_replaced_part_are_persisted_without_it() {
 fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     let mut core = Core::new(HardState::default(), &[]);
     core.append(2, 1, (0, 0), &[1, 1], 2);
+    core.receive(2, 0, &Message::Welcome(core.welcome));
     core.outputs();
     assert_eq!(core.node.consensus().commit(), 0);
     core.persisted(1);
@@ -251,6 +252,8 @@ fn a_restarted_node_does_not_vote_twice_in_a_term() {
 /// write.
 struct Core {
     node: Node,
+    /// The Welcome for this process.
+    welcome: Welcome,
 }
 
 impl Core {
@@ -263,7 +266,8 @@ impl Core {
             .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
             .collect();
         let stored = Stored { hard_state, records, ..Stored::default() };
-        Self { node: Node::restart(Instant::ZERO, config, Registers::classify, stored).unwrap() }
+        let welcome = Welcome { boot_id: config.boot_id, process: config.process() };
+        Self { node: Node::restart(Instant::ZERO, config, Registers::classify, stored).unwrap(), welcome }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {

@@ -30,6 +30,7 @@ pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, Snap
 
 use crate::id::{LogIndex, Term};
 use crate::membership::Membership;
+use crate::starts::{STARTS_MAX, Start, Starts};
 
 /// A message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,6 +61,8 @@ pub enum Message {
     MembersQuery(MembersQuery),
     /// The latest committed membership that the sender knows.
     Members(Membership),
+    /// The sender knows of no promise that the receiving process has forgotten (§7.5).
+    Welcome(Welcome),
     /// The receiver's messages are refused, because its identity, its boot id or its data is not
     /// the expected one (§7.5).
     Refused(Refused),
@@ -182,10 +185,19 @@ pub struct ReadPlace {
 }
 
 /// Request for the current membership.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MembersQuery {
-    /// Number of the last batch in the sender's storage when the process started; 0 if it had none.
-    pub loaded: u64,
+    /// The starts in the sender's data. The last one is that of the sending process.
+    pub starts: Starts,
+}
+
+/// Answer to the introduction of a process that the sender accepts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Welcome {
+    /// Boot id of the accepted process.
+    pub boot_id: u64,
+    /// Random number of the accepted process.
+    pub process: u32,
 }
 
 /// Hash of the replicated state after an entry (§7.13). The sender has no hash yet if the index
@@ -226,6 +238,9 @@ pub enum Refusal {
     Removed = 3,
     /// The node continues from an old copy of its data.
     OldCopy = 4,
+    /// The sender remembers another process of this durable node. The present process has to
+    /// introduce itself with a Members query.
+    Unintroduced = 5,
 }
 
 impl Message {
@@ -247,6 +262,7 @@ impl Message {
             Self::Refused(_) => "refused",
             Self::MembersQuery(_) => "members_query",
             Self::Members(_) => "members",
+            Self::Welcome(_) => "welcome",
             Self::Locate(_) => "locate",
             Self::Located(_) => "located",
             Self::Probe(_) => "probe",
@@ -296,7 +312,17 @@ impl Message {
                 to.u32(reply.process);
             }
             Self::TimeoutNow => {}
-            Self::MembersQuery(query) => to.u64(query.loaded),
+            Self::MembersQuery(query) => {
+                to.u8(query.starts.iter().len() as u8);
+                for start in query.starts.iter() {
+                    to.u32(start.process);
+                    to.u64(start.loaded);
+                }
+            }
+            Self::Welcome(welcome) => {
+                to.u64(welcome.boot_id);
+                to.u32(welcome.process);
+            }
             Self::Members(membership) => {
                 let bytes = membership.emit();
                 to.u32(bytes.len() as u32);
@@ -365,6 +391,7 @@ impl Message {
                     | kind::REFUSED
                     | kind::MEMBERS_QUERY
                     | kind::MEMBERS
+                    | kind::WELCOME
                     | kind::LOCATE
                     | kind::LOCATED
                     | kind::PROBE
@@ -410,11 +437,20 @@ impl Message {
                     2 => Refusal::OtherIncarnation,
                     3 => Refusal::Removed,
                     4 => Refusal::OldCopy,
+                    5 => Refusal::Unintroduced,
                     _ => return Err(MessageError::BadValue("refusal")),
                 };
                 Self::Refused(Refused { reason, boot_id: from.u64()?, process: from.u32()?, stored: from.u64()? })
             }
-            kind::MEMBERS_QUERY => Self::MembersQuery(MembersQuery { loaded: from.u64()? }),
+            kind::MEMBERS_QUERY => {
+                let count = usize::from(from.u8()?);
+                if count > STARTS_MAX {
+                    return Err(MessageError::BadValue("number of starts"));
+                }
+                let starts = (0..count).map(|_| Ok(Start { process: from.u32()?, loaded: from.number()? }));
+                Self::MembersQuery(MembersQuery { starts: starts.collect::<Result<_, MessageError>>()? })
+            }
+            kind::WELCOME => Self::Welcome(Welcome { boot_id: from.u64()?, process: from.u32()? }),
             kind::MEMBERS => {
                 let len = from.u32()? as usize;
                 let bytes = from.bytes(len)?;
@@ -466,6 +502,7 @@ impl Message {
             Self::Refused(_) => kind::REFUSED,
             Self::MembersQuery(_) => kind::MEMBERS_QUERY,
             Self::Members(_) => kind::MEMBERS,
+            Self::Welcome(_) => kind::WELCOME,
             Self::Locate(_) => kind::LOCATE,
             Self::Located(_) => kind::LOCATED,
             Self::Probe(_) => kind::PROBE,

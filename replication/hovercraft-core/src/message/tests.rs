@@ -20,7 +20,7 @@ fn a_commit_notice_byte_by_byte() {
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        3, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
+        4, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
         0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(bytes, expected);
@@ -248,7 +248,11 @@ fn any_message() -> impl Strategy<Value = Message> {
         any::<(u64, u32, u64)>().prop_map(|(boot_id, process, stored)| {
             Message::Refused(Refused { reason: Refusal::OldCopy, boot_id, process, stored })
         }),
-        any::<u64>().prop_map(|loaded| Message::MembersQuery(MembersQuery { loaded })),
+        prop::collection::vec((any::<u32>(), number()), 0..=STARTS_MAX).prop_map(|starts| {
+            let starts = starts.into_iter().map(|(process, loaded)| Start { process, loaded }).collect();
+            Message::MembersQuery(MembersQuery { starts })
+        }),
+        any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::Welcome(Welcome { boot_id, process })),
         (number(), any::<u64>(), any::<u32>()).prop_map(|(index, hash, program)| Message::StateHash(StateHash {
             index,
             hash,

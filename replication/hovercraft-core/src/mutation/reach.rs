@@ -44,6 +44,17 @@ impl Mutation {
                 | Self::AnyClientOperates
                 | Self::FollowersUnheard
                 | Self::OldCopyAccepted
+                | Self::StartUncounted
+                | Self::WritersNotCompared
+                | Self::UnintroducedHeard
+                | Self::WelcomeBeforeDisk
+                | Self::WelcomeInherited
+                | Self::EarlyCommitUnwelcome
+                | Self::AggregatedUnwelcome
+                | Self::RefusedCannotRefuse
+                | Self::RefusedLeftLost
+                | Self::RefusalAnswered
+                | Self::LocateEndless
                 | Self::StrangersNotAsked
                 | Self::HintsOfOld
                 | Self::HintsBehindLog

@@ -16,9 +16,10 @@
 //! # Followers
 //! Without multicast, armed Appends come through the aggregator and count as if the leader had sent
 //! them. After an armed Append, a follower acknowledges to the aggregator until it takes an Append
-//! without an arm id. Answers to heartbeats, rejections, and all acknowledgements during a change
-//! of the membership go to the leader directly. An AggCommit of the current term and of the epoch
-//! in the node's own log counts as a *notice*: it commits only what was verified (§6.6).
+//! without an arm id. Answers to heartbeats and rejections go to the leader directly. So do all
+//! acknowledgements during a change of the membership, and until the leader has welcomed the
+//! process. An AggCommit of the current term and of the epoch in the node's own log counts as a
+//! *notice*: it commits only what was verified (§6.6).
 //!
 //! Messages of the aggregator do not show that any node is alive. Only heartbeats and the answers
 //! to them do.
@@ -370,6 +371,10 @@ impl Node {
         let arm = self.following.arm();
         let membership = self.consensus.membership();
         if arm == 0 || ack.reject.is_some() || !self.has_aggregator() || membership.is_joint() {
+            return false;
+        }
+        // The aggregator checks only the boot id, which an old copy of this node's data has too.
+        if !self.is_welcome_at_leader() && !mutated!(AggregatedUnwelcome) {
             return false;
         }
         let epoch = membership.epoch;

@@ -207,7 +207,7 @@ r2p2::counters! {
     peer_messages_ignored_process_ended,
     /// Requests for votes left unanswered because this node was to be elected first.
     votes_withheld,
-    /// Requests for votes left unanswered because this node had just started, and not all members
+    /// Requests for votes and votes ignored because this node had just started, and not all members
     /// had confirmed that they know of no later data of it.
     votes_unconfirmed,
     /// Answers that this leader has given in place of a failed replier.
@@ -259,6 +259,9 @@ r2p2::counters! {
     peer_messages_ignored_other_process,
     /// Internal messages of processes that continue from an old copy of their data.
     peer_messages_ignored_old_copy,
+    /// Internal messages of a durable node's process that has not introduced itself yet, or has
+    /// ended. A few are normal at each restart.
+    peer_messages_ignored_unintroduced,
     /// Internal messages that make no sense in the current state.
     peer_messages_ignored_unexpected,
 }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use r2p2::Instant;
+use r2p2::{Address, Instant};
 
-use crate::id::MemberId;
+use crate::id::{MemberId, NodeId};
 
 /// Maximum number of messages from strangers (see [`members`](super::members)) that a node answers
 /// between two ticks.
@@ -18,15 +18,18 @@ pub(super) struct Inquiries {
     led_at: Instant,
     /// Number of times that it has asked for one.
     searches: usize,
-    /// When it next asks the members that it has never heard.
-    introduce_at: Instant,
+    /// The last stranger that has refused this process, until this node has asked it for the
+    /// membership.
+    refuser: Option<(NodeId, Address)>,
+    /// Earliest time of the next question to such a stranger.
+    ask_refuser_at: Instant,
     /// Number of strangers that it may still answer before the next tick.
     strangers: u32,
 }
 
 impl Inquiries {
     pub(super) fn new(now: Instant) -> Self {
-        Self { led_at: now, searches: 0, introduce_at: now, strangers: STRANGERS_MAX }
+        Self { led_at: now, searches: 0, refuser: None, ask_refuser_at: now, strangers: STRANGERS_MAX }
     }
 
     /// Notes that a leader was heard.
@@ -45,14 +48,17 @@ impl Inquiries {
         Some(sources[self.searches % sources.len()])
     }
 
-    /// Whether to ask the members that were never heard now; if so, the next time is after
-    /// `interval`.
-    pub(super) fn is_introduction_due(&mut self, now: Instant, interval: Duration) -> bool {
-        let is_due = now >= self.introduce_at;
-        if is_due {
-            self.introduce_at = now + interval;
-        }
-        is_due
+    /// Notes that a stranger has refused this process.
+    pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
+        self.refuser = Some((node, at));
+    }
+
+    /// The stranger to ask now for the membership, because it has refused this process. That is at
+    /// most one in each `interval`, because the stranger may refuse the question too.
+    pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<(NodeId, Address)> {
+        let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
+        self.ask_refuser_at = now + interval;
+        Some(refuser)
     }
 
     /// Whether one more stranger may be answered before the next tick.
@@ -81,6 +87,19 @@ mod tests {
             assert!(!inquiries.admits_stranger());
             inquiries.tick();
         }
+    }
+
+    #[test]
+    fn a_refusal_soon_after_the_question_to_a_refuser_causes_no_further_question() {
+        let mut inquiries = Inquiries::new(Instant::ZERO);
+        let mut is_asked = |at, is_refused| {
+            if is_refused {
+                inquiries.refused_by(NodeId(2), Address::NONE);
+            }
+            inquiries.take_refuser(Instant::from_nanos(at), Duration::from_nanos(10)).is_some()
+        };
+        let asked = [(0, true), (9, true), (10, false), (10, true)].map(|(at, is_refused)| is_asked(at, is_refused));
+        assert_eq!(asked, [true, false, false, true]);
     }
 
     #[test]

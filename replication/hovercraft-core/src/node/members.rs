@@ -17,7 +17,8 @@ use super::output::{Destination, Output, StopReason};
 use super::roster::Process;
 use crate::id::{MemberId, NodeId};
 use crate::membership::Membership;
-use crate::message::{Envelope, MembersQuery, Message, Refusal, Refused};
+use crate::message::{Envelope, MembersQuery, Message, Refusal, Refused, Welcome};
+use crate::storage::PeerStorage;
 
 impl Node {
     /// The members by the latest entry of this node's log, committed or not.
@@ -60,6 +61,7 @@ impl Node {
         let log = self.consensus.log();
         let (latest, committed) = (self.consensus.membership(), log.membership_at(self.consensus.commit()));
         let departed = self.roster.update(latest, committed);
+        departed.iter().for_each(|(member, _)| self.introductions.forget(*member));
         self.forwarders.announce_now(now);
         if committed.was_removed(self.config.me) {
             let reason = self.reason_to_leave(self.config.me.node(), committed);
@@ -103,34 +105,56 @@ impl Node {
             self.handle_stranger(from, envelope, message);
             return false;
         }
-        match self.roster.identify(envelope) {
-            Process::New => self.persistence.heard_first(sender, envelope.boot_id),
-            Process::Known => {}
-            Process::Other if mutated!(ForgetfulListened) => {}
+        let starts = if let Message::MembersQuery(query) = message { Some(&query.starts) } else { None };
+        let (reason, stored) = match self.roster.identify(envelope, starts) {
+            Process::Known => return true,
+            process @ (Process::New | Process::Started) => {
+                if process == Process::New {
+                    self.persistence.heard_first(sender, envelope.boot_id);
+                }
+                let Envelope { process, stored, .. } = *envelope;
+                self.persistence.heard_start(PeerStorage { member: sender, process, stored });
+                self.introductions.hurry_for(sender);
+                return true;
+            }
+            Process::Other if mutated!(ForgetfulListened) => return true,
             Process::Other => {
                 self.counters.peer_messages_ignored_other_process += 1;
-                // A refusal is never refused, or two nodes could refuse each other forever.
-                if !matches!(message, Message::Refused(_)) && sender.node() != self.config.me.node() {
-                    self.refuse(envelope, Refusal::OtherProcess, 0);
-                }
-                return false;
+                (Refusal::OtherProcess, 0)
+            }
+            // An old copy may not know this process either. It must be able to ask for an
+            // introduction, or it never hears a leader and never joins again.
+            _ if matches!(message, Message::Refused(_)) && !mutated!(RefusedCannotRefuse) => return true,
+            Process::Unintroduced => {
+                self.counters.peer_messages_ignored_unintroduced += 1;
+                (Refusal::Unintroduced, 0)
             }
             Process::Outdated { stored } => {
                 self.counters.peer_messages_ignored_old_copy += 1;
-                if !matches!(message, Message::Refused(_)) {
-                    self.refuse(envelope, Refusal::OldCopy, stored);
-                }
-                return false;
+                (Refusal::OldCopy, stored)
             }
-        }
-        true
+        };
+        self.refuse(from, envelope, message, reason, stored);
+        false
     }
 
     /// Refuses the process that has sent a message. `stored` is the number of the last batch that
     /// the member had stored.
-    fn refuse(&mut self, sender: &Envelope, reason: Refusal, stored: u64) {
-        let Envelope { from, boot_id, process, .. } = *sender;
-        self.send(from.node(), 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
+    ///
+    /// The process still gets the answers that any stranger gets. It believes the refusal only from
+    /// a member at that member's address, and it may know neither.
+    fn refuse(&mut self, from: Address, sender: &Envelope, message: &Message, reason: Refusal, stored: u64) {
+        let (node, Envelope { boot_id, process, .. }) = (sender.from.node(), *sender);
+        match message {
+            // A refusal is never answered, or two nodes could refuse each other forever.
+            Message::Refused(_) => return,
+            _ if node == self.config.me.node() => return,
+            _ if mutated!(RefusedLeftLost) => {}
+            Message::Locate(proof) => self.answer_locate(node, from, *proof),
+            Message::MembersQuery(_) => self.tell_members(node),
+            _ => {}
+        }
+        self.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
     }
 
     /// Handles a message from a stranger. It may be a new member that this node does not know yet,
@@ -144,6 +168,21 @@ impl Node {
             }
             return;
         }
+        match message {
+            // A node refuses this process, but is none of the members that this process knows. All
+            // of them may have moved, or may have been replaced. The refusal alone proves nothing,
+            // but a later membership would. An immediate question could be refused again, for ever.
+            Message::Refused(refused) if !mutated!(RefusalAnswered) => {
+                if refused.boot_id == self.config.boot_id {
+                    self.inquiries.refused_by(envelope.from.node(), from);
+                }
+                return;
+            }
+            // The question that a stranger gets would cause the next Welcome. Aggregators do not
+            // know the membership.
+            Message::Welcome(_) | Message::Armed(_) | Message::AggCommit(_) => return,
+            _ => {}
+        }
         // The other messages of a member that has moved must not use up the turn of its proof.
         if !self.is_about_a_move(from, envelope, message) && !self.inquiries.admits_stranger() {
             return;
@@ -156,12 +195,6 @@ impl Node {
         }
         let committed = self.shareable_membership();
         let answer = match message {
-            // A node refuses this process, but is none of the members that this process knows. All
-            // of them may have been replaced. The refusal alone proves nothing, but a later
-            // membership would.
-            Message::Refused(refused) if refused.boot_id == self.config.boot_id => self.members_query(),
-            // Aggregators do not know the membership.
-            Message::Refused(_) | Message::Armed(_) | Message::AggCommit(_) => return,
             Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
             _ if committed.was_removed(envelope.from) && mutated!(RemovedNotTold) => return,
             _ if committed.was_removed(envelope.from) => {
@@ -176,7 +209,14 @@ impl Node {
         self.outbox.send(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
     }
 
-    /// Handles a refusal of this process: the node stops.
+    /// Asks the stranger that has refused this process for the membership, if a question is due.
+    pub(super) fn ask_refuser(&mut self, now: Instant) {
+        if let Some((node, at)) = self.inquiries.take_refuser(now, self.config.timing.election_min()) {
+            self.outbox.send(Destination::Peer { node, at }, 0, &self.members_query());
+        }
+    }
+
+    /// Handles a member's refusal of this process. Most reasons stop the node.
     pub(super) fn handle_refusal(&mut self, now: Instant, from: MemberId, refused: Refused) {
         if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
             // The refusal is for another process with the same identity.
@@ -188,7 +228,15 @@ impl Node {
             Refusal::OtherProcess => StopReason::OtherProcess { by, me },
             Refusal::OtherIncarnation => StopReason::OtherIncarnation { by, me },
             Refusal::Removed => StopReason::Removed { by, me },
-            Refusal::OldCopy => return self.handle_old_copy(now, by, refused),
+            // A durable node keeps its boot id, so an earlier process may have been refused.
+            Refusal::OldCopy | Refusal::Unintroduced if refused.process != self.config.process() => {
+                self.counters.peer_messages_ignored_unexpected += 1;
+                return;
+            }
+            Refusal::OldCopy => return self.handle_old_copy(now, by, refused.stored),
+            // An early introduction of an old copy would only be refused again.
+            Refusal::Unintroduced if self.old_copy().is_some() => return,
+            Refusal::Unintroduced => return self.introductions.unknown_to(from),
         });
     }
 
@@ -230,34 +278,67 @@ impl Node {
         }
     }
 
-    /// Periodically asks the members that this node has never heard, so that both remember each
-    /// other's boot id. Followers have nothing else to say to each other. Otherwise a member that
-    /// restarts without its memory would be believed by those that have never heard its first
-    /// process (protocol.md §7.5). A process with data also asks each member that has not answered
-    /// it yet, because the member may know of later data.
+    /// A question for the membership, which introduces this process to the receiver.
+    fn members_query(&self) -> Message {
+        Message::MembersQuery(MembersQuery { starts: self.introductions.starts().clone() })
+    }
+
+    /// Periodically introduces this process to the members that have not welcomed it, so that both
+    /// remember each other. Followers have nothing else to say to each other. Otherwise a member
+    /// that restarts without its memory would be believed by those that have never heard its first
+    /// process (protocol.md §7.5).
     pub(super) fn introduce_itself(&mut self, now: Instant) {
-        if mutated!(FollowersUnheard) || !self.inquiries.is_introduction_due(now, self.config.timing.election_min()) {
+        if !self.introductions.is_due(now, self.config.timing.election_min()) {
             return;
         }
-        let peers = self.roster.peers().iter().copied();
-        let is_unheard =
-            |peer: &MemberId| self.roster.boot_id(*peer).is_none() || self.old_copies.is_unconfirmed(*peer);
-        let unheard: Vec<MemberId> = peers.filter(is_unheard).collect();
-        for member in unheard {
-            self.send(member.node(), 0, &self.members_query());
+        for member in self.roster.peers().to_vec() {
+            let is_skipped = mutated!(FollowersUnheard) && self.consensus.leader() != Some(member);
+            if !self.introductions.is_welcomed_by(member) && !is_skipped {
+                self.send(member.node(), 0, &self.members_query());
+            }
         }
     }
 
-    /// Answers a member's question for the membership, unless the member continues from an old copy
-    /// of its data.
-    pub(super) fn handle_members_query(&mut self, asker: &Envelope, query: MembersQuery) {
-        if let Some(stored) = self.roster.stored_before(asker.from, query.loaded) {
-            self.counters.peer_messages_ignored_old_copy += 1;
-            return self.refuse(asker, Refusal::OldCopy, stored);
-        }
-        let to = asker.from.node();
+    /// Answers the question of an accepted process for the membership, and welcomes the process.
+    pub(super) fn handle_members_query(&mut self, asker: MemberId) {
+        self.tell_members(asker.node());
+        self.introductions.owe_welcome(asker);
+        self.send_welcomes();
+    }
+
+    fn tell_members(&mut self, to: NodeId) {
         let committed = self.shareable_membership().as_sent_to(to);
         self.send(to, 0, &Message::Members(committed));
+    }
+
+    /// Welcomes the processes that have introduced themselves, once their starts are persisted. So
+    /// this node still knows every process that it has welcomed when it restarts.
+    pub(super) fn send_welcomes(&mut self) {
+        while self.persistence.are_starts_safe()
+            && let Some(member) = self.introductions.take_owed()
+        {
+            if let Some((boot_id, process)) = self.roster.boot_id(member).zip(self.roster.process(member)) {
+                self.send(member.node(), 0, &Message::Welcome(Welcome { boot_id, process }));
+            }
+        }
+    }
+
+    /// Handles a member's Welcome. One for an earlier process of this node says nothing about this
+    /// process.
+    pub(super) fn handle_welcome(&mut self, from: MemberId, welcome: Welcome) {
+        let is_mine = (welcome.boot_id, welcome.process) == (self.config.boot_id, self.config.process());
+        if !is_mine && !mutated!(WelcomeInherited) {
+            self.counters.peer_messages_ignored_process_ended += 1;
+            return;
+        }
+        self.introductions.welcomed(from);
+        self.commit_early();
+    }
+
+    /// Whether the present leader has welcomed this process, and no member has refused it. Only
+    /// then may its copy of an entry count where the leader does not check the process.
+    pub(super) fn is_welcome_at_leader(&self) -> bool {
+        self.old_copy().is_none() && self.consensus.leader().is_some_and(|id| self.introductions.is_welcomed_by(id))
     }
 
     /// The reason to stop after node `by` has told the membership `members`, of which this node is

@@ -68,7 +68,8 @@
 //! | `upkeep` | log time, the time of day, timers, sessions, and messages to clients |
 //! | `cluster`, `members`, `membership_changes`, `settings` | the cluster, and its changes |
 //! | `roster`, `inquiries`, `patience`, `lag` | knowledge about the other members |
-//! | `old_copies`, `divergence` | detection of outdated data, and of a state that differs |
+//! | `introductions`, `old_copies` | detection of processes that have forgotten promises |
+//! | `divergence` | detection of a state that differs |
 //! | `feedback`, `status`, `queues`, `counters` | reports to gateways, routers and operators |
 //! | `restore` | the state after a restart |
 
@@ -86,6 +87,7 @@ mod feedback;
 mod following;
 mod histogram;
 mod inquiries;
+mod introductions;
 mod lag;
 mod leading;
 mod members;
@@ -127,6 +129,7 @@ use self::execution::Execution;
 use self::feedback::Forwarders;
 use self::following::Following;
 use self::inquiries::Inquiries;
+use self::introductions::Introductions;
 use self::lag::Lag;
 use self::leading::Leading;
 use self::old_copies::OldCopies;
@@ -144,6 +147,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::pending_appends::PendingAppends;
 use crate::service::Class;
 use crate::sessionless_dedup::SessionlessDedup;
+use crate::starts::{Start, Starts};
 use crate::storage::{StorageError, Stored};
 use crate::unordered::UnorderedSet;
 
@@ -204,6 +208,7 @@ pub struct Node {
     refused: peers::Refused,
     roster: Roster,
     inquiries: Inquiries,
+    introductions: Introductions,
     moves: moves::Moves,
     path_mtu: path_mtu::PathMtu,
     return_paths: return_paths::ReturnPaths,
@@ -250,11 +255,14 @@ impl Node {
         let consensus = Consensus::new(&config, log);
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
         let cluster = cluster::stored(&stored);
+        let start = Start { process: config.process(), loaded: stored.number };
+        let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
         let mut node = Self {
             classify,
             outbox: Outbox::new(&config),
             belonging: Belonging::default(),
-            is_unsettled: false,
+            // The first output of a durable node is the batch with its start.
+            is_unsettled: config.durable,
             is_stopped: false,
             next_tick: now + config.timing.tick,
             last_role: (consensus.term(), Role::Follower),
@@ -264,7 +272,7 @@ impl Node {
             following: Following::new(config.timing.applied_report),
             transfer_pause: Default::default(),
             pending_appends: PendingAppends::new(config.limits.held),
-            persistence: Persistence::new(config.durable, stored.hard_state, stored.number),
+            persistence: Persistence::new(config.durable, stored.hard_state, stored.number, starts.clone()),
             execution,
             lag: Lag::default(),
             snapshots: Snapshots::new(now, snapshot, stored.base.0),
@@ -280,6 +288,7 @@ impl Node {
             refused: peers::Refused::default(),
             roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids, &stored.peers),
             inquiries: Inquiries::new(now),
+            introductions: Introductions::new(now, starts),
             moves: Default::default(),
             path_mtu: Default::default(),
             return_paths: Default::default(),
@@ -291,7 +300,6 @@ impl Node {
         if node.config.durable {
             // The term of the snapshot may be later than the stored one.
             node.persistence.hard_state_is(node.consensus.hard_state());
-            node.outbox.set_stored(stored.number);
         }
         node.resume_cluster(cluster);
         node.resume_snapshots(snapshot);

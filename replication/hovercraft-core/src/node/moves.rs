@@ -22,6 +22,9 @@ use crate::id::{MemberId, NodeId};
 use crate::membership::{Addresses, HostName};
 use crate::message::{Envelope, Located, Message, Refusal, Refused};
 
+/// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
+const SECOND_ATTEMPT: u64 = 1;
+
 /// A node's state for tracking the addresses and host names of members.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
@@ -76,7 +79,7 @@ impl Node {
             // A member may move on or back, or learn its new address later than this node.
             let moved = self.roster.check_move(member);
             if let Some((at, _)) = moved {
-                self.send_locate(member, at);
+                self.send_locate(member, at, 0);
             }
             if moved.map_or_else(|| self.is_missed(now, member), |(_, is_confirmed)| !is_confirmed) {
                 self.look_for(member);
@@ -91,8 +94,9 @@ impl Node {
         }
     }
 
-    fn send_locate(&mut self, member: MemberId, at: Address) {
-        let proof = self.proof(member, at);
+    /// Sends the number that a member must return from `at`. `mark` is 0 or [`SECOND_ATTEMPT`].
+    fn send_locate(&mut self, member: MemberId, at: Address, mark: u64) {
+        let proof = self.proof(member, at) | mark;
         self.outbox.send(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
     }
 
@@ -104,6 +108,10 @@ impl Node {
     /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it
     /// cannot be one that has moved.
     pub(super) fn locate(&mut self, from: Address, envelope: &Envelope) -> bool {
+        self.locate_with(from, envelope, 0)
+    }
+
+    fn locate_with(&mut self, from: Address, envelope: &Envelope, mark: u64) -> bool {
         let sender = envelope.from;
         // Nodes of other clusters have the same ids, and may not know their cluster yet.
         let is_member = match self.roster.boot_id(sender) {
@@ -118,14 +126,14 @@ impl Node {
             self.roster.relocate(sender, from, addresses);
             return true;
         }
-        self.send_locate(sender, from);
+        self.send_locate(sender, from, mark);
         true
     }
 
     /// Whether a stranger's message is a valid proof, or the challenge of a known process.
     pub(super) fn is_about_a_move(&self, from: Address, envelope: &Envelope, message: &Message) -> bool {
         match message {
-            Message::Located(located) => located.proof == self.proof(envelope.from, from),
+            Message::Located(located) => located.proof & !SECOND_ATTEMPT == self.proof(envelope.from, from),
             Message::Locate(_) => self.roster.boot_id(envelope.from) == Some(envelope.boot_id),
             _ => false,
         }
@@ -134,7 +142,7 @@ impl Node {
     /// Looks for a silent member at the address that the configuration states.
     pub(super) fn look_for(&mut self, member: MemberId) {
         for at in self.roster.hints(member).collect::<Vec<_>>() {
-            self.send_locate(member, at);
+            self.send_locate(member, at, 0);
         }
     }
 
@@ -153,8 +161,12 @@ impl Node {
             self.counters.peer_messages_ignored_unexpected += 1;
             return;
         }
-        if located.proof != self.proof(member, from) {
-            self.locate(from, envelope);
+        if located.proof & !SECOND_ATTEMPT != self.proof(member, from) {
+            // The member may answer from another address than the one at which it was asked. If it
+            // does that every time, Locate and Located must not follow each other for ever.
+            if located.proof & SECOND_ATTEMPT == 0 || mutated!(LocateEndless) {
+                self.locate_with(from, envelope, SECOND_ATTEMPT);
+            }
             return;
         }
         let Envelope { boot_id, process, .. } = *envelope;
@@ -215,6 +227,6 @@ impl Node {
         hasher.write(&at.to_bytes());
         // A late answer must not undo a later move.
         hasher.write(&self.roster.address(member.node()).unwrap_or(Address::NONE).to_bytes());
-        hasher.finish()
+        hasher.finish() & !SECOND_ATTEMPT
     }
 }

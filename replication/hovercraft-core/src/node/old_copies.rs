@@ -1,16 +1,14 @@
 //! Detects nodes that continue from an old copy of their data (protocol.md §7.5).
 //!
 //! Such a node has forgotten votes and entries that it had promised to keep. All members remember
-//! the number of the last batch that each of them has stored (`roster`). They refuse a process that
-//! begins with less. Two batches with the same number may differ, so the number with which the
-//! process has begun counts, and not the number that it has reached.
+//! the last batch that each of them has stored, and which process has written it (`roster`). They
+//! refuse a process whose data lacks that batch ([`crate::starts`]).
 //!
 //! A refused process takes no part in elections and stores nothing more. If the others have a
 //! leader, the process stops, and its driver lets the node join as a new member. Otherwise no
 //! majority may be left whose data is complete. Then the node waits for the decision of an
 //! operator, because its data may be the newest that exists.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -18,8 +16,8 @@ use r2p2::Instant;
 use super::Node;
 use super::output::StopReason;
 use crate::config::OldCopy;
-use crate::id::{MemberId, NodeId};
-use crate::message::{Envelope, MembersQuery, Message, Refused, StateHash};
+use crate::id::NodeId;
+use crate::message::{Message, StateHash};
 
 /// Time for which a refused node waits for a leader before it reports how to continue without one.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -27,11 +25,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// Knowledge about the age of this node's data.
 #[derive(Debug)]
 pub(super) struct OldCopies {
-    started: Instant,
     /// Number of the last batch in the storage when this process started.
     loaded: u64,
-    /// Members that have answered this process. They know of no later batch.
-    confirmed_by: BTreeSet<MemberId>,
     /// Set if a member knows of a later batch.
     outdated: Option<Outdated>,
     /// When to exchange news about storage with the other members next.
@@ -52,12 +47,7 @@ impl OldCopies {
     /// proof that an earlier process has received.
     pub(super) fn new(now: Instant, loaded: u64, known: Option<OldCopy>) -> Self {
         let outdated = known.map(|proof| Outdated { proof, since: now, is_reported: false });
-        Self { started: now, loaded, confirmed_by: BTreeSet::new(), outdated, exchange_at: now, told: loaded }
-    }
-
-    /// Whether this process still has to introduce itself to a member.
-    pub(super) fn is_unconfirmed(&self, by: MemberId) -> bool {
-        self.loaded > 0 && !self.confirmed_by.contains(&by)
+        Self { loaded, outdated, exchange_at: now, told: loaded }
     }
 }
 
@@ -68,24 +58,15 @@ impl Node {
         self.old_copies.outdated.map(|outdated| outdated.proof)
     }
 
-    /// A question for the membership, which introduces this process to the receiver.
-    pub(super) fn members_query(&self) -> Message {
-        Message::MembersQuery(MembersQuery { loaded: self.old_copies.loaded })
-    }
-
     /// Whether the node may handle a message of a member.
     ///
-    /// A restarted node answers no request for its vote until all members have confirmed its data,
-    /// or until an election timeout has passed. Nothing waits for that vote longer than it would
-    /// for an election.
-    pub(super) fn may_handle(&mut self, now: Instant, envelope: &Envelope, message: &Message) -> bool {
-        match message {
-            Message::Members(_) => _ = self.old_copies.confirmed_by.insert(envelope.from),
-            Message::Vote(_) if !self.has_confirmed_data(now) => {
-                self.counters.votes_unconfirmed += 1;
-                return false;
-            }
-            _ => {}
+    /// A restarted node neither gives nor counts votes until all members have welcomed it, or until
+    /// an election timeout has passed. Nothing waits for that vote longer than it would for an
+    /// election.
+    pub(super) fn may_handle(&mut self, now: Instant, message: &Message) -> bool {
+        if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
+            self.counters.votes_unconfirmed += 1;
+            return false;
         }
         let Some(outdated) = self.old_copies.outdated else { return true };
         match message {
@@ -93,33 +74,29 @@ impl Node {
                 self.stop_outdated(outdated.proof);
                 false
             }
-            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) => true,
+            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::Welcome(_) => true,
             _ => false,
         }
     }
 
     fn has_confirmed_data(&self, now: Instant) -> bool {
-        now.since(self.old_copies.started) >= self.config.timing.election_min()
-            || !self.roster.peers().iter().any(|peer| self.old_copies.is_unconfirmed(*peer))
+        self.old_copies.loaded == 0
+            || self.introductions.is_settled(now, self.roster.peers(), self.config.timing.election_min())
     }
 
-    /// Handles the refusal of this process by a member that knows of later data.
-    pub(super) fn handle_old_copy(&mut self, now: Instant, by: NodeId, refused: Refused) {
-        // An earlier process of this node may have sent the refused message.
-        if refused.process != self.config.process() || refused.stored <= self.old_copies.loaded {
-            self.counters.peer_messages_ignored_unexpected += 1;
-            return;
-        }
+    /// Handles the refusal of this process by a member that knows of a batch `stored`, which the
+    /// data of this node lacks.
+    pub(super) fn handle_old_copy(&mut self, now: Instant, by: NodeId, stored: u64) {
         if self.old_copies.outdated.is_some() {
             return;
         }
-        let proof = OldCopy { by, stored: refused.stored };
+        let proof = OldCopy { by, stored };
         self.old_copies.outdated = Some(Outdated { proof, since: now, is_reported: false });
         if self.leading.is_some() {
             return self.stop_outdated(proof);
         }
         tracing::warn!(
-            node = %self.config.me.node(), %by, ends_with = self.old_copies.loaded, stored = refused.stored,
+            node = %self.config.me.node(), %by, ends_with = self.old_copies.loaded, stored,
             "the data of this node is an old copy, or a power failure has taken its end; the node does not vote, and \
              joins as a new member when it hears a leader"
         );

@@ -100,7 +100,7 @@ pub enum StopReason {
     },
     /// The node continues from an old copy of its data, and the other members have a leader.
     #[error(
-        "node {by} knows that {me:?} had stored batch {stored}, but its data ended with batch {loaded} when it started: it \
+        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks that one: it \
          is an old copy, or a power failure has taken its end. So the node has forgotten votes and acknowledgements \
          (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a new member"
     )]

@@ -135,7 +135,7 @@ impl Node {
 
     /// Hands the message of a member to the module that handles it.
     fn handle_message(&mut self, now: Instant, source: Address, envelope: &Envelope, message: Message) {
-        if !self.may_handle(now, envelope, &message) {
+        if !self.may_handle(now, &message) {
             return;
         }
         let (from, term) = (envelope.from, envelope.term);
@@ -169,7 +169,8 @@ impl Node {
             Message::Probe(padding) => self.send(from.node(), 0, &Message::Probed(padding)),
             Message::Probed(padding) => self.handle_probed(from.node(), padding),
             Message::Refused(refused) => self.handle_refusal(now, from, refused),
-            Message::MembersQuery(query) => self.handle_members_query(envelope, query),
+            Message::MembersQuery(_) => self.handle_members_query(from),
+            Message::Welcome(welcome) => self.handle_welcome(from, welcome),
             Message::StateHash(state) => self.handle_state_hash(now, from, state),
             Message::Members(membership) => {
                 self.handle_members(from.node(), &membership, false);

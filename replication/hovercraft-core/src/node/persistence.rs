@@ -8,6 +8,8 @@
 //! - Acknowledgements wait for the term and for the entries.
 //! - The leader's own count and the execution of entries wait for the entries, through Raft's
 //!   persisted index.
+//! - The introduction of this process waits for its start, and a Welcome for the start of the
+//!   welcomed process.
 //!
 //! Nothing else has to wait. An answer to a heartbeat and a rejection promise nothing that a
 //! restart could break, because the leader of a term was elected by votes that were persisted.
@@ -21,6 +23,7 @@ use super::output::Output;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::LogRecord;
 use crate::message::Message;
+use crate::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
 /// Maximum number of messages that wait for term and vote. Further ones are dropped; elections
@@ -37,6 +40,11 @@ pub(super) struct Persistence {
     changed: Option<LogIndex>,
     /// Boot ids of members that were first heard since the last batch.
     boot_ids: Vec<(MemberId, u64)>,
+    /// The starts of this node, until the first batch of this process takes them.
+    starts: Starts,
+    /// Number of the batch that contains the last start of a process, of this node or of another
+    /// member. If no batch has taken it yet, this is the next one.
+    start_in: u64,
     /// The current term and vote.
     hard_state: HardState,
     /// Number of the batch that contains them. If they have changed since the last batch, this is
@@ -44,7 +52,8 @@ pub(super) struct Persistence {
     hard_state_in: u64,
     /// Number of the last batch that is persisted.
     persisted: u64,
-    /// Number of the last persisted batch that contains promises to other nodes.
+    /// Number of the last persisted batch of this process that contains promises to other nodes; 0
+    /// if there is none yet.
     promised: u64,
     /// The later batches with promises.
     promising: VecDeque<u64>,
@@ -77,17 +86,20 @@ struct Promise {
 }
 
 impl Persistence {
-    /// State after a start: everything is persisted, and `number` is that of the last batch.
-    pub(super) fn new(durable: bool, hard_state: HardState, number: u64) -> Self {
+    /// State after a start: everything but `starts` is persisted, and `number` is that of the last
+    /// batch.
+    pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
         Self {
             durable,
             number,
             changed: None,
             boot_ids: Vec::new(),
+            starts,
+            start_in: number + u64::from(durable),
             hard_state,
             hard_state_in: 0,
             persisted: number,
-            promised: number,
+            promised: 0,
             promising: VecDeque::new(),
             peers: Vec::new(),
             peers_overdue: false,
@@ -115,6 +127,19 @@ impl Persistence {
         }
     }
 
+    /// Notes the start of another member's process. The next batch is written for it at once.
+    pub(super) fn heard_start(&mut self, of: PeerStorage) {
+        if self.durable && !mutated!(WelcomeBeforeDisk) {
+            PeerStorage::update(&mut self.peers, &[of]);
+            self.start_in = self.number + 1;
+        }
+    }
+
+    /// Whether all starts that this node knows are persisted, its own and those of other members.
+    pub(super) fn are_starts_safe(&self) -> bool {
+        self.start_in <= self.persisted
+    }
+
     /// Notes news about the storage of other members. If no batch has taken the last ones since,
     /// the next batch is written for them alone.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
@@ -124,8 +149,8 @@ impl Persistence {
         }
     }
 
-    /// Number of the last batch on which other nodes rely. The storage must still have it after a
-    /// restart.
+    /// Number of the last batch of this process on which other nodes rely; 0 until its start is
+    /// persisted. The storage must still have that batch after a restart.
     ///
     /// News about other members do not count. Otherwise each batch with such news would be news for
     /// the others, for ever.
@@ -205,13 +230,15 @@ impl Node {
         let changed = persistence.changed.take();
         let boot_ids = std::mem::take(&mut persistence.boot_ids);
         let compacted = if persistence.durable { self.snapshots.compaction(self.consensus.persisted()) } else { None };
-        let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty();
+        let is_promise =
+            hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || persistence.start_in == number;
         if !is_promise && compacted.is_none() && !persistence.peers_overdue {
             return;
         }
         persistence.number = number;
         persistence.peers_overdue = false;
         let peers = std::mem::take(&mut persistence.peers);
+        let starts = std::mem::take(&mut persistence.starts);
         if is_promise {
             persistence.promising.push_back(number);
         }
@@ -232,7 +259,7 @@ impl Node {
             persistence.in_flight.push_back(Written { number, first, last, term });
         }
         self.counters.batches_persisted += 1;
-        let batch = Persist { number, hard_state, boot_ids, peers, compacted, first, records };
+        let batch = Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records };
         self.outbox.push(Output::Persist(batch));
     }
 
@@ -241,6 +268,10 @@ impl Node {
         let was_term_safe = self.persistence.is_term_safe();
         let reached = self.persistence.persisted_up_to(number);
         self.outbox.set_stored(self.persistence.promised());
+        if self.introductions.start_stored(now) {
+            self.introduce_itself(now);
+        }
+        self.send_welcomes();
         if let Some((index, term)) = reached
             && let Some(term) = term.or_else(|| self.consensus.log().term_at(index))
         {
@@ -257,7 +288,9 @@ impl Node {
         }
         let persisted = self.persistence.persisted;
         while self.persistence.promises.front().is_some_and(|promise| promise.after <= persisted) {
-            if let Some(Promise { to, term, message, .. }) = self.persistence.promises.pop_front() {
+            if let Some(Promise { to, term, message, .. }) = self.persistence.promises.pop_front()
+                && self.old_copy().is_none()
+            {
                 self.send(to, term, &message);
             }
         }

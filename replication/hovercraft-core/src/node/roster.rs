@@ -14,6 +14,7 @@ use r2p2::Address;
 use crate::id::{MemberId, NodeId};
 use crate::membership::{Addresses, Member, Membership};
 use crate::message::Envelope;
+use crate::starts::Starts;
 use crate::storage::PeerStorage;
 
 /// The members with which a node communicates.
@@ -64,10 +65,8 @@ struct Heard {
     /// Random number of its present process; `None` if no process was heard since this node's
     /// start.
     process: Option<u32>,
-    /// Number of the last batch that it is known to have stored.
+    /// Number of the last batch that this process is known to have written; 0 if there is none.
     stored: u64,
-    /// The same, before the present process was heard.
-    stored_before: u64,
     /// Whether this node's storage lacks the present values.
     is_news: bool,
 }
@@ -79,6 +78,10 @@ pub(super) enum Process {
     New,
     /// A process that this node accepts.
     Known,
+    /// A process that this node accepts, and whose start it has just learnt.
+    Started,
+    /// A later or earlier process of a durable member that has not shown its starts to this node.
+    Unintroduced,
     /// A process without the state of the one that this node remembers.
     Other,
     /// A process that continues from an old copy of its data.
@@ -102,7 +105,7 @@ impl Roster {
             let known = storage.iter().find(|known| known.member == member);
             let stored = known.map_or(0, |known| known.stored);
             let process = known.map(|known| known.process);
-            (member, Heard { boot_id, process, stored, stored_before: 0, is_news: false })
+            (member, Heard { boot_id, process, stored, is_news: false })
         });
         Self {
             me,
@@ -210,14 +213,14 @@ impl Roster {
     /// Compares the sender of a message with what this node remembers of that member. The first
     /// process is remembered, and so is the progress of its storage.
     ///
-    /// A restarted process has everything that an earlier one has stored. If it states less, its
-    /// data is an old copy. Messages of one process may arrive in another order than they were
-    /// sent.
-    pub(super) fn identify(&mut self, sender: &Envelope) -> Process {
+    /// Another process replaces the remembered one only if its data has the last batch that this
+    /// node knows. `starts` shows that, if the message is an introduction. Messages of one process
+    /// may arrive in another order than they were sent.
+    pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
         let Envelope { boot_id, process, stored, .. } = *sender;
         let heard = match self.heard.entry(sender.from) {
             Entry::Vacant(entry) => {
-                entry.insert(Heard { boot_id, process: Some(process), stored, stored_before: 0, is_news: stored > 0 });
+                entry.insert(Heard { boot_id, process: Some(process), stored, is_news: stored > 0 });
                 return Process::New;
             }
             Entry::Occupied(entry) => entry.into_mut(),
@@ -225,24 +228,21 @@ impl Roster {
         if heard.boot_id != boot_id {
             return Process::Other;
         }
-        if heard.process != Some(process) {
-            if stored < heard.stored && !mutated!(OldCopyAccepted) {
-                return Process::Outdated { stored: heard.stored };
+        if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
+            // A process whose start is not stored yet has no batch that this node could remember.
+            match starts.filter(|_| stored > 0) {
+                None if mutated!(UnintroducedHeard) && stored >= heard.stored => {}
+                None => return Process::Unintroduced,
+                Some(starts) if starts.has_batch(before, heard.stored) || mutated!(OldCopyAccepted) => {}
+                Some(_) => return Process::Outdated { stored: heard.stored },
             }
-            heard.process = Some(process);
-            heard.stored_before = heard.stored;
-            heard.is_news = true;
+            heard.stored = 0;
         }
+        let has_started = heard.stored == 0 && stored > 0;
+        heard.process = Some(process);
         heard.is_news |= stored > heard.stored;
         heard.stored = heard.stored.max(stored);
-        Process::Known
-    }
-
-    /// The number of the last batch that a member had stored before its present process, if that
-    /// process has begun with less.
-    pub(super) fn stored_before(&self, member: MemberId, loaded: u64) -> Option<u64> {
-        let before = self.heard.get(&member)?.stored_before;
-        (loaded < before && !mutated!(OldCopyAccepted)).then_some(before)
+        if has_started { Process::Started } else { Process::Known }
     }
 
     /// Returns the progress of other members' storage, as far as it is new since the last call.
@@ -330,6 +330,7 @@ mod tests {
     use super::*;
     use crate::id::{GroupId, Incarnation};
     use crate::membership::Addresses;
+    use crate::starts::Start;
 
     #[test]
     fn peers_follow_the_log_and_sources_the_latest_known_membership() {
@@ -361,7 +362,7 @@ mod tests {
         let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [(member(3), 30)], &[]);
         roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
         let processes = [(2, 20), (2, 20), (2, 21), (3, 30), (3, 31)];
-        let identified = processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0)));
+        let identified = processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
         assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Known, Process::Other]);
         assert_eq!((roster.boot_id(member(2)), roster.boot_id_count()), (Some(20), 2));
         assert_eq!(roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])), [], "the change may be taken back");
@@ -370,25 +371,30 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_begins_with_less_than_the_member_had_stored_is_outdated() {
+    fn another_process_is_heard_when_it_has_shown_the_last_known_batch() {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
-        let mut hear = |process, stored| roster.identify(&envelope(2, 20, process, stored));
-        assert_eq!([hear(1, 5), hear(1, 9), hear(1, 7)], [Process::New, Process::Known, Process::Known]);
-        let known = Process::Outdated { stored: 9 };
-        assert_eq!([hear(2, 8), hear(2, 9), hear(1, 8)], [known, Process::Known, known]);
-        assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 9 }]);
+        let mut hear = |process, stored, starts: Option<Starts>| {
+            roster.identify(&envelope(2, 20, process, stored), starts.as_ref())
+        };
+        let first = [0, 5, 9, 7].map(|stored| hear(1, stored, None));
+        assert_eq!(first, [Process::New, Process::Started, Process::Known, Process::Known]);
+        assert_eq!(hear(2, 30, None), Process::Unintroduced, "it may have stored other batches than those it lacks");
+        assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
+        assert_eq!(hear(2, 0, Some(after(9))), Process::Unintroduced, "its start is not stored yet");
+        assert_eq!([hear(2, 10, Some(after(9))), hear(2, 11, None)], [Process::Started, Process::Known]);
+        assert_eq!(hear(1, 9, None), Process::Unintroduced, "a late message of the earlier process");
+        assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 11 }]);
         assert_eq!(roster.take_news(), []);
-        // The process may have stored batches before it was heard.
-        assert_eq!([8, 9].map(|loaded| roster.stored_before(member(2), loaded)), [Some(9), None]);
     }
 
     #[test]
     fn a_restarted_node_remembers_how_much_the_members_had_stored() {
         let known = PeerStorage { member: member(2), process: 1, stored: 9 };
         let restart = || Roster::new(member(1), group(1, &[1, 2]), [(member(2), 20)], &[known]);
-        assert_eq!(restart().identify(&envelope(2, 20, 1, 8)), Process::Known, "a late message of the same process");
-        assert_eq!(restart().identify(&envelope(2, 20, 2, 9)), Process::Known);
-        assert_eq!(restart().identify(&envelope(2, 20, 2, 8)), Process::Outdated { stored: 9 });
+        let late = envelope(2, 20, 1, 8);
+        assert_eq!(restart().identify(&late, None), Process::Known, "a late message of the same process");
+        let introduced = [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
+        assert_eq!(introduced, [Process::Started, Process::Outdated { stored: 9 }]);
     }
 
     #[test]
@@ -404,6 +410,11 @@ mod tests {
 
     fn envelope(id: u16, boot_id: u64, process: u32, stored: u64) -> Envelope {
         Envelope { process, stored, ..Envelope::new(GroupId(1), member(id), boot_id, 1) }
+    }
+
+    /// The starts of process 2, which continues after batch `loaded` of process 1.
+    fn after(loaded: u64) -> Starts {
+        Starts::from_iter([Start { process: 1, loaded: 0 }, Start { process: 2, loaded }])
     }
 
     fn address(id: u16) -> Address {

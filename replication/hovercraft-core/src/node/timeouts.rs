@@ -72,8 +72,8 @@ impl Node {
             self.search_for_leader(now);
         }
         self.introduce_itself(now);
+        self.ask_refuser(now);
         self.check_addresses(now);
-
         self.exchange_storage_news(now);
         self.compare_states(now);
         self.maintain_snapshots(now);

@@ -351,7 +351,16 @@ mod tests {
 
     fn batch(number: u64) -> Persist {
         let (boot_ids, peers, records) = (Vec::new(), Vec::new(), Vec::new());
-        Persist { number, hard_state: None, boot_ids, peers, compacted: None, first: 1, records }
+        Persist {
+            number,
+            hard_state: None,
+            boot_ids,
+            peers,
+            starts: Default::default(),
+            compacted: None,
+            first: 1,
+            records,
+        }
     }
 
     fn spawn(fails_at: u64) -> (UdpDatapath, Disk<TestStore>, Arc<Mutex<Vec<u64>>>) {

@@ -97,6 +97,7 @@ pub fn restore(
         hard_state: Some(HardState { term: known_in.max(info.term), vote: None }),
         boot_ids: Vec::new(),
         peers: Vec::new(),
+        starts: Default::default(),
         compacted: Some((info.index, info.term)),
         first: info.index + 1,
         records: Vec::new(),

@@ -2,12 +2,13 @@
 //!
 //! | bytes | contents |
 //! |---|---|
-//! | 2 | flags: 1 = has a hard state, 2 = has a compaction |
+//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts |
 //! | 8 | number of the batch, which the node core has given it |
 //! | 4, 4, 4 | number of boot ids, of peers and of records |
 //! | 8 | index of the first record |
 //! | 16 | term and vote (0 for none), if there is a hard state |
 //! | 16 | index and term of the last compacted entry, if there is a compaction |
+//! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, number of its last batch |
 //! | 8, 80, 4, n each | records: term, entry, length of the body, body |
@@ -17,12 +18,14 @@ use std::hash::Hasher;
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_core::entry::ENTRY_LEN;
 use hovercraft_core::id::MemberId;
+use hovercraft_core::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord};
 use siphasher::sip::SipHasher13;
 
 const FLAG_HARD_STATE: u16 = 1;
 const FLAG_COMPACTED: u16 = 2;
-/// Maximum length of a batch without boot ids and records.
+const FLAG_STARTS: u16 = 4;
+/// Maximum length of a batch without starts, boot ids, peers and records.
 const HEAD_LEN: usize = 62;
 /// Length of a record without its body.
 const RECORD_LEN: usize = 8 + ENTRY_LEN + 4;
@@ -39,7 +42,11 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
     let records: usize = batch.records.iter().map(|record| RECORD_LEN + record.body.len()).sum();
     to.reserve(HEAD_LEN + 16 * batch.boot_ids.len() + 20 * batch.peers.len() + records);
     let flag = |is_set, flag| if is_set { flag } else { 0 };
-    to.put_u16(flag(batch.hard_state.is_some(), FLAG_HARD_STATE) | flag(batch.compacted.is_some(), FLAG_COMPACTED));
+    to.put_u16(
+        flag(batch.hard_state.is_some(), FLAG_HARD_STATE)
+            | flag(batch.compacted.is_some(), FLAG_COMPACTED)
+            | flag(!batch.starts.is_empty(), FLAG_STARTS),
+    );
     to.put_u64(batch.number);
     to.put_u32(batch.boot_ids.len() as u32);
     to.put_u32(batch.peers.len() as u32);
@@ -52,6 +59,13 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
     if let Some((index, term)) = batch.compacted {
         to.put_u64(index);
         to.put_u64(term);
+    }
+    if !batch.starts.is_empty() {
+        to.put_u8(batch.starts.iter().len() as u8);
+        for Start { process, loaded } in batch.starts.iter() {
+            to.put_u32(process);
+            to.put_u64(loaded);
+        }
     }
     for (member, boot_id) in &batch.boot_ids {
         to.put_u64(member.raft());
@@ -96,6 +110,13 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
     } else {
         None
     };
+    let mut starts = Starts::default();
+    if flags & FLAG_STARTS != 0 {
+        for _ in 0..from.try_get_u8().map_err(read)? {
+            starts
+                .push(Start { process: from.try_get_u32().map_err(read)?, loaded: from.try_get_u64().map_err(read)? });
+        }
+    }
     let (mut boot_ids, mut peers, mut records) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..boot_ids_len {
         let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
@@ -114,10 +135,10 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
         let body = take(&mut from, len as usize).ok_or_else(damaged)?;
         records.push(StoredRecord { term, entry, body });
     }
-    if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED) != 0 || first == 0 {
+    if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED | FLAG_STARTS) != 0 || first == 0 {
         return Err(damaged());
     }
-    Ok((Persist { number, hard_state, boot_ids, peers, compacted, first, records }, from))
+    Ok((Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records }, from))
 }
 
 fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
@@ -145,12 +166,15 @@ pub(super) mod tests {
             .prop_map(|(term, entry, body)| StoredRecord { term, entry, body: body.into() });
         let records = proptest::collection::vec(record, 0..9);
         let compacted = proptest::option::of((1..99u64, 1..9u64));
-        (1..99u64, hard_state, boot_ids, peers, compacted, 1..99u64, records).prop_map(
-            |(number, hard_state, boot_ids, peers, compacted, first, records)| Persist {
+        let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start { process, loaded });
+        let starts = proptest::collection::vec(start, 0..3).prop_map(Starts::from_iter);
+        (1..99u64, hard_state, boot_ids, peers, starts, compacted, 1..99u64, records).prop_map(
+            |(number, hard_state, boot_ids, peers, starts, compacted, first, records)| Persist {
                 number,
                 hard_state,
                 boot_ids,
                 peers,
+                starts,
                 compacted,
                 first,
                 records,

@@ -13,8 +13,8 @@
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
 //! segment begins with a batch that repeats everything except the records: term and vote, boot ids,
-//! and the last compacted entry. So a segment can be removed once a safe batch has compacted all
-//! entries in it and all earlier segments are gone.
+//! starts, and the last compacted entry. So a segment can be removed once a safe batch has
+//! compacted all entries in it and all earlier segments are gone.
 //!
 //! A new segment is synced before the registers include it. A segment is removed from the registers
 //! before its file is deleted. So it is damage if a segment in the registers has no file, or if a
@@ -59,6 +59,7 @@ pub(crate) use directory::{
 };
 use directory::{remove_segment, segment_path, spare_path};
 use hovercraft_core::id::{LogIndex, MemberId};
+use hovercraft_core::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, io_error};
 pub use identity::Identity;
 use record::SegmentHeader;
@@ -107,6 +108,7 @@ pub struct DiskStorage {
     hard_state: HardState,
     boot_ids: Vec<(MemberId, u64)>,
     peers: Vec<PeerStorage>,
+    starts: Starts,
     log: Terms,
     steps: Steps,
     /// Lock on the directory. It is the last field, so it is released after sled has closed its
@@ -144,6 +146,7 @@ impl DiskStorage {
             hard_state: HardState::default(),
             boot_ids: Vec::new(),
             peers: Vec::new(),
+            starts: Starts::default(),
             log: Terms::default(),
             steps: Steps::default(),
             _lock: lock,
@@ -196,6 +199,7 @@ impl DiskStorage {
             hard_state: Some(batch.and_then(|batch| batch.hard_state).unwrap_or(self.hard_state)),
             boot_ids: self.boot_ids.iter().chain(batch.iter().flat_map(|batch| &batch.boot_ids)).copied().collect(),
             peers: self.peers.clone(),
+            starts: self.starts.clone(),
             compacted: Some(compacted).filter(|(index, _)| *index > 0),
             first: last + 1,
             records: Vec::new(),
@@ -310,6 +314,7 @@ impl DiskStorage {
         self.batch = self.batch.max(batch.number);
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         PeerStorage::update(&mut self.peers, &batch.peers);
+        self.starts.update(&batch.starts);
         for boot_id in &batch.boot_ids {
             if !self.boot_ids.contains(boot_id) {
                 self.boot_ids.push(*boot_id);
@@ -414,6 +419,7 @@ fn empty_batch(last: LogIndex) -> Persist {
         hard_state: None,
         boot_ids: Vec::new(),
         peers: Vec::new(),
+        starts: Starts::default(),
         compacted: None,
         first: last + 1,
         records: Vec::new(),

@@ -182,6 +182,7 @@ impl DiskStorage {
         }
         self.hard_state = stored.hard_state;
         self.boot_ids.clone_from(&stored.boot_ids);
+        self.starts.clone_from(&stored.starts);
         (self.batch, self.peers) = (stored.number, stored.peers.clone());
         self.log = Terms::after(stored.base);
         self.log.put(stored.base.0 + 1, stored.records.iter().map(|record| record.term));

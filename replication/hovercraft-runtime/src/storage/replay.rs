@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use hovercraft_core::id::{LogIndex, MemberId, Term};
+use hovercraft_core::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, StoredRecord};
 
 /// Contents of the journal as far as it has been read.
@@ -17,6 +18,7 @@ pub(super) struct Replay {
     hard_state: HardState,
     boot_ids: Vec<(MemberId, u64)>,
     peers: Vec<PeerStorage>,
+    starts: Starts,
     base: (LogIndex, Term),
     /// Log index of the first record.
     first: LogIndex,
@@ -35,9 +37,10 @@ impl Replay {
 
     /// Applies the next batch. Returns the highest log index in it, or 0 without records.
     pub(super) fn apply(&mut self, batch: Persist) -> Result<LogIndex, StorageError> {
-        let Persist { number, hard_state, boot_ids, peers, compacted, first, records } = batch;
+        let Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records } = batch;
         self.number = self.number.max(number);
         PeerStorage::update(&mut self.peers, &peers);
+        self.starts.update(&starts);
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         for boot_id in boot_ids {
             if !self.boot_ids.contains(&boot_id) {
@@ -56,11 +59,11 @@ impl Replay {
 
     /// Returns the contents after the last batch.
     pub(super) fn finish(self) -> Result<Stored, StorageError> {
-        let Self { number, hard_state, boot_ids, peers, base, first, records, .. } = self;
+        let Self { number, hard_state, boot_ids, peers, starts, base, first, records, .. } = self;
         if !records.is_empty() && first != base.0 + 1 {
             return Err(StorageError::Damaged(format!("entries {} to {} are missing", base.0 + 1, first - 1)));
         }
-        Ok(Stored { number, hard_state, boot_ids, peers, base, records: records.into(), snapshot: None })
+        Ok(Stored { number, hard_state, boot_ids, peers, starts, base, records: records.into(), snapshot: None })
     }
 
     fn compact(&mut self, (index, term): (LogIndex, Term)) {

@@ -195,8 +195,14 @@ impl Node {
 
     /// In a group of three voters, commits the entries that both this node and its leader have
     /// persisted (§5.6).
+    ///
+    /// This node counts its own copy as the leader would count its acknowledgement. So the leader
+    /// must have welcomed this process: an earlier one may have voted in a later term.
     pub(super) fn commit_early(&mut self) {
         if !self.config.early_commit || self.leading.is_some() {
+            return;
+        }
+        if !self.is_welcome_at_leader() && !mutated!(EarlyCommitUnwelcome) {
             return;
         }
         let is_one_of_three = self.consensus.membership().has_three_voters()

@@ -16,6 +16,7 @@ use super::directory::{names_in, registers_path, segments_in};
 use super::record::SEGMENT_HEADER_LEN;
 use super::registers::{LOG_FILE, open_database};
 use super::*;
+use hovercraft_core::starts::Start;
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 
@@ -84,7 +85,16 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
     };
     let hard_state = terms.last().map(|term| HardState { term: *term, vote: Some(N1) });
     let records = terms.iter().map(record).collect();
-    Persist { number: 7, hard_state, boot_ids: vec![(N1, first)], peers: Vec::new(), compacted: None, first, records }
+    Persist {
+        number: 7,
+        hard_state,
+        boot_ids: vec![(N1, first)],
+        peers: Vec::new(),
+        starts: Default::default(),
+        compacted: None,
+        first,
+        records,
+    }
 }
 
 fn compaction(index: LogIndex, term: u64) -> Persist {
@@ -211,6 +221,26 @@ fn an_endless_log_needs_limited_disk_space() {
     let stored = directory.load().1;
     assert_eq!((stored.base, stored.records.len()), ((185, 3), 14));
     assert_eq!(stored.boot_ids.len(), 199);
+}
+
+/// Only the first batch of a process has the starts, and its segment is removed one day.
+#[test]
+fn the_starts_outlive_their_segment() {
+    let directory = TempStore::new();
+    let (mut store, _) = directory.load();
+    let starts = Starts::from_iter([Start { process: 7, loaded: 0 }, Start { process: 8, loaded: 3 }]);
+    store.write(&Persist { starts: starts.clone(), ..batch(1, &[1], 500) }).unwrap();
+    for n in 2..60_u64 {
+        store.write(&Persist { compacted: Some((n - 1, 1)), ..batch(n, &[1], 500) }).unwrap();
+        store.sync().unwrap();
+        if n % 20 == 0 {
+            drop(store);
+            store = directory.load().0;
+        }
+    }
+    drop(store);
+    assert!(!directory.segment(FIRST_SEGMENT).exists());
+    assert_eq!(directory.load().1.starts, starts);
 }
 
 /// With `os`, a sync does not wait for the disk. With `sync`, nothing is safe before the disk has

@@ -1,0 +1,103 @@
+//! The processes that have written a node's data (protocol.md §7.5).
+//!
+//! The number of a batch alone does not name its contents. A process that continues from an old
+//! copy numbers its batches like those that the copy lacks. So the data also says which process has
+//! written each batch, and every process writes one batch when it starts.
+
+use std::collections::VecDeque;
+
+/// Maximum number of starts that are kept. A Members query with all of them fits the shortest
+/// datagram that a configuration permits.
+pub const STARTS_MAX: usize = 24;
+
+/// The start of one process of a durable node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Start {
+    /// Random number of the process.
+    pub process: u32,
+    /// Number of the last batch in the data when the process started; 0 if there was none.
+    pub loaded: u64,
+}
+
+/// The latest starts of a durable node, the oldest first. A node without a disk has none.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Starts(VecDeque<Start>);
+
+impl Starts {
+    /// Adds the newest start. The oldest one is forgotten if there are more than [`STARTS_MAX`].
+    pub fn push(&mut self, start: Start) {
+        if self.0.len() == STARTS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(start);
+    }
+
+    /// Adopts the starts that a later batch states. Most batches state none, and change nothing.
+    pub fn update(&mut self, later: &Self) {
+        if !later.is_empty() {
+            self.clone_from(later);
+        }
+    }
+
+    /// The starts, the oldest first.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = Start> {
+        self.0.iter().copied()
+    }
+
+    /// Whether there is no start.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether the data with which the newest process has started contains the batch `number` that
+    /// the earlier process `process` has written.
+    ///
+    /// For example, process 7 starts after batch 10, and process 8 after batch 13. Then the data
+    /// has the batches 11 to 13 of process 7. It lacks a batch 14 of process 7, and a batch 12 of
+    /// any other process. A batch from before the oldest start counts as contained, because its
+    /// writer is no longer known.
+    pub fn has_batch(&self, process: u32, number: u64) -> bool {
+        let loaded = self.0.back().map_or(0, |newest| newest.loaded);
+        if mutated!(StartUncounted) && number == loaded + 1 || mutated!(WritersNotCompared) && number <= loaded {
+            return true;
+        }
+        let writer = self.0.iter().rev().find(|start| start.loaded < number);
+        number <= loaded && writer.is_none_or(|writer| writer.process == process)
+    }
+}
+
+impl FromIterator<Start> for Starts {
+    fn from_iter<T: IntoIterator<Item = Start>>(all: T) -> Self {
+        let mut starts = Self::default();
+        all.into_iter().for_each(|start| starts.push(start));
+        starts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn starts(all: impl IntoIterator<Item = (u32, u64)>) -> Starts {
+        all.into_iter().map(|(process, loaded)| Start { process, loaded }).collect()
+    }
+
+    #[test]
+    fn a_batch_belongs_to_the_last_process_that_started_before_it() {
+        // Process 6 ended before its first batch was complete.
+        let starts = starts([(5, 0), (6, 10), (7, 10), (8, 13)]);
+        assert_eq!([10, 11].map(|number| starts.has_batch(5, number)), [true, false]);
+        assert_eq!([10, 11, 13, 14].map(|number| starts.has_batch(7, number)), [false, true, true, false]);
+        assert!(!starts.has_batch(6, 11) && !starts.has_batch(9, 12));
+        assert!(!Starts::default().has_batch(5, 1));
+    }
+
+    #[test]
+    fn starts_at_the_limit_and_one_past_it() {
+        let mut starts = starts((0..STARTS_MAX as u32).map(|process| (process, process.into())));
+        assert!(!starts.has_batch(99, 1));
+        starts.push(Start { process: 50, loaded: 50 });
+        assert_eq!(starts.iter().len(), STARTS_MAX);
+        assert_eq!([1, 2].map(|number| starts.has_batch(99, number)), [true, false]);
+    }
+}
