@@ -5,7 +5,7 @@ use crate::flight::Party;
 /// Names of all kinds of datagrams, as in [`crate::Flight::what`]: messages between clients and
 /// nodes first, then internal messages (protocol.md §4). A datagram that arrives with a flipped bit
 /// counts as garbage, whatever it looks like.
-pub const KINDS: [&str; 38] = [
+pub const KINDS: [&str; 39] = [
     "request",
     "response",
     "event",

@@ -131,6 +131,8 @@ pub(crate) fn a_follower_behind_a_short_log_sends_no_hints() {
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    // The other follower may hint at a retransmission that arrives after its entry has left the log.
+    s.lose("hint").not_from(f);
     let appends = s.lose("append").to(f);
     s.client(0).begin_many(40, Add(1, 1));
     s.client(0).end(40);

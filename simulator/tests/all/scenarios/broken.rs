@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, keys, leaders, leases,
+    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, forgetful, keys, leaders, leases,
     members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
 };
 use crate::{durability, normal_path};
@@ -14,6 +14,17 @@ use crate::{durability, normal_path};
 pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::FenceIgnored, clients::an_abandoned_write_is_fenced_by_the_next_one),
     (Mutation::OldCopyAccepted, old_copies::a_node_with_an_old_copy_elects_no_leader),
+    (Mutation::StartUncounted, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
+    (Mutation::WelcomeBeforeDisk, old_copies::an_old_copy_that_lacks_only_a_start_is_noticed),
+    (Mutation::WritersNotCompared, old_copies::an_old_copy_is_noticed_after_several_starts),
+    (Mutation::UnintroducedHeard, old_copies::an_old_copy_is_not_heard_before_its_introduction),
+    (Mutation::RefusedCannotRefuse, old_copies::an_old_copy_hears_members_that_have_restarted_since),
+    (Mutation::EarlyCommitUnwelcome, forgetful::a_forgetful_process_commits_nothing_with_a_deposed_leader),
+    (Mutation::WelcomeInherited, forgetful::a_forgetful_process_commits_nothing_with_a_deposed_leader),
+    (Mutation::AggregatedUnwelcome, forgetful::an_old_copy_does_not_count_through_the_aggregator),
+    (Mutation::RefusedLeftLost, forgetful::a_forgetful_process_learns_from_moved_members_that_it_is_refused),
+    (Mutation::RefusalAnswered, forgetful::refusals_of_strangers_cause_no_endless_exchange),
+    (Mutation::LocateEndless, moves::a_member_that_always_answers_from_elsewhere_is_asked_only_twice),
     (Mutation::OtherClusterHeard, clusters::a_refusal_of_another_cluster_stops_no_node),
     (Mutation::MulticastTrusted, multicast::a_group_works_without_multicast),
     (Mutation::AggregatorNeedsMulticast, multicast::an_aggregator_works_without_multicast),

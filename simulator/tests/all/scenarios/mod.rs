@@ -97,6 +97,9 @@
 //! - §7.5, the file that marks a used identity was on a disk that is gone:
 //!   `a_restarted_in_memory_node_is_refused_and_says_why` in `normal_path.rs`,
 //!   `a_replaced_disk_is_refused` in `durability.rs`
+//! - §5.6, 7.5, 8, a process that has forgotten its promises commits early, counts through the
+//!   aggregator, or is refused by members that have moved: `forgetful`
+//! - §7.5, the data of a node is replaced by an old copy: `old_copies`
 //! - §7.5, two processes have the same node id:
 //!   `strangers::a_second_process_with_a_known_node_id_is_refused`
 //! - §7.5, a node without its old state rejoins:
@@ -170,6 +173,7 @@ mod elections;
 mod fast_path;
 mod following;
 mod forgers;
+mod forgetful;
 mod keys;
 mod leaders;
 mod leases;

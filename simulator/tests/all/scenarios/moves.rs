@@ -87,6 +87,34 @@ pub(crate) fn a_repeated_datagram_does_not_move_a_member() {
     assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
 }
 
+/// §7.14 [a NAT gives each answer of a member another port]
+#[test]
+pub(crate) fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, follower, _] = s.cast();
+    let seen = Rc::new(RefCell::new(None));
+    let there = Rc::clone(&seen);
+    s.watch("located").from(follower).to(leader).which(move |flight: &Flight<'_>| {
+        *there.borrow_mut() = Some(flight.packet.to_vec());
+        true
+    });
+    s.move_host(follower);
+    s.until("the log states the new address", states_addresses);
+    let mut located = seen.take().expect("the member has proved its address");
+    let mut questions = 0;
+    for port in 9100..9110 {
+        let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
+        s.send_raw(source, peer_address(leader), located.clone().into());
+        s.run_for(Duration::from_millis(1));
+        let Some(locate) = s.mailbox(source).pop() else { break };
+        questions += 1;
+        // The number is the end of a Locate, and has the same place in a Located.
+        let number = locate.len() - 8..locate.len();
+        located[number.clone()].copy_from_slice(&locate[number]);
+    }
+    assert_eq!(questions, 1, "only the first wrong number causes another question");
+}
+
 /// §7.14: all nodes move at once while they run, in a network without multicast. Only the name
 /// server knows where they are, and the gateway does not ask it.
 #[test]
@@ -118,7 +146,7 @@ fn a_process_without_state_is_refused_at_a_new_address() {
     assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }
 
-fn states_addresses(world: &World<Registers>) -> bool {
+pub(super) fn states_addresses(world: &World<Registers>) -> bool {
     let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else { return false };
     let members = &leader.committed_membership().members;
     members.iter().all(|(id, member)| member.addresses == world.addresses_of(id.node().0))

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
+use hovercraft_core::starts::STARTS_MAX;
 use simulator::registers::Request::{Add, Get};
+use simulator::scenario::Rule;
 use simulator::{Registers, Scenario};
 
 fn cluster() -> Scenario<Registers> {
@@ -39,6 +41,124 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     });
     s.converge();
     assert_eq!(s.client(0).value(Get(1)), 2);
+}
+
+/// How the data of a node is copied in [`lose_a_write_after_a_start`].
+#[derive(Clone, Copy, Debug)]
+struct Copying {
+    nodes: u16,
+    of_leader: bool,
+    while_running: bool,
+}
+
+const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while_running: false };
+
+/// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
+/// as it has welcomed the new process, and the other nodes commit a write. Then all nodes stop, and
+/// the copy is put back. Returns the node with the copy, and the minority.
+fn lose_a_write_after_a_start(copying: Copying) -> (Scenario<Registers>, u16, Vec<u16>) {
+    let mut s = Scenario::cluster(copying.nodes).with(|config| config.node.durable = true).registers();
+    let leader = s.elect();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(Duration::from_millis(300));
+    let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
+    let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
+    let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
+    let running = s.copy_data(forgets);
+    s.kill(forgets);
+    let copy = if copying.while_running { running } else { s.copy_data(forgets) };
+    let welcomes: Vec<Rule> = absent.iter().map(|id| s.watch("welcome").from(*id).to(forgets)).collect();
+    s.start(forgets);
+    s.until("the minority welcomes the process", |_| welcomes.iter().all(|welcome| welcome.hits() > 0));
+    absent.iter().for_each(|id| s.kill(*id));
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.running().into_iter().for_each(|id| s.kill(id));
+    s.put_back_data(forgets, copy);
+    (s, forgets, absent)
+}
+
+/// Starts the node with the old copy and the nodes that lack the write. They are a majority, and
+/// must wait for the others.
+#[track_caller]
+fn the_write_survives(s: &mut Scenario<Registers>, forgets: u16, absent: &[u16]) {
+    absent.iter().chain([&forgets]).for_each(|id| s.start(*id));
+    s.run_for(Duration::from_millis(500));
+    assert_eq!(s.leader(), None, "nodes without the write must not lead");
+    s.heal();
+    s.until("the old copy is noticed", |world| world.node(forgets).is_some_and(|node| node.old_copy().is_some()));
+    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
+    assert_eq!(s.client(0).value(Get(1)), 2);
+    s.until("the old copy is given up", |world| matches!(world.stopped(forgets), Some(StopReason::OldCopy { .. })));
+}
+
+/// §7.5 [the cluster is idle between the copy and the next start]
+#[test]
+pub(crate) fn an_old_copy_that_lacks_only_a_start_is_noticed() {
+    for nodes in [3, 5] {
+        for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
+            the_write_survives(&mut s, forgets, &absent);
+        }
+    }
+}
+
+/// §7.5 [the old copy is started several times alone, and so has as many batches as it had lost]
+#[test]
+pub(crate) fn an_old_copy_is_noticed_after_several_starts() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    for _ in 0..5 {
+        s.start(forgets);
+        s.run_for(Duration::from_millis(10));
+        s.kill(forgets);
+    }
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [the introduction of an old copy is lost, and its vote arrives]
+#[test]
+pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    s.lose("members_query").from(forgets);
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
+#[test]
+pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {
+    let mut s = cluster();
+    let [first, forgets, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let copy = s.copy_data(forgets);
+    for id in [first, second] {
+        s.kill(id);
+        s.start(id);
+        s.run_for(Duration::from_millis(200));
+    }
+    s.kill(forgets);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.put_back_data(forgets, copy);
+    s.start(forgets);
+    s.until("the old copy is given up", |world| matches!(world.stopped(forgets), Some(StopReason::OldCopy { .. })));
+}
+
+/// A node that was away for more starts of another node than the data keeps still accepts it.
+#[test]
+fn many_restarts_of_complete_data_are_no_old_copy() {
+    let mut s = cluster();
+    let [_, restarts, away] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.kill(away);
+    for n in 0..STARTS_MAX as u64 + 5 {
+        s.kill(restarts);
+        s.start(restarts);
+        // Some processes end before their start is stored, or before they are welcomed.
+        s.run_for(Duration::from_micros(100 * (n % 8)));
+    }
+    s.start(away);
+    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    s.run_for(Duration::from_millis(200));
+    assert!((1..=3).all(|id| !is_outdated(&s, id)));
+    s.converge();
 }
 
 /// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
@@ -158,7 +278,7 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
     s.run_for(Duration::from_millis(300));
     s.release(&held);
     s.run_for(Duration::from_millis(300));
-    assert!(s.counters(leader).peer_messages_ignored_old_copy > 0);
+    assert!(s.counters(leader).peer_messages_ignored_unintroduced > 0);
     assert_eq!((s.stopped(other), is_outdated(&s, other)), (None, false));
     s.converge();
 }
@@ -171,7 +291,7 @@ fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.kill(leader);
     s.kill(other);
-    let answers = s.lose("members").to(other);
+    let answers = s.lose("welcome").to(other);
     s.start(other);
     s.run_for(Duration::from_millis(10));
     let early = s.counters(other);
