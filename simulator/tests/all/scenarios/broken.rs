@@ -6,8 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, forgetful, keys, leaders, leases,
-    members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
+    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, forgetful, keys,
+    leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings,
+    routers, upkeep,
 };
 use crate::{durability, normal_path};
 

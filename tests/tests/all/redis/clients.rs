@@ -56,8 +56,8 @@ fn a_user_has_the_rights_of_its_key() {
     run(["key", "client", "promoted", "--cluster", secret.to_str().unwrap(), "--out", &new]).good();
     let password = run(["redis", "password", &new]).good().to_owned();
     std::fs::rename(new, file).unwrap();
-    system_tests::until("the new password counts", || client.call(&format!("AUTH reader {password}")) == "OK");
-    system_tests::until("the new key counts", || client.call("SET a 2") == "OK");
+    until("the new password counts", || client.call(&format!("AUTH reader {password}")) == "OK");
+    until("the new key counts", || client.call("SET a 2") == "OK");
     client.expect(&format!("AUTH reader {}", reader.1), "WRONGPASS");
     cluster.up.cluster(&["revoke", "promoted"]).good();
     assert!(client.call("GET a").contains("is revoked"));
