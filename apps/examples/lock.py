@@ -79,7 +79,8 @@ class Lock:
         try:
             with contextlib.closing(self.session.events()) as events:
                 # A message may be old, so only the reply to another request starts the lease.
-                while (reply := self.ask({"Claim": claim})) == "Waiting":
+                # A cluster that has just begun delays the claim, because it may have lost a holder.
+                while (reply := self.ask({"Claim": claim})) == "Waiting" or "Delayed" in reply:
                     event, data = next(events)
                     if event == "end":
                         raise ConnectionError(data["detail"])

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use hovercraft::service::TIMERS_MAX;
 use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 pub use claim::{Claim, State};
 
@@ -167,14 +167,7 @@ pub struct Locks {
     /// Token of each client's claim to a lock.
     clients: BTreeMap<(ClientId, String), u64>,
     /// Claims that are first in their queues, and wait for the leases of an earlier history to end.
-    #[serde(deserialize_with = "empty_if_absent")]
     delayed: BTreeSet<u64>,
-}
-
-/// Decodes the last field of a snapshot, which the backups of earlier programs do not have.
-#[expect(clippy::unnecessary_wraps, reason = "serde demands this signature")]
-fn empty_if_absent<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeSet<u64>, D::Error> {
-    Ok(BTreeSet::deserialize(from).unwrap_or_default())
 }
 
 /// A claim of a client to a lock.
@@ -260,14 +253,16 @@ impl Locks {
         context: &mut Context<'_, Event>,
     ) -> Result<Reply, Refusal> {
         let client = context.client().ok_or(Refusal::NoSession)?;
-        if let Some(token) = self.find(name.clone(), context) {
-            return Ok(self.renew(token, context));
-        }
         if name.len().max(owner.len()) > NAME_MAX {
             return Err(Refusal::NameTooLong);
         }
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
             return Err(Refusal::LeaseOutOfRange);
+        }
+        if let Some(token) = self.find(name.clone(), context) {
+            // The client may rely on the lease of either request.
+            self.claims.entry(token).and_modify(|claim| claim.lease = claim.lease.max(lease));
+            return Ok(self.renew(token, context));
         }
         if !wait && self.queues.contains_key(&name) {
             return Ok(Reply::Busy);

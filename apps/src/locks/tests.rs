@@ -56,6 +56,16 @@ fn a_repeated_claim_returns_the_state_of_the_first() {
 }
 
 #[test]
+fn a_repeated_claim_gets_the_longer_lease() {
+    let mut group = Group::default();
+    let token = group.hold(1, "a");
+    let longer = Request::Claim { name: "a".into(), owner: String::new(), lease: 3 * LEASE, wait: true };
+    assert_eq!(group.ask(1, longer), Reply::Held { token });
+    group.sleep(2 * LEASE);
+    assert_eq!(group.ask(2, claim("a")), Reply::Waiting);
+}
+
+#[test]
 fn a_client_that_does_not_wait_leaves_no_claim() {
     let mut group = Group::default();
     group.hold(1, "a");
