@@ -177,7 +177,8 @@ fn role_to_json(name: &str, answer: &Result<RoleStatus, String>) -> Value {
 /// configuration may list learners, and nodes that were removed.
 fn no_leader_note(reports: &[StatusReport]) -> String {
     let Some(newest) = reports.iter().max_by_key(|report| (report.epoch, report.term, report.leader)) else {
-        return "No node answers: the cluster is not running, or this is the configuration of another cluster.".into();
+        return "No node answers: the cluster is not running, or this configuration or key is not that of the cluster."
+            .into();
     };
     let answering = reports.iter().filter(|report| newest.voters.contains(&report.node)).count();
     let (voters, majority) = (newest.voters.len(), newest.voters.len() / 2 + 1);

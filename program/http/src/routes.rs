@@ -84,7 +84,8 @@ async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> 
     let caller = state.authenticate(&head.headers)?;
     peer.connection.prove();
     let body = read_body(body).await?;
-    let _busy = peer.connection.busy();
+    // Keep-alives have no limit, so they must not protect connections from being displaced.
+    let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy());
     Exchange { state, connection: &peer.connection, caller, head, body }.route().await
 }
 

@@ -72,7 +72,8 @@ impl Sites {
     fn is_own(&self, host: &str, local: IpAddr, tls: Option<&Certified>) -> bool {
         let Some(name) = name_of(host) else { return false };
         let address = name.parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
-        let is_here = address.is_some_and(|ip| ip.is_loopback() || ip.is_unspecified() || ip == local.to_canonical());
+        // 0.0.0.0 also reaches this server, but browsers do not say there which site has asked.
+        let is_here = address.is_some_and(|ip| ip.is_loopback() || ip == local.to_canonical());
         is_here || name == "localhost" || self.hosts.contains(&name) || tls.is_some_and(|tls| tls.names(&name))
     }
 }

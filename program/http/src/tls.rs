@@ -16,6 +16,9 @@ use crate::watched::{self, Watched};
 pub(crate) struct Tls {
     files: [PathBuf; 2],
     watched: Watched,
+    /// Whether the last attempt to read the files has failed. The cause may lie outside them, as
+    /// with the permissions of their directory, so the server tries again.
+    is_outdated: bool,
     present: Arc<Certified>,
 }
 
@@ -30,19 +33,23 @@ impl Tls {
     pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, String> {
         let watched = Watched::new(&[chain, key]);
         let present = Arc::new(Certified::read(chain, key)?);
-        Ok(Self { files: [chain, key].map(Path::to_owned), watched, present })
+        Ok(Self { files: [chain, key].map(Path::to_owned), watched, present, is_outdated: false })
     }
 
     /// The certificate for a new connection. The two files are never replaced at the same moment,
     /// so the old certificate stays in use until they fit together again.
     pub(crate) fn present(&mut self) -> Arc<Certified> {
-        if self.watched.has_changed() {
-            match Certified::read(&self.files[0], &self.files[1]) {
+        let has_changed = self.watched.has_changed();
+        if has_changed || self.is_outdated {
+            let read = Certified::read(&self.files[0], &self.files[1]);
+            self.is_outdated = read.is_err();
+            match read {
                 Ok(new) => {
                     tracing::info!("the certificate was read again");
                     self.present = Arc::new(new);
                 }
-                Err(error) => tracing::warn!("the server keeps its old certificate: {error}"),
+                Err(error) if has_changed => tracing::warn!("the server keeps its old certificate: {error}"),
+                Err(_) => {}
             }
         }
         Arc::clone(&self.present)

@@ -73,6 +73,9 @@ impl Tokens {
                 .inspect(|table| tracing::info!(tokens = table.len(), "the file of tokens was read again"))
                 .inspect_err(|error| tracing::error!("no token is accepted until this is corrected: {error}"))
                 .ok();
+        } else if self.table.is_none() {
+            // The cause may lie outside the file, as with the permissions of its directory.
+            self.table = read(&self.path, self.keys_max).ok();
         }
         self.table.as_ref()
     }

@@ -11,7 +11,7 @@ mod writer;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::BufMut;
@@ -100,7 +100,7 @@ impl FileArchive {
                 archive.steps.step()?;
                 fs::remove_file(&file).map_err(|error| io_error(&error))?;
                 is_changed = true;
-            } else if name.ends_with(SUFFIX) {
+            } else if name.ends_with(SUFFIX) && !crate::storage::is_of_volume(&name) {
                 archive.kept.push(identify_named(&file)?);
             }
         }
@@ -120,7 +120,7 @@ impl FileArchive {
     ) -> Result<SnapshotInfo, StorageError> {
         let path = self.path.join(TAKING);
         self.steps.step()?;
-        let mut to = GradualWriter::new(File::create(&path).map_err(|error| io_error(&error))?);
+        let mut to = GradualWriter::new(create_private(&path)?);
         to.put(&header(index, term))?;
         let steps = &mut self.steps;
         let info = cut(index, term, meta, state, &mut |chunk| {
@@ -287,9 +287,7 @@ impl Archive for FileArchive {
         }
         self.abandon()?;
         self.steps.step()?;
-        let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(true).open(self.path.join(RECEIVING));
-        let file = file.map_err(|error| io_error(&error))?;
+        let file = create_private(&self.path.join(RECEIVING))?;
         let mut to = &file;
         to.write_all(&header(info.index, info.term)).map_err(|error| io_error(&error))?;
         self.receiving = Some(Receiving { reception: Reception::new(info), file, unsynced: 0 });
@@ -371,4 +369,10 @@ impl Steps {
         }
         Ok(())
     }
+}
+
+/// Creates an empty file that only this user can access, whatever the umask.
+fn create_private(path: &Path) -> Result<File, StorageError> {
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path);
+    file.map_err(|error| io_error(&error))
 }

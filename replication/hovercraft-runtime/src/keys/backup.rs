@@ -114,9 +114,10 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
     let failed = |source| BackupSignatureError::Io { path: directory.to_owned(), source };
     let mut all = Vec::new();
     for entry in fs::read_dir(directory).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
-        if path.to_string_lossy().ends_with(SNAPSHOT_SUFFIX) {
-            all.push(path);
+        let name = entry.map_err(failed)?.file_name();
+        let text = name.to_string_lossy();
+        if text.ends_with(SNAPSHOT_SUFFIX) && !crate::storage::is_of_volume(&text) {
+            all.push(directory.join(&name));
         }
     }
     Ok(all)

@@ -87,7 +87,7 @@ impl KeySource {
     /// Why `load` would fail.
     pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
         match self {
-            Self::Own(path) if !path.exists() => {
+            Self::Own(path) if path.symlink_metadata().is_err() => {
                 let directory = crate::storage::parent(path);
                 trusted::rehearse_directory(directory)
                     .map(|()| None)

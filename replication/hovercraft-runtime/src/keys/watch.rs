@@ -15,6 +15,9 @@ type Version = (u64, u64, i64, i64, u64);
 pub struct KeyWatch {
     path: PathBuf,
     version: Option<Version>,
+    /// Whether the last attempt to read the file has failed. The cause may lie outside the file, as
+    /// with the permissions of its directory, so the watch tries again.
+    is_outdated: bool,
 }
 
 impl KeyWatch {
@@ -25,7 +28,8 @@ impl KeyWatch {
     pub fn load(source: &KeySource) -> Result<Option<(Self, Keys)>, KeyError> {
         // The version comes first, so that no change is missed. But loading may create the file.
         let before = source.path().and_then(version);
-        let watch = |path: &Path| Self { path: path.to_owned(), version: before.or_else(|| version(path)) };
+        let watch =
+            |path: &Path| Self { path: path.to_owned(), version: before.or_else(|| version(path)), is_outdated: false };
         Ok(source.load()?.map(|keys| (watch(&keys.path), keys)))
     }
 
@@ -36,12 +40,15 @@ impl KeyWatch {
     pub fn replaced<T>(&mut self, adopt: impl FnOnce(&Keys) -> Result<T, KeyError>) -> Option<(Keys, T)> {
         let path = &self.path;
         let present = version(path)?;
-        if self.version.replace(present) == Some(present) {
+        let has_changed = self.version.replace(present) != Some(present);
+        if !has_changed && !self.is_outdated {
             return None;
         }
         let adopted = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
+        self.is_outdated = adopted.is_err();
         match &adopted {
             Ok(_) => tracing::info!(path = %path.display(), "the key file has changed, and was read again"),
+            Err(_) if !has_changed => {}
             Err(error) => tracing::warn!("the key file has changed, but this process keeps its old key: {error}"),
         }
         adopted.ok()

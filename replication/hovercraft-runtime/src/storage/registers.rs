@@ -140,6 +140,7 @@ impl Drop for ScratchCopy {
 }
 
 fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
+    crate::trusted::check(to)?;
     DirBuilder::new().mode(0o700).create(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;

@@ -97,6 +97,11 @@ pub fn check(path: &Path) -> io::Result<bool> {
             found => found?,
         };
         inspect(&next, &found)?;
+        // In a user namespace, root and all other users may appear as one. Any of them can add an
+        // entry to a sticky directory.
+        if ![0, own_uid()].contains(&found.uid()) && fs::metadata(&reached)?.mode() & STICKY != 0 {
+            return Err(Untrusted::Owner { path: shown(&next), owner: found.uid() }.into());
+        }
         if !found.is_symlink() {
             reached = next;
         } else if reached.starts_with("/proc") && reached.ends_with("fd") {
