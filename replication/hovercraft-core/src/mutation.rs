@@ -111,6 +111,8 @@ mutations! {
         "The members accept a restarted process without its introduction, if it has stored enough batches by then";
     WelcomeBeforeDisk "welcome-before-disk" "§7.5"
         "A node welcomes a process before it has stored the start of that process";
+    IntroducedOnce "introduced-once" "§7.5" "A restarted node repeats its introduction only when it begins to vote";
+    ToldMembersUnasked "told-members-unasked" "§7.5" "A process introduces itself only to the members in its log";
     WelcomeInherited "welcome-inherited" "§7.5" "A process accepts the Welcome for an earlier one";
     EarlyCommitUnwelcome "early-commit-unwelcome" "§5.6"
         "A follower commits early although its leader has not welcomed its process";
@@ -296,6 +298,8 @@ mutations! {
         "A node refuses a jump of its clock although it ends at the agreed time";
     WitnessOfJumpIgnored "witness-of-jump-ignored" "§3.6"
         "The leader follows the clocks of restarted nodes although a member has seen them jump";
+    StaleTimeCorrected "stale-time-corrected" "§3.6" "A leader corrects an agreed time that it has not executed yet";
+    RecoveredTailAnswered "recovered-tail-answered" "§3.7" "A node that continues alone answers uncommitted entries";
     TimeOfDayFreezes "time-of-day-freezes" "§3.6"
         "The agreed time of day stands still for clocks that are far behind it";
     TokensIgnoreClock "tokens-ignore-clock" "§3.7" "A new history continues with the tokens of its state";

@@ -48,6 +48,8 @@ impl Mutation {
                 | Self::WritersNotCompared
                 | Self::UnintroducedHeard
                 | Self::WelcomeBeforeDisk
+                | Self::IntroducedOnce
+                | Self::ToldMembersUnasked
                 | Self::WelcomeInherited
                 | Self::EarlyCommitUnwelcome
                 | Self::AggregatedUnwelcome
@@ -119,6 +121,8 @@ impl Mutation {
                 | Self::ClockJumpsFollowed
                 | Self::RepairedClockRefused
                 | Self::WitnessOfJumpIgnored
+                | Self::StaleTimeCorrected
+                | Self::RecoveredTailAnswered
                 | Self::TimeOfDayFreezes
                 | Self::TokensIgnoreClock
                 | Self::TokensFollowClockBack

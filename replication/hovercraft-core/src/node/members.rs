@@ -10,6 +10,8 @@
 //! but never counts by an answer. Nodes tell each other only *committed* memberships, so an epoch
 //! that a node was told always means the same members.
 
+use std::collections::BTreeSet;
+
 use r2p2::{Address, Instant};
 
 use super::Node;
@@ -288,10 +290,20 @@ impl Node {
     /// that restarts without its memory would be believed by those that have never heard its first
     /// process (protocol.md §7.5).
     pub(super) fn introduce_itself(&mut self, now: Instant) {
-        if !self.introductions.is_due(now, self.config.timing.election_min()) {
+        // An old copy votes when its wait ends, so a few lost datagrams must not hide it until then.
+        let timing = self.config.timing;
+        let is_urgent = !self.has_confirmed_data(now) && !mutated!(IntroducedOnce);
+        if !self.introductions.is_due(now, if is_urgent { timing.tick } else { timing.election_min() }) {
             return;
         }
-        for member in self.roster.peers().to_vec() {
+        // A leader that the log does not name yet also ignores this process until it is introduced.
+        let members: BTreeSet<MemberId> = self
+            .listened()
+            .flat_map(|membership| membership.members.keys().copied())
+            .filter(|member| member.node() != self.config.me.node())
+            .filter(|member| !mutated!(ToldMembersUnasked) || self.roster.peers().contains(member))
+            .collect();
+        for member in members {
             let is_skipped = mutated!(FollowersUnheard) && self.consensus.leader() != Some(member);
             if !self.introductions.is_welcomed_by(member) && !is_skipped {
                 self.send(member.node(), 0, &self.members_query());

@@ -150,6 +150,11 @@ impl Node {
         self.persistence.changed_from(self.consensus.log().last() + 1);
         let record = LogRecord { term: self.consensus.term() + RECOVERY_TERMS, entry, body, at: now };
         self.consensus.append_alone(record);
+        // The lost majority may have replaced these entries, and granted the same lock to another
+        // client. So their replies and messages reach no client of the former cluster.
+        if !mutated!(RecoveredTailAnswered) {
+            self.execution.restored = self.consensus.log().last();
+        }
         self.counters.recoveries += 1;
         self.found_cluster();
         self.accept_old_copy();

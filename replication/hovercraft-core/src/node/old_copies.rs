@@ -79,7 +79,8 @@ impl Node {
         }
     }
 
-    fn has_confirmed_data(&self, now: Instant) -> bool {
+    /// Whether the members have had their chance to refuse the data with which this process began.
+    pub(super) fn has_confirmed_data(&self, now: Instant) -> bool {
         self.old_copies.loaded == 0
             || self.introductions.is_settled(now, self.roster.peers(), self.config.timing.election_min())
     }

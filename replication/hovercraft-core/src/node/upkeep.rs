@@ -376,7 +376,7 @@ impl Node {
         let verdict = readings.judge(agreed, is_confirmed);
         // An entry that is not executed yet may have changed the agreed time.
         let is_current = self.execution.applied >= self.timekeeper.term_start.1;
-        if matches!(verdict, Verdict::Refuse(_) | Verdict::GoBack(_)) && !is_current {
+        if verdict != Verdict::Keep && !is_current && !mutated!(StaleTimeCorrected) {
             return;
         }
         if let Some(seconds) = self.timekeeper.obey(now, verdict) {

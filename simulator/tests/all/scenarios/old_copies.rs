@@ -122,6 +122,63 @@ pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
     the_write_survives(&mut s, forgets, &absent);
 }
 
+/// §7.5 [one query is lost, and an old copy votes although its witness runs]
+#[test]
+pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    // The witness says nothing by itself, so only the repetitions of the old copy can reach it.
+    s.lose("vote|members_query").from(absent[0]);
+    s.start(absent[0]);
+    let queries = s.lose("members_query").from(forgets);
+    s.start(forgets);
+    s.run_for(Duration::from_millis(50));
+    s.stop(&queries);
+    s.run_for(Duration::from_millis(40));
+    assert!(queries.hits() > 0 && is_outdated(&s, forgets));
+}
+
+/// §7.5 [a follower restarts, and a leader that its log does not name yet ignores it for ever]
+#[test]
+pub(crate) fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
+    let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
+    let [_, lags, _] = s.cast();
+    let appends = s.lose("append|bodies").to(lags);
+    s.repeat("the node is admitted", |world| world.admit(4, true));
+    s.until("it votes", |world| {
+        world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 4)
+    });
+    s.request_transfer(Some(4)).unwrap();
+    s.until("it leads", |world| world.leader() == Some(4));
+    s.run_for(Duration::from_millis(300));
+    s.kill(lags);
+    // The follower learns the membership from the old members first.
+    let queries = s.lose("members_query").from(lags).to(4);
+    s.start(lags);
+    s.run_for(Duration::from_millis(50));
+    assert_eq!(s.node(lags).unwrap().membership().voters().count(), 3);
+    s.stop(&queries);
+    s.stop(&appends);
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+}
+
+/// §3.7 [the lost majority has replaced a claim, and has granted the lock to another client]
+#[test]
+pub(crate) fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    s.client(0).begin(Add(1, 1));
+    s.until("the write is ordered", |_| appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.kill(id));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.recover(leader).unwrap();
+    let outcome = s.client(0).end_within(Duration::from_secs(20), 1).remove(0).outcome;
+    assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
+}
+
 /// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
 #[test]
 pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {

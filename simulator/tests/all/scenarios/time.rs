@@ -180,6 +180,8 @@ pub(crate) fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back()
     let mut world = started(8, YEAR_S);
     (1..=3).for_each(|id| world.kill(id));
     set_clocks(&mut world, 0);
+    // The next leader knows the clocks before it knows the agreed time.
+    (1..=3).for_each(|id| world.set_service_delay(id, 20 * MS));
     (1..=3).for_each(|id| world.start(id));
     call(&mut world, 0, &Request::Time);
     world.run_for(3 * SECOND);
