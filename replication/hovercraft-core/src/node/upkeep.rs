@@ -19,7 +19,7 @@ use super::Node;
 use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
 use crate::applier::{Agenda, Committed, Work};
 use crate::config::Mode;
-use crate::entry::{Entry, RequestHead};
+use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
@@ -77,8 +77,10 @@ pub(super) struct Timekeeper {
     /// As a follower: recent session updates, by session and rid.
     seen: BTreeSet<(u64, u16)>,
 
-    /// As the leader: when it was elected, and the first entry of its term.
-    term_start: (Instant, LogIndex),
+    /// As the leader: when it was elected.
+    elected_at: Instant,
+    /// As the leader: the index up to which it must have executed the log to know the agreed time.
+    agreed_from: LogIndex,
     /// The agreed time of day after the last correction that this leader has proposed.
     proposed: Option<AgreedClock>,
     /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
@@ -150,12 +152,16 @@ impl Timekeeper {
         self.heard = Some((term, time, now));
     }
 
-    /// Begins to lead the term of the last entry. Returns log time as this node knows it.
-    pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log) -> Instant {
+    /// Begins to lead the term of the last entry. The node has executed the log up to `applied`.
+    /// Returns log time as this node knows it.
+    pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.updated_at, self.wake) = Default::default();
         (self.updates, self.turns, self.shares) = Default::default();
-        (self.term_start, self.repeat_all_after) = ((now, last), Some(last));
+        (self.elected_at, self.repeat_all_after) = (now, Some(last));
+        // Only a snapshot and upkeep entries change the agreed time.
+        let is_upkeep = |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Upkeep);
+        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
         heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
@@ -359,7 +365,7 @@ impl Node {
     pub(super) fn time_of_founding(&self, now: Instant) -> Option<(Instant, UnixTime)> {
         let readings = self.readings(now)?;
         // One wrong clock must not decide the tokens while a third one is on its way.
-        let waits = readings.is_tied() && now.since(self.timekeeper.term_start.0) < READINGS_PATIENCE;
+        let waits = readings.is_tied() && now.since(self.timekeeper.elected_at) < READINGS_PATIENCE;
         (!waits).then_some((self.leading.as_ref()?.time(now), readings.median()))
     }
 
@@ -375,7 +381,7 @@ impl Node {
         let is_confirmed = now < self.timekeeper.confirmed_until;
         let verdict = readings.judge(agreed, is_confirmed);
         // An entry that is not executed yet may have changed the agreed time.
-        let is_current = self.execution.applied >= self.timekeeper.term_start.1;
+        let is_current = self.execution.applied >= self.timekeeper.agreed_from;
         if verdict != Verdict::Keep && !is_current && !mutated!(StaleTimeCorrected) {
             return;
         }

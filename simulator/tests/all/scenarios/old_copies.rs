@@ -126,8 +126,9 @@ pub(crate) fn an_old_copy_is_not_heard_before_its_introduction() {
 #[test]
 pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
-    // The witness says nothing by itself, so only the repetitions of the old copy can reach it.
-    s.lose("vote|members_query").from(absent[0]);
+    // Any other message would make the old copy introduce itself at once.
+    s.lose("vote|vote_reply|members|state_hash|probe|locate|welcome");
+    s.lose("members_query").from(absent[0]);
     s.start(absent[0]);
     let queries = s.lose("members_query").from(forgets);
     s.start(forgets);

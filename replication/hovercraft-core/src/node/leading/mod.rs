@@ -283,7 +283,7 @@ impl Node {
         // each follower is probed just before the new entry.
         let probed =
             |member: &MemberId| Follower { probe_due: Some(last - 1), ..Follower::new(*member, &config.timing) };
-        let log_time = self.timekeeper.begin_to_lead(now, self.consensus.log());
+        let log_time = self.timekeeper.begin_to_lead(now, self.consensus.log(), self.execution.applied);
         self.leading = Some(Leading {
             elected: now,
             log_time,
