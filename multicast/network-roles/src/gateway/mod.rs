@@ -195,15 +195,7 @@ impl Role for Gateway {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        while !mutated!(GatewayKeepsCredit)
-            && let Some((_, held)) = self.credits.pop_expired(now)
-        {
-            self.shares.remove(held.owner.0, 1);
-            if let Operation::Plain(_) = held.owner.1 {
-                self.admitted.remove(&held.owner);
-            }
-        }
-        while self.admitted.pop_ended(now).is_some() {}
+        self.expire(now);
         while self.refused.pop_ended(now).is_some() {}
     }
 
@@ -249,6 +241,9 @@ impl Gateway {
             self.counters.packets_refused_other_cluster += 1;
             return;
         }
+        // After a pause, requests come before the timeout. A copy must not pass on a credit that is
+        // overdue, because that credit would admit a second request a moment later.
+        self.expire(now - SLACK);
         let rpc = RpcId { client: from, rid: header.rid };
         let operation = match header.extensions.session {
             Some(session) if session.client != 0 => Operation::Session { client: session.client, seq: session.seq },
@@ -290,6 +285,19 @@ impl Gateway {
             }
             None => self.counters.packets_refused_not_forwardable += 1,
         }
+    }
+
+    /// Takes back the credits whose deadline has passed, and forgets old operations.
+    fn expire(&mut self, now: Instant) {
+        while !mutated!(GatewayKeepsCredit)
+            && let Some((_, held)) = self.credits.pop_expired(now)
+        {
+            self.shares.remove(held.owner.0, 1);
+            if let Operation::Plain(_) = held.owner.1 {
+                self.admitted.remove(&held.owner);
+            }
+        }
+        while self.admitted.pop_ended(now).is_some() {}
     }
 
     /// Counts a session update. Returns whether it may pass without a credit.

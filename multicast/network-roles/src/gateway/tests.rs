@@ -140,6 +140,14 @@ fn credits_of_unanswered_requests_return_at_the_deadline() {
 }
 
 #[test]
+fn a_copy_after_a_pause_gets_a_new_credit() {
+    let mut gateway = gateway();
+    assert_eq!([0, 500].map(|ms| one(&mut gateway, at(ms), 1, 0)), [Fate::Passed, Fate::Passed]);
+    gateway.handle_timeout(at(500));
+    assert_eq!(gateway.in_flight(), 1);
+}
+
+#[test]
 fn retransmissions_of_admitted_requests_need_no_credit() {
     let mut gateway = gateway();
     let packets: Vec<Bytes> = (0..4).map(|seq| request(seq, session(9, seq.into()), 5).remove(0)).collect();
