@@ -54,7 +54,8 @@ impl Disks {
     }
 
     fn try_mount(&self, at: &Path, bytes: usize) -> bool {
-        let options = format!("size={bytes}");
+        // A real disk belongs to its owner, but a tmpfs is open to all users by default.
+        let options = format!("size={bytes},mode=755");
         let arguments = ["mount", "-t", "tmpfs", "-o", &options, "tmpfs"].map(OsStr::new);
         let enter = self.enter();
         let mut command = Command::new(&enter[0]);

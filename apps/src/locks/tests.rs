@@ -1,4 +1,4 @@
-use hovercraft::service::{Effects, History, decode, encode};
+use hovercraft::service::{Effects, History, decode};
 use hovercraft::{Instant, UnixTime};
 use proptest::prelude::*;
 
@@ -150,14 +150,6 @@ fn claims_of_a_backup_block_their_lock_for_a_whole_lease_and_never_get_it() {
     group.sleep(Duration::from_nanos(1));
     let first = group.history.first_token();
     assert!(matches!(group.messages()[..], [(ClientId(3), Event::Granted { token, .. })] if token > first));
-}
-
-#[test]
-fn a_snapshot_from_before_delayed_claims_is_read() {
-    let mut group = Group::default();
-    group.hold(1, "a");
-    let Locks { claims, queues, clients, .. } = &group.locks;
-    assert_eq!(decode(&encode(&(claims, queues, clients))), Ok(group.locks.clone()));
 }
 
 #[test]

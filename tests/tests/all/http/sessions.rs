@@ -8,8 +8,21 @@ use system_tests::{KillOnDrop, Up, signal, until};
 
 use super::server::Server;
 
+/// Length of all leases. A new cluster grants no lock for this long.
+const LEASE_S: u64 = 10;
+
+/// Starts a lock service and its server, and waits until the service grants locks.
+fn lock_service() -> (Up, Server) {
+    let up = Up::start(&["--app", "locks"]);
+    let server = Server::start(&up, "locks");
+    let probe = server.open_session(120);
+    until("earlier leases are over", || server.reply(&probe, &claim("probe", false)).get("Held").is_some());
+    assert_eq!(server.send(&format!("DELETE {probe} HTTP/1.1"), "").0, 204);
+    (up, server)
+}
+
 fn claim(name: &str, wait: bool) -> Value {
-    json!({ "Claim": { "name": name, "owner": "test", "lease": { "secs": 3600, "nanos": 0 }, "wait": wait } })
+    json!({ "Claim": { "name": name, "owner": "test", "lease": { "secs": LEASE_S, "nanos": 0 }, "wait": wait } })
 }
 
 fn release(name: &str) -> Value {
@@ -23,8 +36,8 @@ fn first_lock(server: &Server) -> Value {
 
 #[test]
 fn two_callers_never_hold_one_lock() {
-    let up = Up::start(&["--app", "locks"]);
-    let (server, other) = (Server::start(&up, "locks"), Server::start(&up, "locks"));
+    let (up, server) = lock_service();
+    let other = Server::start(&up, "locks");
     assert_eq!(server.reply("", &claim("a", false)), json!({ "Refused": "NoSession" }));
     let [first, second] = [(); 2].map(|()| server.open_session(120));
     let keyed = |path: &str| {
@@ -52,8 +65,7 @@ fn two_callers_never_hold_one_lock() {
 
 #[test]
 fn a_caller_that_vanishes_loses_its_session_and_keeps_its_lease() {
-    let up = Up::start(&["--app", "locks"]);
-    let server = Server::start(&up, "locks");
+    let (_up, server) = lock_service();
     let (_, mut holder) = server.begin("POST /events HTTP/1.1", &claim("a", false).to_string());
     assert!(holder.next().2.get("Held").is_some());
     let waiter = server.open_session(3);
@@ -68,8 +80,7 @@ fn a_caller_that_vanishes_loses_its_session_and_keeps_its_lease() {
 
 #[test]
 fn a_broken_stream_resumes_after_its_last_event() {
-    let up = Up::start(&["--app", "locks"]);
-    let server = Server::start(&up, "locks");
+    let (_up, server) = lock_service();
     let [holder, waiter] = [(); 2].map(|()| server.open_session(120));
     for name in ["a", "b", "c"] {
         server.reply(&holder, &claim(name, true));

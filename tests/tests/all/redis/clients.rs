@@ -35,14 +35,15 @@ fn clients_of_two_front_ends_wait_for_each_other() {
 
 #[test]
 fn a_user_has_the_rights_of_its_key() {
-    let Some(mut cluster) = Cluster::start(&["--nodes", "1"]) else { return };
+    let Some(mut cluster) = Cluster::start(&[]) else { return };
     let (scratch, secret) = (Scratch::new(), cluster.up.directory.join("run/key"));
     let [reader, writer] = [("reader", &["--read"][..]), ("default", &[])].map(|(name, rights)| {
         let file = scratch.path(name);
         run(["key", "client", name, "--cluster", secret.to_str().unwrap(), "--out", &file].iter().chain(rights)).good();
         (format!("--user={name}={file}"), run(["redis", "password", &file]).good().to_owned())
     });
-    let mut client = connect(&cluster.front_end(&[&reader.0, &writer.0]));
+    let front_end = cluster.front_end(&[&reader.0, &writer.0]);
+    let mut client = connect(&front_end);
     client.expect("GET a", "NOAUTH");
     client.expect(&format!("AUTH {}", reader.1), "WRONGPASS");
     client.expect(&format!("AUTH {}\nSETRANGE long 530000 x\nSET a 1", writer.1), "OK");
@@ -57,7 +58,9 @@ fn a_user_has_the_rights_of_its_key() {
     let password = run(["redis", "password", &new]).good().to_owned();
     std::fs::rename(new, file).unwrap();
     until("the new password counts", || client.call(&format!("AUTH reader {password}")) == "OK");
-    until("the new key counts", || client.call("SET a 2") == "OK");
+    // A key of another name needs another session, which ends the connections that wait for a reply.
+    until("the new key counts", || connect(&front_end).call(&format!("AUTH reader {password}\nSET a 2")) == "OK");
+    client.expect("SET a 3", "OK");
     client.expect(&format!("AUTH reader {}", reader.1), "WRONGPASS");
     cluster.up.cluster(&["revoke", "promoted"]).good();
     assert!(client.call("GET a").contains("is revoked"));
