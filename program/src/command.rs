@@ -112,8 +112,10 @@ impl Connection {
             Outcome::Unknown => {
                 self.unknown("The command may or may not have been executed, and may still be executed later.")
             }
-            Outcome::NotExecuted(NotExecuted::NeverSent) => self
-                .unknown("The cluster did not open a session, so the command was not sent. It is safe to repeat it."),
+            Outcome::NotExecuted(NotExecuted::NeverSent) => self.no_reply(
+                "the command was not executed",
+                "The cluster did not open a session, so the command was not sent. It is safe to repeat it.",
+            ),
             Outcome::NotExecuted(NotExecuted::Dropped) => {
                 Failure::new("the cluster is overloaded and refused the command")
                     .means("The command was not executed.")
@@ -153,9 +155,13 @@ impl Connection {
     }
 
     fn unknown(&self, means: &str) -> Failure {
+        self.no_reply("the outcome is unknown", means)
+    }
+
+    fn no_reply(&self, outcome: &str, means: &str) -> Failure {
         match self.obstacle() {
             Obstacle::Key(refusal) => Failure::new(refusal).means(means),
-            obstacle => Failure::new(format!("no reply within {:?}: the outcome is unknown", self.timeout))
+            obstacle => Failure::new(format!("no reply within {:?}: {outcome}", self.timeout))
                 .means(means)
                 .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
         }

@@ -29,7 +29,7 @@ use crate::place::find_config;
         pending          requests that the leader has not ordered yet\n  \
         missing          request bodies that the node has to fetch from others\n  \
         replies          replies sent by the node, and its share of all replies\n\n\
-    Exit code 1 if there is no leader among the nodes that answer.\n\n\
+    Exit code 1 if there is no leader among the nodes that answer, or if they belong to different clusters.\n\n\
     Examples:\n  \
         hovercraft status\n  \
         hovercraft status --counters         every counter of every node\n  \
@@ -125,7 +125,11 @@ fn show(args: &Args) -> Result<ExitCode, Failure> {
             say(no_leader_note(&reports));
         }
     }
-    Ok(if leader.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    let split = crate::health::two_clusters(&reports);
+    if let Some(finding) = &split {
+        tell(format_args!("error: {}\n{}", finding.what, finding.todo));
+    }
+    Ok(if leader.is_some() && split.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Names and addresses of the aggregator, the gateway and the router, if the configuration has

@@ -8,7 +8,7 @@ use hovercraft_core::node::{CLOCK_JUMP_MAX, StatusReport};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, explain};
+use super::contact::{Contact, Options, explain, no_leader};
 use crate::output::{Failure, say, tell};
 
 /// Time limit for one answer of one member, so that a dead member does not use up the timeout.
@@ -35,7 +35,11 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let (clock, end) = (Clock::new(), Instant::ZERO + contact.timeout);
-    let membership = contact.operator.members(contact.timeout).map_err(explain)?.membership;
+    let group = contact.operator.members(contact.timeout).map_err(explain)?;
+    if group.leader.is_none() && clock.now() >= end {
+        return Err(no_leader());
+    }
+    let membership = group.membership;
     let (reports, silent) = loop {
         let (mut reports, mut silent) = (Vec::new(), Vec::new());
         for (id, member) in &membership.members {

@@ -65,14 +65,18 @@ impl Contact {
     }
 }
 
+/// The failure of a command that has waited in vain for a leader.
+pub(super) fn no_leader() -> Failure {
+    Failure::new("the nodes that answer have no leader")
+        .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")
+}
+
 /// Adds to an error what it means and what to do.
 pub(super) fn explain(error: OperatorError) -> Failure {
     let failure = Failure::new(&error);
     match error {
         OperatorError::NoAnswer { .. } => failure
-            .means(
-                "The cluster is not running, does not know this key, or has replaced all nodes in the configuration.",
-            )
+            .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
             .todo("Start the cluster, or add a current member to the configuration."),
         OperatorError::Refused { refusal, .. } => match refusal.reason {
             RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),

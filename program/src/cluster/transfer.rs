@@ -6,7 +6,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, explain, no_leader, parse_node};
 use crate::output::{Failure, say};
 
 /// Transfer the leadership to a node. Clients wait for a few round trips.
@@ -29,6 +29,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let report = contact.operator.members(contact.timeout).map_err(explain)?;
     let before = report.leader;
+    if before.is_none() {
+        return Err(no_leader());
+    }
     if args.to.is_none() && report.membership.incoming().all(|voter| Some(voter.node()) == before) {
         return Err(Failure::new("the leader is the only voter, so no other node can lead")
             .todo("`hovercraft cluster members` lists the nodes and their roles."));

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use hovercraft_core::Mode;
+use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
@@ -25,7 +27,8 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 
 /// Returns what is wrong, the most urgent first. Empty for a healthy cluster.
 pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(without_leader(interval));
+    let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
+    findings.extend(without_leader(interval));
     for node in &interval.nodes {
         let rules = [diverged, halted, slow_disk, full_disk, clock_jump, clock, wrong_key];
         findings.extend(rules.iter().filter_map(|rule| rule(node)));
@@ -50,6 +53,19 @@ pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
     }
     findings.sort_by_key(|finding| finding.severity);
     findings
+}
+
+/// Finds nodes of one configuration that belong to different clusters. Unreplicated nodes behind a
+/// router each are a cluster of their own.
+pub(crate) fn two_clusters<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<Finding> {
+    let mut known =
+        reports.into_iter().filter(|report| report.cluster != 0 && report.mode != Mode::Unreplicated.name());
+    let first = known.next()?;
+    let other = known.find(|report| report.cluster != first.cluster)?;
+    let what =
+        format!("n{} and n{} belong to different clusters, and clients may reach either", first.node, other.node);
+    let todo = "Stop the nodes of the cluster that you do not want, and let them join with empty data directories.";
+    Some(Critical.of("TwoClusters", what).todo(todo))
 }
 
 fn without_leader(interval: &Interval) -> Option<Finding> {
@@ -239,6 +255,9 @@ mod tests {
         assert_eq!(causes(|_| {}), [""; 0]);
         assert_eq!(causes(|all| cut_off(&mut all.nodes[2])), ["NodeBehind"]);
         assert_eq!(causes(|all| all.nodes.iter_mut().for_each(cut_off)), ["NoLeader"]);
+        let split =
+            |all: &mut Interval| all.nodes.iter_mut().zip([7, 7, 8]).for_each(|(node, id)| node.now.cluster = id);
+        assert_eq!(causes(split), ["TwoClusters"]);
         assert_eq!(causes(|all| all.silent.push(all.nodes.remove(0).now.node)), ["NodeDown"]);
     }
 

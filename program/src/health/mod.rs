@@ -1,15 +1,15 @@
 //! Observation and diagnosis of a running cluster, for `top` and `doctor`.
 //!
 //! An [`Observer`] asks all nodes for their reports. Two rounds of reports make an [`Interval`],
-//! and [`diagnose`] names what is wrong in it. Each cause has an alert of the same name in
-//! `deploy/prometheus/alerts.yml`, and an entry in `docs/runbook.md`.
+//! and [`diagnose`] names what is wrong in it. Each cause has an entry in `docs/runbook.md`, and
+//! each that the metrics show has an alert of the same name in `deploy/prometheus/alerts.yml`.
 
 mod diagnosis;
 mod finding;
 mod interval;
 mod observer;
 
-pub(crate) use diagnosis::{SYNC_MAX, diagnose, is_nearly_full};
+pub(crate) use diagnosis::{SYNC_MAX, diagnose, is_nearly_full, two_clusters};
 pub(crate) use finding::{Finding, Severity};
 pub(crate) use interval::{Activity, Interval};
 pub(crate) use observer::Observer;

@@ -163,7 +163,7 @@ fn commands_succeed_after_a_leader_and_a_follower_were_killed() {
 }
 
 #[test]
-fn without_a_majority_outcomes_are_unknown() {
+fn without_a_majority_commands_are_not_executed() {
     let up = Up::start(&[]);
     up.kv(&["set", "a", "1"]).good();
     let leader = up.leader();
@@ -171,9 +171,10 @@ fn without_a_majority_outcomes_are_unknown() {
     up.kill(leader);
     up.kill(other);
     for command in [&["--timeout", "1", "get", "a"][..], &["--timeout", "1", "set", "a", "2"]] {
-        let unknown = up.kv(command);
-        assert!(unknown.bad(1).contains("unknown"), "{unknown:?}");
-        assert_eq!(unknown.stdout, "", "an unknown outcome prints no value");
+        // No session can be opened, so the command is never sent.
+        let failed = up.kv(command);
+        assert!(failed.bad(1).contains("not executed") && !failed.stderr.contains("unknown"), "{failed:?}");
+        assert_eq!(failed.stdout, "", "a failure prints no value");
     }
     let config = up.config_path();
     let status = run(["status".as_ref(), "--timeout=3".as_ref(), "--config".as_ref(), config.as_os_str()]);

@@ -94,6 +94,17 @@ fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     assert!(tokens().is_sorted(), "{:?}", tokens());
 }
 
+#[test]
+fn a_command_that_gives_up_with_its_lease_is_no_success() {
+    let (up, scratch) = (Up::start(&["--app", "locks"]), Scratch::new());
+    let pid = scratch.path("pid");
+    let script = "trap 'exit 0' TERM; echo $$ > \"$0\"; while :; do sleep 0.01; done";
+    let mut holder = start(&up, &["--lease", "4", "a", "--", "sh", "-c", script, &pid]);
+    read_pid(&pid);
+    up.ids()[1..].iter().for_each(|id| up.kill(*id));
+    assert_eq!(wait(&mut holder).code(), Some(125));
+}
+
 /// Without a majority the lease cannot be renewed. The command ignores SIGTERM and has a child of
 /// its own. Both must be killed. The tests of `Claim` check in virtual time when the lease ends.
 #[test]
@@ -185,7 +196,7 @@ fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
         nodes.stop(1);
         fs::remove_dir_all(&data).expect("the node has data");
         if round < 2 {
-            nodes.cluster(&["restore", &backup]).good();
+            run(["cluster", "restore", &backup, "--app", "locks", "--config", &path]).good();
         }
     }
     assert!(tokens.is_sorted_by(|a, b| a < b) && tokens[3] < 1 << 53, "{tokens:?}");

@@ -265,11 +265,8 @@ impl Holder {
         let mut is_terminated = false;
         loop {
             if let Some(status) = command.status() {
-                if is_terminated {
-                    // A shell ends at SIGTERM, although its children may not.
-                    command.kill();
-                }
-                return Ok(status);
+                // A command that handles SIGTERM may report success for half of its work.
+                return if is_terminated { Err(self.lost("stopped")) } else { Ok(status) };
             }
             // The terminal sends its signals to the command too.
             if self.signals.try_iter().any(|signal| signal == SIGTERM) {
@@ -279,9 +276,7 @@ impl Holder {
             let (terminate, kill) = (until - lease / TERMINATE_AT, until - lease / KILL_AT);
             let now = self.client.now();
             if now >= kill {
-                return Err(Failure::new("the lock is lost, and the command was killed")
-                    .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
-                    .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.obstacle())));
+                return Err(self.lost("killed"));
             }
             if now >= terminate && !is_terminated {
                 tell("the cluster does not renew the lease of the lock: sending SIGTERM to the command");
@@ -290,6 +285,13 @@ impl Holder {
             }
             self.turn(if is_terminated { kill } else { terminate })?;
         }
+    }
+
+    /// The failure after the command was stopped or killed, because the lease was about to end.
+    fn lost(&self, how: &str) -> Failure {
+        Failure::new(format!("the lock is lost, and the command was {how}"))
+            .means("The cluster did not renew the lease in time. It gives the lock to the next process.")
+            .todo(format!("Cause: {}.\nA longer --lease survives longer outages.", self.client.obstacle()))
     }
 
     /// Sends the next request of the claim, and waits until something has happened, or until `end`.
