@@ -132,9 +132,10 @@ pub(crate) fn an_old_copy_is_refused_before_it_votes_although_datagrams_are_lost
     s.start(absent[0]);
     let queries = s.lose("members_query").from(forgets);
     s.start(forgets);
-    s.run_for(Duration::from_millis(50));
+    // The old copy withholds its vote for 20 ticks of 1 ms.
+    s.run_for(Duration::from_millis(10));
     s.stop(&queries);
-    s.run_for(Duration::from_millis(40));
+    s.run_for(Duration::from_millis(8));
     assert!(queries.hits() > 0 && is_outdated(&s, forgets));
 }
 
