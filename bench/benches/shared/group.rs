@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Work};
+use hovercraft_core::config::Timing;
 use hovercraft_core::{
     Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
-    QueryContext, Reply, StateMachine,
+    QueryContext, Reply, StateMachine, UnixTime,
 };
 use r2p2::client::{Client, ClientConfig, ClientOutput, Kind, Outcome, Route, Target};
 use r2p2::server::Via;
@@ -18,6 +19,8 @@ use r2p2::{Address, Instant};
 /// Time between two calls of [`Group::write`], chosen so that heartbeats have their usual small
 /// share.
 const STEP: Duration = Duration::from_micros(50);
+/// Time of day at the start. Every driver must give its node one.
+const TIME_OF_DAY: UnixTime = UnixTime::from_nanos(1_800_000_000_000_000_000);
 const CLIENT: Address = Address::v4(Ipv4Addr::LOCALHOST, 9);
 /// Maximum number of rounds, each ending at the next timeout, before the group counts as stuck.
 const PATIENCE: usize = 10_000;
@@ -74,11 +77,9 @@ impl Group {
         let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
         let start = |node| {
             let config = NodeConfig { mode, ..NodeConfig::new(id(node), membership.clone()) };
-            Member {
-                node: Node::new(now, config, Counter::classify),
-                applier: Applier::new(Counter(0), ApplierConfig::new(NodeId(node))),
-                timeout: now,
-            }
+            let mut member = Node::new(now, config, Counter::classify);
+            member.set_time_of_day(now, Duration::ZERO, TIME_OF_DAY);
+            Member { node: member, applier: Applier::new(Counter(0), ApplierConfig::new(NodeId(node))), timeout: now }
         };
         let config = ClientConfig {
             nodes: (1..=nodes).map(requests_at).collect(),
@@ -94,6 +95,9 @@ impl Group {
             answered: 0,
         };
         group.nodes[0].node.campaign(now);
+        group.write(1);
+        // The members welcome each other with their first tick. Until then none commits early.
+        group.now += Timing::default().tick;
         group.write(1);
         group
     }
