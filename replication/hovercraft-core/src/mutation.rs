@@ -278,6 +278,7 @@ mutations! {
         "A client waits longer than its session lasts before it repeats a keep-alive";
     NoncesIgnored "nonces-ignored" "§3.5"
         "A client without a session takes any packet with the rid of its request for the answer";
+    LostContactUntold "lost-contact-untold" "§5.11" "A client does not report that the nodes are silent";
     UpdateNumbersIgnored "update-numbers-ignored" "§3.5"
         "A client takes the answer to an earlier keep-alive for that to the present one";
     UpdatesNotPassed "updates-not-passed" "§5.11" "A follower does not pass session updates to a deaf leader";
@@ -467,6 +468,7 @@ fn in_the_transport(mutation: Mutation) -> Option<r2p2::mutation::Mutation> {
     Some(match mutation {
         Mutation::AcknowledgedIdsKept => There::AcknowledgedIdsKept,
         Mutation::UpdateNumbersIgnored => There::UpdateNumbersIgnored,
+        Mutation::LostContactUntold => There::LostContactUntold,
         Mutation::NoncesIgnored => There::NoncesIgnored,
         Mutation::KeepAliveBacksOff => There::KeepAliveBacksOff,
         _ => return None,

@@ -15,6 +15,8 @@ pub enum Mutation {
     NoncesIgnored,
     /// A client takes the answer to an earlier keep-alive for that to the present one.
     UpdateNumbersIgnored,
+    /// A client does not tell its application that the servers are silent.
+    LostContactUntold,
     /// A new request with the id of a complete one gets no ACK.
     AcknowledgedIdsKept,
 }

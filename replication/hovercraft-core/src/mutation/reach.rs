@@ -104,6 +104,7 @@ impl Mutation {
                 | Self::DeafTransfersUntold
                 | Self::NoncesIgnored
                 | Self::UpdateNumbersIgnored
+                | Self::LostContactUntold
                 | Self::PlainReadsRemembered
                 | Self::OvertakenReadHinted
                 | Self::PlainCountedByPort

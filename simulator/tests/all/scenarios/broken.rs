@@ -103,6 +103,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::DeafTransfersNeverPause, keys::two_clients_change_the_leader_ever_more_rarely),
     (Mutation::DeafTransfersUntold, keys::two_clients_change_the_leader_ever_more_rarely),
     (Mutation::NoncesIgnored, recordings::no_recorded_packet_completes_a_request_behind_a_router),
+    (Mutation::LostContactUntold, upkeep::a_dead_client_loses_its_session_after_the_time_that_it_has_chosen),
     (Mutation::UpdateNumbersIgnored, recordings::no_recorded_answer_extends_a_lease),
     (Mutation::PlainReadsRemembered, plain::a_restarted_client_gets_answers_to_the_same_reads),
     (Mutation::OvertakenReadHinted, plain::a_read_that_reaches_a_follower_late_is_answered_once),
