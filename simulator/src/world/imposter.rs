@@ -161,7 +161,8 @@ fn for_node(
             envelope.group = GroupId(envelope.group.0 ^ 1);
             "another group id"
         }
-        3 if is_node && node.has_heard(sender) => {
+        // A member that has just moved is a stranger, whose membership counts with any boot id.
+        3 if is_node && node.has_heard(sender) && !matches!(message, Message::Members(_)) => {
             envelope.boot_id ^= 1;
             "another boot id"
         }
