@@ -189,6 +189,7 @@ fn join_or_start_empty(
         if clock.now() < end {
             continue;
         }
+        let survey = evidence.confirmed().unwrap_or(&survey);
         let (unreachable, source) = (survey.unreachable(), Box::new(error));
         return Err(if survey.running.is_empty() && !unreachable.is_empty() {
             JoinGroupError::Unreachable { why, unreachable: names(&unreachable) }

@@ -228,7 +228,9 @@ fn connect(source: IpAddr, to: Address) -> io::Result<TcpStream> {
 /// the same waiting processes, none of them had the state between the two.
 #[derive(Default)]
 pub(super) struct Evidence {
+    /// The latest survey, and the time at which its result was first found.
     last: Option<(Survey, Instant)>,
+    confirmed: Option<Survey>,
 }
 
 impl Evidence {
@@ -241,8 +243,17 @@ impl Evidence {
                 return None;
             }
         };
+        self.confirmed = Some(survey.clone());
         let is_settled = survey.unreachable().is_empty() || now.since(since) >= UNREACHABLE_FOR;
         survey.starter().filter(|_| is_settled)
+    }
+
+    /// The latest result that two successive surveys have found, which is the one to tell an operator.
+    ///
+    /// A waiting node that exits while it is asked closes the connection without an answer, so one
+    /// survey counts it as running. Nodes that were started together also give up together.
+    pub(super) fn confirmed(&self) -> Option<&Survey> {
+        self.confirmed.as_ref()
     }
 }
 
@@ -309,6 +320,20 @@ mod tests {
         assert_eq!(evidence.add(Instant::ZERO, &first), None);
         assert_eq!(evidence.add(Instant::ZERO, &other), None);
         assert_eq!(evidence.add(Instant::ZERO, &other), Some(NodeId(1)));
+    }
+
+    #[test]
+    fn a_node_that_exits_while_it_is_asked_is_not_reported_as_running() {
+        let members = membership(1, &[1, 2, 3]);
+        let both_wait = survey(&members, &[2, 3]);
+        let exiting = Survey { running: vec![address(3)], ..survey(&members, &[2]) };
+        let mut evidence = Evidence::default();
+        for survey in [&both_wait, &both_wait, &exiting] {
+            assert_eq!(evidence.add(Instant::ZERO, survey), None);
+        }
+        assert_eq!(evidence.confirmed(), Some(&both_wait));
+        evidence.add(Instant::ZERO, &exiting);
+        assert_eq!(evidence.confirmed(), Some(&exiting), "a process that stays silent may be a paused member");
     }
 
     #[test]
