@@ -22,7 +22,7 @@ use hovercraft_apps::kv::{Kv, Request};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

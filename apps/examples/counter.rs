@@ -13,7 +13,7 @@ use std::error::Error;
 use hovercraft::{NodeId, node};
 use hovercraft_apps::counter::{Counter, Request};
 use hovercraft_runtime::client::{Client, Outcome, status};
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_http::Codec;
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

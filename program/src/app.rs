@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hovercraft_core::{Class, StateMachine};
 use hovercraft_http::Codec;
 use hovercraft_runtime::client::Kind;
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{self, StartError};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;

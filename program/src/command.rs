@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, SubmitError};
-use hovercraft_runtime::cluster::{ClusterConfig, limit_look_ups};
+use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{self, ClientOptions};
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::node::{NodeError, StartError};
 
 use crate::any_app::AnyApp;

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::roles::{self, RoleStartError, StartedRole};
 
 use crate::logging;

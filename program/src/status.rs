@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
 use hovercraft_runtime::client::{self, ClientOptions, StatusError};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use network_roles::RoleStatus;
 use r2p2::Address;
 use serde_json::{Value, json};

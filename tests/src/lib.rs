@@ -20,7 +20,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use fan_out::{Group, Interface, PROBE_PATIENCE};
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use serde_json::Value;

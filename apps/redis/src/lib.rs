@@ -13,7 +13,7 @@ mod server;
 mod service;
 mod table;
 
-use hovercraft_runtime::cluster::{ClusterConfig, LimitsSection, Threads};
+use hovercraft_runtime::config::{ClusterConfig, LimitsSection, Threads};
 
 pub use front_end::{FrontEnd, Options, password};
 pub use service::Redis;

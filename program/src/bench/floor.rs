@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use fan_out::Group;
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut};
+use hovercraft_runtime::config::{ClusterConfig, FanOut};
 use measure::floor::{self, Floor, FloorError, Setting};
 use measure::machine::Machine;
 use serde_json::json;

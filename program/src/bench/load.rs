@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use fan_out::Group;
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use measure::arrivals::Process;
 use measure::generator::{Options, Requests};
 use measure::load::Pace;

@@ -10,7 +10,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use measure::process;
 use r2p2::Address;
 use r2p2::client::ClientConfig;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, Incarnation, NodeId};
-use hovercraft_runtime::cluster::look_up;
+use hovercraft_runtime::config::look_up;
 
 use super::contact::{Contact, Options, name, parse_node};
 use super::members;

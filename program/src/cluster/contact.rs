@@ -8,7 +8,7 @@ use hovercraft_core::admin::{AdminCommand, MembersReport, RefusalReason};
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use hovercraft_runtime::client::{Operator, OperatorError};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 
 use crate::command::{load_config, within};
 use crate::output::Failure;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 use hovercraft_runtime::archive::FileArchive;
 use hovercraft_runtime::backups::{Backup, latest};
-use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
 use serde_json::json;

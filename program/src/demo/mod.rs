@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hovercraft_runtime::cluster::FanOut;
+use hovercraft_runtime::config::FanOut;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -245,7 +245,7 @@ impl Run {
         let judgement = load.judge(std::mem::take(&mut self.history), &mut read);
         let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
         let reason = judgement.reason.clone().or(self.wrong.take()).or(no_recovery);
-        let replies = |entry: &hovercraft_runtime::cluster::NodeEntry| {
+        let replies = |entry: &hovercraft_runtime::config::NodeEntry| {
             let count = |address| self.replies.get(address).copied().unwrap_or(0);
             Replies { node: entry.id, replies: count(&entry.requests) }
         };

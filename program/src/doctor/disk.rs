@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::node::disk_space;
 use r2p2::Instant;
 use r2p2_udp::Clock;

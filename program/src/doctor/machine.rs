@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::may_be_realtime;
 
 use crate::health::Finding;

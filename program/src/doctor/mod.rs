@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use fan_out::Route;
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, NodeEntry};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, NodeEntry};
 use r2p2::wire::BASE_PACKET_MAX;
 use r2p2_udp::BufferSizes;
 

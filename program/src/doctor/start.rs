@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use hovercraft_core::NodeId;
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{self, StartError};
 
 use crate::any_app::AnyApp;

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use hovercraft_runtime::client::{self, ClientOptions, Operator, OperatorError};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
 use r2p2_udp::wall_time;
 

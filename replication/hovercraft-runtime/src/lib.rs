@@ -8,7 +8,7 @@ pub mod archive;
 pub mod backups;
 mod bind;
 pub mod client;
-pub mod cluster;
+pub mod config;
 mod entropy;
 pub mod handoff;
 pub mod keys;

@@ -15,7 +15,7 @@ use r2p2_seal::{GuardConfig, SocketRole};
 use r2p2_udp::{Clock, SocketOptions};
 
 use crate::bind::BindError;
-use crate::cluster::{ClusterConfig, ConfigError, FanOut};
+use crate::config::{ClusterConfig, ConfigError, FanOut};
 use crate::entropy;
 use crate::keys::{KeyError, KeyWatch, Keys};
 use crate::log_output;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::{Class, Context, Mode, NodeId, QueryContext, Reply, StateMachine};
 use hovercraft_runtime::client::{self, Client, ClientOptions, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{
+use hovercraft_runtime::config::{
     ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads,
 };
 use hovercraft_runtime::node::{self, RunningNode};

@@ -5,7 +5,7 @@ pub use hovercraft_core::config::Mode;
 #[doc(inline)]
 pub use hovercraft_core::repliers::ReplierChoice;
 #[doc(inline)]
-pub use hovercraft_runtime::cluster::{
+pub use hovercraft_runtime::config::{
     Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,
     GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, SnapshotsSection,
     TelemetrySection, Threads, TimingSection,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use hovercraft_core::Mode;
-use hovercraft_runtime::cluster::{Durability, FanOut};
+use hovercraft_runtime::config::{Durability, FanOut};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use system_tests::chaos::run::{self, Plan};
 use system_tests::chaos::schedule::Kind;

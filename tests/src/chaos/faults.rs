@@ -4,7 +4,7 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use hovercraft_runtime::cluster::Durability;
+use hovercraft_runtime::config::Durability;
 use r2p2::Instant;
 
 use super::guard::View;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability};
+use hovercraft_runtime::config::{ClusterConfig, Durability};
 use r2p2::Instant;
 
 use super::process::Process;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{ClientOptions, Operator};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use r2p2::Instant;
 use r2p2_udp::Clock;

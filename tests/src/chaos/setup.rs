@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use hovercraft_core::Mode;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
 use r2p2::Address;
 use rand::Rng;
 use simulator::streams::stream;
@@ -148,9 +148,9 @@ impl Setup {
             ..GatewaySection::default()
         });
         config.threads = if self.two_threads {
-            hovercraft_runtime::cluster::Threads::Two
+            hovercraft_runtime::config::Threads::Two
         } else {
-            hovercraft_runtime::cluster::Threads::One
+            hovercraft_runtime::config::Threads::One
         };
         config.client.direct_reads = self.direct_reads;
         config.interface = INTERFACE.to_owned();

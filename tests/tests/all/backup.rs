@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts};
 use system_tests::{Scratch, Up, run};
 
 /// Writes the configuration of a durable cluster with this number of nodes, on other ports and with
 /// another data directory.
 fn write_config(nodes: usize, data: &str, to: &str) {
     let mut config = ClusterConfig::local(nodes, &LocalPorts::free(nodes).expect("there are free ports"));
-    config.fan_out = hovercraft_runtime::cluster::FanOut::Unicast;
+    config.fan_out = hovercraft_runtime::config::FanOut::Unicast;
     (config.group, config.durability, config.data_dir) = (77, Durability::Os, Some(data.into()));
     std::fs::write(to, config.to_toml()).expect("the file can be written");
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::nodes::{Nodes, number};
 use system_tests::{Finished, run};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{KillOnDrop, Scratch, Up, program, run, signal, until};

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::disks::Disks;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts};
 use rand::Rng;
 use simulator::streams::stream;
 use system_tests::nodes::Nodes;

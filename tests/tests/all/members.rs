@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use serde_json::Value;
 use system_tests::{KillOnDrop, Up, fresh_directory, run, until};
 

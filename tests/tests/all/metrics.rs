@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
 use hovercraft_core::Mode;
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
 use hovercraft_runtime::roles;
 use r2p2::Address;
 use serde_json::Value;

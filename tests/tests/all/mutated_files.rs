@@ -12,7 +12,7 @@ use hovercraft_core::snapshot::Archive;
 use hovercraft_core::storage::Storage;
 use hovercraft_core::{GroupId, NodeId};
 use hovercraft_runtime::archive::FileArchive;
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::Keys;
 use hovercraft_runtime::node::restore;
 use hovercraft_runtime::storage::{DiskStorage, Safety};

@@ -9,7 +9,7 @@ use std::thread;
 
 use hovercraft_apps::kv::Request;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 use system_tests::chaos::lab::{HOSTS, Lab, namespace_command, sh};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
 use system_tests::{run, until};
 

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 use std::{fs, thread};
 
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{HANG, program, until};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
 use system_tests::until;
 

@@ -2,7 +2,7 @@
 //! know only the old nodes (protocol.md §7.6). No operation may fail.
 
 use hovercraft_core::Mode;
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
 use hovercraft_runtime::{client, roles};
 use system_tests::load::Load;
 use system_tests::nodes::{Nodes, number};

@@ -1,7 +1,7 @@
 //! Nodes without stored data after all of them have stopped (protocol.md §7.5).
 
 use hovercraft_core::config::Mode;
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
 use system_tests::{run, until};
 

@@ -2,7 +2,7 @@
 //! linearizable.
 
 use hovercraft_core::Mode;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 

@@ -13,7 +13,7 @@ use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use hovercraft_runtime::keys::create_client;
 use hovercraft_runtime::metrics::{MetricsServer, Subject};
 use r2p2::Address;

@@ -31,7 +31,7 @@ use bytes::Bytes;
 use hovercraft_core::service::{
     Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, decode, encode,
 };
-use hovercraft_runtime::cluster::ClusterConfig;
+use hovercraft_runtime::config::ClusterConfig;
 
 use crate::request::{BURST_MAX, OVERHEAD_MAX, PIECE, Request};
 use crate::server::{Batch, Dump, Server};

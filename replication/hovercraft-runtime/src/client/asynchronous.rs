@@ -56,7 +56,7 @@ const EVENTS_MAX: usize = 1024;
 ///
 /// ```no_run
 /// use hovercraft_runtime::client::AsyncClient;
-/// use hovercraft_runtime::cluster::ClusterConfig;
+/// use hovercraft_runtime::config::ClusterConfig;
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = AsyncClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;

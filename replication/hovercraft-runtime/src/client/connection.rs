@@ -13,7 +13,7 @@ use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, Trans
 use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
 
 use super::key::ClientKey;
-use super::surroundings::Surroundings;
+use super::network_changes::NetworkChanges;
 use super::{ClientOptions, ConnectError};
 use crate::entropy;
 use crate::telemetry::ClientTracer;
@@ -35,7 +35,7 @@ pub(super) struct Connection {
     core: Endpoint,
     datapath: Guarded<UdpDatapath>,
     clock: Clock,
-    surroundings: Surroundings,
+    network_changes: NetworkChanges,
     /// `None` if nothing is authenticated, or if the guard is not that of a client.
     key: Option<ClientKey>,
     /// Time at which the core needs its next timeout.
@@ -61,13 +61,13 @@ impl Connection {
         let mut builder = UdpDatapath::builder(clock);
         builder.spin(options.spin);
         let socket = options.socket()?;
-        let surroundings = Surroundings::new(options, &socket)
+        let network_changes = NetworkChanges::new(options, &socket)
             .map_err(|source| SetupError::System { what: "duplicate a socket", source })?;
         assert_eq!(builder.socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
             datapath: Guarded::new(builder.build()?, guard),
-            surroundings,
+            network_changes,
             key: None,
             clock,
             timeout: Instant::FAR_FUTURE,
@@ -250,7 +250,7 @@ impl Connection {
         if budget > 0 && !more && now >= self.timeout {
             self.core.handle_timeout(now);
         }
-        if let Some(frontend) = self.surroundings.follow(now, &mut self.core)
+        if let Some(frontend) = self.network_changes.follow(now, &mut self.core)
             && let Some(guard) = self.datapath.guard_mut()
         {
             guard.set_frontend(frontend);

@@ -10,7 +10,7 @@
 //!
 //! ```no_run
 //! use hovercraft_runtime::client::{Client, Outcome};
-//! use hovercraft_runtime::cluster::ClusterConfig;
+//! use hovercraft_runtime::config::ClusterConfig;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! // `Client<Counter>` would exchange the values of a service `Counter`.
@@ -30,10 +30,10 @@ mod backup;
 mod blocking;
 mod connection;
 mod key;
+mod network_changes;
 mod operator;
 mod pipelined;
 mod status;
-mod surroundings;
 mod waiting;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -65,7 +65,7 @@ use hovercraft_core::service::Interface;
 use crate::keys::{KeyError, KeySource};
 use crate::network::{Names, host};
 
-/// Options of a client. [`crate::cluster::ClusterConfig::client_options`] derives them from the
+/// Options of a client. [`crate::config::ClusterConfig::client_options`] derives them from the
 /// configuration.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {

@@ -25,7 +25,7 @@ use super::{ClientOptions, ConnectError, complete, decode_event};
 ///
 /// ```no_run
 /// use hovercraft_runtime::client::{Kind, PipelinedClient};
-/// use hovercraft_runtime::cluster::ClusterConfig;
+/// use hovercraft_runtime::config::ClusterConfig;
 /// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

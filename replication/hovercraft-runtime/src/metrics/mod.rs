@@ -243,7 +243,7 @@ mod tests {
     use r2p2_udp::Clock;
 
     use super::*;
-    use crate::cluster::ClusterConfig;
+    use crate::config::ClusterConfig;
 
     const ANY: Address = Address::v4(Ipv4Addr::LOCALHOST, 0);
 

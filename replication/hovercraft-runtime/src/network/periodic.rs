@@ -1,4 +1,4 @@
-//! A thread that looks at the surroundings of a process at regular intervals.
+//! A thread that checks the network of a process at regular intervals.
 
 use std::io;
 use std::thread::{self, JoinHandle};

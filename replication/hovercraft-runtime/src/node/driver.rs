@@ -22,14 +22,14 @@ use super::arrivals::Arrivals;
 use super::disk::Disk;
 use super::execution::{Execution, Report};
 use super::membership_record::MembershipRecord;
+use super::network_changes::NetworkChanges;
 use super::old_copy::Mark;
 use super::priority::run_soon;
+use super::role_watch::Publisher;
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
-use super::standing::Publisher;
-use super::surroundings::Surroundings;
 use super::vitals::Vitals;
 use super::watch::Watch;
-use crate::cluster::{ClusterConfig, FanOut};
+use crate::config::{ClusterConfig, FanOut};
 use crate::log_output;
 use crate::metrics::{RuntimeCounters, of_part};
 use crate::storage::DiskStorage;
@@ -111,7 +111,7 @@ pub(super) struct Helpers {
     pub(super) watch: Watch,
     /// Only a node in memory mode has it.
     pub(super) record: Option<MembershipRecord>,
-    pub(super) surroundings: Surroundings,
+    pub(super) network_changes: NetworkChanges,
     pub(super) old_copy: Mark,
     pub(super) publisher: Publisher,
     pub(super) vitals: Vitals,
@@ -130,7 +130,7 @@ pub(super) struct Driver {
     archive: ArchiveThread,
     /// Keeps the membership beside the boot marker of a memory-mode node.
     record: Option<MembershipRecord>,
-    surroundings: Surroundings,
+    network_changes: NetworkChanges,
     old_copy: Mark,
     /// Tells the process about the role and the progress of the node.
     publisher: Publisher,
@@ -173,7 +173,7 @@ impl Driver {
         settings: Settings,
         stop: Arc<AtomicBool>,
     ) -> Self {
-        let Helpers { disk, archive, watch, record, surroundings, old_copy, publisher, vitals } = helpers;
+        let Helpers { disk, archive, watch, record, network_changes, old_copy, publisher, vitals } = helpers;
         Self {
             clock: sockets.clock(),
             watch,
@@ -183,7 +183,7 @@ impl Driver {
             disk,
             archive,
             record,
-            surroundings,
+            network_changes,
             old_copy,
             publisher,
             vitals,
@@ -240,8 +240,8 @@ impl Driver {
             for (member, boot_id) in ended {
                 self.node.handle_peer_gone(now, member, boot_id);
             }
-            if self.surroundings.follow(now, &mut self.node, &mut self.sockets) {
-                self.settings.set_aggregator(self.surroundings.aggregator());
+            if self.network_changes.follow(now, &mut self.node, &mut self.sockets) {
+                self.settings.set_aggregator(self.network_changes.aggregator());
             }
             if now >= self.timeout {
                 self.node.handle_timeout(now);

@@ -12,7 +12,7 @@ use r2p2_udp::SetupError;
 use super::boot_marker::BootMarkerError;
 use crate::bind::BindError;
 use crate::client::{ConnectError, OperatorError};
-use crate::cluster::ConfigError;
+use crate::config::ConfigError;
 use crate::keys::KeyError;
 use crate::metrics::MetricsError;
 

@@ -31,7 +31,7 @@ use super::error::{JoinGroupError, StartError};
 use super::old_copy;
 use super::survey::{Account, Answering, Evidence, Survey};
 use crate::client::{Operator, OperatorError};
-use crate::cluster::{ClusterConfig, Durability, NodeEntry};
+use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::entropy;
 use crate::network::host;
 use crate::storage::{DiskStorage, Safety};

@@ -1,7 +1,7 @@
 //! Runs a node: sockets, threads and a clock around the protocol cores, which make all decisions.
 //!
 //! ```no_run
-//! use hovercraft_runtime::cluster::ClusterConfig;
+//! use hovercraft_runtime::config::ClusterConfig;
 //! use hovercraft_core::NodeId;
 //! use hovercraft_runtime::node;
 //! # use bytes::Bytes;
@@ -56,14 +56,14 @@ mod execution;
 mod identity;
 mod inline;
 mod membership_record;
+mod network_changes;
 mod old_copy;
 mod priority;
 mod rehearsal;
 mod restore;
+mod role_watch;
 mod running;
 mod sockets;
-mod standing;
-mod surroundings;
 mod survey;
 mod threaded;
 mod vitals;
@@ -90,8 +90,8 @@ pub use error::{JoinGroupError, NodeError, StartError};
 pub use priority::may_be_realtime;
 pub use rehearsal::{StoredState, TrialService, rehearse};
 pub use restore::{RestoreNodeError, check_restore, restore};
+pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
-pub use standing::RoleChanges;
 pub use vitals::disk_space;
 
 use any_service::{AnyService, ExecutionParts};
@@ -101,14 +101,14 @@ use driver::{Driver, Helpers, Settings};
 use execution::OnPanic;
 use identity::Startup;
 use membership_record::MembershipRecord;
+use network_changes::NetworkChanges;
 use old_copy::Mark;
 use restore::SNAPSHOTS;
-use surroundings::Surroundings;
 use vitals::Vitals;
 use watch::Watch;
 
 use crate::archive::FileArchive;
-use crate::cluster::{ClusterConfig, Durability, NodeEntry, Threads};
+use crate::config::{ClusterConfig, Durability, NodeEntry, Threads};
 use crate::entropy;
 use crate::keys::Keys;
 use crate::metrics::{MetricsListener, Subject};
@@ -220,7 +220,7 @@ fn start_machine(
         core.handle_address(entry.node(), &[entry.addresses()]);
     }
     core.set_host_name(config.names.host_of(node));
-    let surroundings = Surroundings::spawn(config, entry, attached).map_err(StartError::Thread)?;
+    let network_changes = NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
     let disk = storage
         .map(|storage| Disk::spawn(storage, sockets.waker(), node, config.realtime))
         .transpose()
@@ -242,8 +242,8 @@ fn start_machine(
     let directory = data.then(|| config.node_dir(node)).transpose()?;
     let vitals = Vitals::spawn(directory.clone()).map_err(StartError::Thread)?;
     let old_copy = Mark::new(directory, old_copy);
-    let (publisher, standing) = standing::standing(clock);
-    let helpers = Helpers { disk, archive, watch, record, surroundings, old_copy, publisher, vitals };
+    let (publisher, role_watch) = role_watch::channel(clock);
+    let helpers = Helpers { disk, archive, watch, record, network_changes, old_copy, publisher, vitals };
     let has_apply_thread = match config.threads {
         Threads::Auto => cores >= 4,
         Threads::One => false,
@@ -262,7 +262,7 @@ fn start_machine(
     let execution = service.execute(applier_config, parts).map_err(StartError::Thread)?;
     let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
     let thread = network.spawn(move || driver.run()).map_err(StartError::Thread)?;
-    let mut running = RunningNode { node, stopper, standing, thread: Some(thread), metrics: None };
+    let mut running = RunningNode { node, stopper, role_watch, thread: Some(thread), metrics: None };
     if let Some(metrics) = metrics {
         running.metrics = Some(metrics.serve(Subject::Node(node), config.client_options())?);
     }

@@ -19,7 +19,7 @@ use super::any_service::AnyService;
 use super::restore::SNAPSHOTS;
 use super::{StartError, identity, old_copy, own_entry, sockets, with_snapshot};
 use crate::archive::FileArchive;
-use crate::cluster::{ClusterConfig, Durability, NodeEntry};
+use crate::config::{ClusterConfig, Durability, NodeEntry};
 use crate::metrics::MetricsListener;
 use crate::storage::{DiskStorage, data_in};
 use crate::trusted;

@@ -10,7 +10,7 @@ use hovercraft_core::storage::{HardState, Persist, Storage, StorageError};
 use network_roles::message::NUMBER_MAX;
 
 use crate::archive::FileArchive;
-use crate::cluster::{ClusterConfig, ConfigError, Durability};
+use crate::config::{ClusterConfig, ConfigError, Durability};
 use crate::storage::{DiskStorage, Safety};
 
 /// Subdirectory of a node's snapshots in its data directory.

@@ -10,7 +10,7 @@ use r2p2::Address;
 use r2p2_udp::Waker;
 
 use super::error::NodeError;
-use super::standing::{RoleChanges, Standing};
+use super::role_watch::{RoleChanges, RoleWatch};
 use crate::metrics::MetricsServer;
 
 /// A node that runs on threads of this process. Dropping it stops the node and waits for its
@@ -19,7 +19,7 @@ use crate::metrics::MetricsServer;
 pub struct RunningNode {
     pub(super) node: NodeId,
     pub(super) stopper: Stopper,
-    pub(super) standing: Standing,
+    pub(super) role_watch: RoleWatch,
     /// The network thread, until it has been joined.
     pub(super) thread: Option<JoinHandle<Result<(), NodeError>>>,
     pub(super) metrics: Option<MetricsServer>,
@@ -43,23 +43,23 @@ impl RunningNode {
     /// nodes may return true at the same time. If work must not be done twice, send it to the
     /// service as a write, and let the state decide.
     pub fn is_leader(&self) -> bool {
-        self.standing.is_leader()
+        self.role_watch.is_leader()
     }
 
     /// The roles of this node: the present one, and each later one.
     pub fn role_changes(&self) -> RoleChanges {
-        self.standing.role_changes()
+        self.role_watch.role_changes()
     }
 
     /// Whether this node is ready: it has its vote, knows a leader, and has executed everything
     /// that was committed up to a second ago. `hovercraft cluster wait` waits for the same.
     pub fn caught_up(&self) -> bool {
-        self.standing.caught_up()
+        self.role_watch.caught_up()
     }
 
     /// Returns a handle that tells a watchdog whether the node hangs.
     pub fn pulse(&self) -> Pulse {
-        Pulse { standing: self.standing.clone(), stopper: self.stopper(), turns: 0 }
+        Pulse { role_watch: self.role_watch.clone(), stopper: self.stopper(), turns: 0 }
     }
 
     /// Asks the node to stop, and returns at once.
@@ -106,7 +106,7 @@ impl Drop for RunningNode {
 /// Handle that tells whether the network thread of a node still runs.
 #[derive(Debug)]
 pub struct Pulse {
-    standing: Standing,
+    role_watch: RoleWatch,
     stopper: Stopper,
     turns: u64,
 }
@@ -114,13 +114,13 @@ pub struct Pulse {
 impl Pulse {
     /// Whether the node is ready, as [`RunningNode::caught_up`] defines it.
     pub fn is_ready(&self) -> bool {
-        self.standing.caught_up()
+        self.role_watch.caught_up()
     }
 
     /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node
     /// does so before the next call.
     pub fn has_beaten(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.turns, self.standing.turns());
+        let before = std::mem::replace(&mut self.turns, self.role_watch.turns());
         self.stopper.waker.wake();
         self.turns != before
     }

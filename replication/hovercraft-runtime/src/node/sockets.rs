@@ -14,7 +14,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::error::StartError;
 use crate::bind::bind;
-use crate::cluster::{ClusterConfig, FanOut, NodeEntry};
+use crate::config::{ClusterConfig, FanOut, NodeEntry};
 use crate::keys::{KeyError, Keys};
 use crate::metrics::of_part;
 

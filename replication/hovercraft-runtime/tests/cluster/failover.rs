@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{Client, ClientOptions, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{FanOut, Threads};
+use hovercraft_runtime::config::{FanOut, Threads};
 
 use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::{Gate, Ledger};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{self, Client, ClientOptions, Operator, Outcome, StatusError};
-use hovercraft_runtime::cluster::{ClusterConfig, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, LocalPorts, Threads};
 use hovercraft_runtime::keys::create_cluster;
 use hovercraft_runtime::node::{self, RunningNode};
 use r2p2_udp::Clock;

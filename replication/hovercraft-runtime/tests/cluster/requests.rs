@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hovercraft_core::Mode;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{FanOut, Threads};
+use hovercraft_runtime::config::{FanOut, Threads};
 use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, GUARD, counter, number};

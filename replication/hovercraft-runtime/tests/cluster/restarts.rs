@@ -7,7 +7,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_runtime::client::Operator;
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
 use hovercraft_runtime::node::{self, NodeError, StartError};
 
 use crate::harness::{Cluster, counter, number};

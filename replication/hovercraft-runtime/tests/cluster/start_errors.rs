@@ -7,7 +7,7 @@ use std::time::Duration;
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_runtime::BindError;
 use hovercraft_runtime::client::{self, ClientOptions, StatusError};
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, FanOut};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use hovercraft_runtime::node::{self, StartError};
 
 use crate::harness::{Cluster, TempDir, config};

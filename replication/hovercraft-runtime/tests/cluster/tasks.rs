@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_runtime::client::{AsyncClient, ClientOptions, Event, NotExecuted, Outcome};
-use hovercraft_runtime::cluster::{FanOut, Threads};
+use hovercraft_runtime::config::{FanOut, Threads};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::harness::{Cluster, config, counter, number};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::cluster::{ClusterConfig, FanOut, Threads};
+use hovercraft_runtime::config::{ClusterConfig, FanOut, Threads};
 
 use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::Ledger;

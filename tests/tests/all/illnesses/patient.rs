@@ -12,7 +12,7 @@ use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
 use hovercraft_apps::kv::Request;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
-use hovercraft_runtime::cluster::{ClusterConfig, Durability, LocalPorts, Threads};
+use hovercraft_runtime::config::{ClusterConfig, Durability, LocalPorts, Threads};
 use hovercraft_runtime::node::{self, RunningNode};
 use serde_json::Value;
 use system_tests::nodes::Nodes;

@@ -8,7 +8,7 @@ use r2p2_udp::datapath::Datapath;
 use r2p2_udp::{SocketOptions, UdpDatapath};
 
 use super::*;
-use crate::cluster::{ClusterConfig, LocalPorts};
+use crate::config::{ClusterConfig, LocalPorts};
 use crate::node::archive::ArchiveThread;
 use crate::node::sockets::Sockets;
 use hovercraft_core::applier::{ApplierConfig, Committed, Work};

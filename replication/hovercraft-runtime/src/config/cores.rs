@@ -14,7 +14,7 @@ use network_roles::aggregator;
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::RouterConfig;
 
-use super::config::{ClusterConfig, Durability, FanOut};
+use super::cluster::{ClusterConfig, Durability, FanOut};
 use super::node_entry::NodeEntry;
 use crate::client::{ClientOptions, Frontend};
 

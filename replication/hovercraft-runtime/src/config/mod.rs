@@ -5,7 +5,7 @@
 //! invalid value and says what to write instead.
 //!
 //! ```
-//! use hovercraft_runtime::cluster::{ClusterConfig, FanOut};
+//! use hovercraft_runtime::config::{ClusterConfig, FanOut};
 //!
 //! let config = ClusterConfig::parse("fan_out = \"unicast\"\n[limits]\nrequest_max = 1000").unwrap();
 //! assert_eq!(config.nodes.len(), 3);
@@ -15,17 +15,17 @@
 //! ```
 
 mod addresses;
-mod config;
+mod cluster;
 mod cores;
 mod discovery;
 mod error;
 mod file;
 mod forwarders;
-mod keys;
 mod node_entry;
 mod ports;
 mod ranges;
 mod sections;
+mod unknown_fields;
 mod validate;
 
 #[cfg(test)]
@@ -34,7 +34,7 @@ mod tests;
 pub use crate::network::Names;
 pub use crate::network::host::look_up;
 pub use crate::network::resolver::within as limit_look_ups;
-pub use config::{ClusterConfig, Durability, FanOut, Threads};
+pub use cluster::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
 pub use forwarders::{GatewaySection, RouterChoice, RouterSection};
 pub use node_entry::{NODES_MAX, NodeEntry};

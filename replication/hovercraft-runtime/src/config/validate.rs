@@ -7,7 +7,7 @@ use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
 use super::addresses::check_host;
-use super::config::{ClusterConfig, Durability, FanOut};
+use super::cluster::{ClusterConfig, Durability, FanOut};
 use super::error::ConfigError;
 use super::node_entry::NODES_MAX;
 use crate::network::host;

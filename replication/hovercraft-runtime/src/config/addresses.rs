@@ -5,7 +5,7 @@ use hovercraft_core::config::Mode;
 use r2p2::Address;
 use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
 
-use super::config::{ClusterConfig, FanOut};
+use super::cluster::{ClusterConfig, FanOut};
 use super::error::ConfigError;
 use super::node_entry::NodeEntry;
 use crate::network::host;

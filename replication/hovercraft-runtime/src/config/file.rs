@@ -7,9 +7,9 @@ use hovercraft_core::id::NodeId;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
-use super::config::ClusterConfig;
+use super::cluster::ClusterConfig;
 use super::error::ConfigError;
-use super::keys;
+use super::unknown_fields;
 use crate::network::{Names, host, resolver};
 
 /// Time between two attempts to look up the names of the nodes.
@@ -110,7 +110,7 @@ impl ClusterConfig {
 
     fn parse_and_look_up(text: &str) -> Result<Self, ConfigError> {
         let table: toml::Table = text.parse().map_err(|error| ConfigError::Syntax(Box::new(error)))?;
-        keys::check(&table)?;
+        unknown_fields::check(&table)?;
         let names = Names::of_file(&table);
         names.prepare();
         // Parses the text again instead of converting the table, because only then errors name the

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use r2p2::Address;
 use toml::{Table, Value};
 
-use super::config::ClusterConfig;
+use super::cluster::ClusterConfig;
 use super::error::ConfigError;
 use super::forwarders::{GatewaySection, RouterSection};
 use super::sections::{AggregatorSection, LimitsSection};

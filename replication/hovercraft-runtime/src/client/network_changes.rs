@@ -19,7 +19,7 @@ use crate::network::{Names, host};
 const INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(super) struct Surroundings {
+pub(super) struct NetworkChanges {
     names: Names,
     /// The nodes that the configuration states without a name.
     fixed: Vec<Address>,
@@ -31,7 +31,7 @@ pub(super) struct Surroundings {
     next: Instant,
 }
 
-impl Surroundings {
+impl NetworkChanges {
     pub(super) fn new(options: &ClientOptions, socket: &UdpSocket) -> io::Result<Self> {
         let names = options.names.clone();
         let fixed =

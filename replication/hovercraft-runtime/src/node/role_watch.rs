@@ -1,5 +1,4 @@
-//! The standing of a node in its group, for the process that runs it: its role, and whether it has
-//! caught up.
+//! Tells the process that runs a node which role the node has, and whether it has caught up.
 //!
 //! The network thread publishes it and never waits for a reader. It skips a change that a reader
 //! holds up at this moment, and publishes it in its next turn.
@@ -61,10 +60,10 @@ pub(super) struct Publisher {
 
 /// The end of the process that runs the node.
 #[derive(Clone, Debug)]
-pub(super) struct Standing(Arc<Shared>);
+pub(super) struct RoleWatch(Arc<Shared>);
 
 /// Creates both ends, for a node that begins as a follower.
-pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
+pub(super) fn channel(clock: Clock) -> (Publisher, RoleWatch) {
     let role = Role::Follower;
     let state = State { role, number: 1, has_ended: false, wakers: BTreeMap::new(), readers: 0 };
     let shared = Arc::new(Shared {
@@ -75,7 +74,7 @@ pub(super) fn standing(clock: Clock) -> (Publisher, Standing) {
         state: Mutex::new(state),
         changed: Condvar::new(),
     });
-    (Publisher { shared: Arc::clone(&shared), published: role }, Standing(shared))
+    (Publisher { shared: Arc::clone(&shared), published: role }, RoleWatch(shared))
 }
 
 impl Publisher {
@@ -111,7 +110,7 @@ impl Drop for Publisher {
     }
 }
 
-impl Standing {
+impl RoleWatch {
     pub(super) fn is_leader(&self) -> bool {
         self.0.leads.load(Ordering::Relaxed)
     }
@@ -208,11 +207,11 @@ mod tests {
 
     #[test]
     fn a_reader_gets_the_present_role_and_then_every_later_one() {
-        let (mut publisher, standing) = standing(Clock::new());
-        let mut changes = standing.role_changes();
+        let (mut publisher, role_watch) = channel(Clock::new());
+        let mut changes = role_watch.role_changes();
         assert_eq!(changes.next(), Some(Role::Follower));
         publisher.publish(Role::Leader, None);
-        assert!(standing.is_leader());
+        assert!(role_watch.is_leader());
         assert_eq!(changes.next(), Some(Role::Leader));
         publisher.publish(Role::Candidate, None);
         publisher.publish(Role::Follower, None);
@@ -221,7 +220,7 @@ mod tests {
         let reader = std::thread::spawn(move || changes.next());
         drop(publisher);
         assert_eq!(reader.join().expect("the reader does not panic"), None);
-        assert!(!standing.is_leader());
+        assert!(!role_watch.is_leader());
     }
 
     #[test]
@@ -229,8 +228,8 @@ mod tests {
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let context = Context::from_waker(&waker);
-        let (mut publisher, standing) = standing(Clock::new());
-        let mut changes = standing.role_changes();
+        let (mut publisher, role_watch) = channel(Clock::new());
+        let mut changes = role_watch.role_changes();
         assert_eq!(changes.poll_changed(&context), Poll::Ready(Some(Role::Follower)));
         for _ in 0..3 {
             assert_eq!(changes.poll_changed(&context), Poll::Pending);
@@ -245,19 +244,19 @@ mod tests {
         assert_eq!(count.0.load(Ordering::SeqCst), 2);
         assert_eq!(changes.poll_changed(&context), Poll::Ready(None));
 
-        drop(standing.role_changes());
-        assert!(standing.0.lock().wakers.is_empty());
+        drop(role_watch.role_changes());
+        assert!(role_watch.0.lock().wakers.is_empty());
     }
 
     #[test]
     fn a_change_is_published_later_if_a_reader_holds_the_lock() {
-        let (mut publisher, standing) = standing(Clock::new());
-        let mut changes = standing.role_changes();
+        let (mut publisher, role_watch) = channel(Clock::new());
+        let mut changes = role_watch.role_changes();
         assert_eq!(changes.next(), Some(Role::Follower));
-        let held = standing.0.lock();
+        let held = role_watch.0.lock();
         publisher.publish(Role::Leader, None);
         drop(held);
-        assert_eq!(standing.0.lock().role, Role::Follower);
+        assert_eq!(role_watch.0.lock().role, Role::Follower);
         publisher.publish(Role::Leader, None);
         assert_eq!(changes.next(), Some(Role::Leader));
     }
@@ -265,13 +264,13 @@ mod tests {
     #[test]
     fn a_node_is_ready_until_the_published_time() {
         let clock = Clock::new();
-        let (mut publisher, standing) = standing(clock);
-        assert!(!standing.caught_up());
+        let (mut publisher, role_watch) = channel(clock);
+        assert!(!role_watch.caught_up());
         publisher.publish(Role::Follower, Some(Instant::FAR_FUTURE));
-        assert!(standing.caught_up());
+        assert!(role_watch.caught_up());
         publisher.publish(Role::Follower, Some(Instant::ZERO));
-        assert!(!standing.caught_up());
+        assert!(!role_watch.caught_up());
         publisher.publish(Role::Follower, None);
-        assert!(!standing.caught_up());
+        assert!(!role_watch.caught_up());
     }
 }

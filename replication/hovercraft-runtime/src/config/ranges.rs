@@ -5,7 +5,7 @@ use hovercraft_core::session::REPLY_COST;
 use hovercraft_core::settings::LEASE_WAIT_S_MAX;
 
 use super::addresses::check_host;
-use super::config::ClusterConfig;
+use super::cluster::ClusterConfig;
 use super::error::ConfigError;
 use super::forwarders::{GatewaySection, RouterSection};
 

@@ -13,7 +13,7 @@ use hovercraft_core::node::Node;
 use r2p2::{Address, Instant};
 
 use super::sockets::Sockets;
-use crate::cluster::{ClusterConfig, NodeEntry};
+use crate::config::{ClusterConfig, NodeEntry};
 use crate::network::{Found, Names, Periodic};
 
 /// Number of intervals between two look-ups while no member is missed.
@@ -39,7 +39,7 @@ struct Machine {
 }
 
 #[derive(Debug)]
-pub(super) struct Surroundings {
+pub(super) struct NetworkChanges {
     /// The configuration, with the present addresses of the roles.
     config: Box<ClusterConfig>,
     entry: NodeEntry,
@@ -51,7 +51,7 @@ pub(super) struct Surroundings {
     _threads: Vec<Periodic>,
 }
 
-impl Surroundings {
+impl NetworkChanges {
     pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
         let peers = config.nodes.iter().map(|entry| entry.peers).collect();
         let names = config.names.clone();

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
-use super::config::ClusterConfig;
+use super::cluster::ClusterConfig;
 use super::node_entry::{NODES_MAX, NodeEntry, Written};
 use crate::network::{NodeNames, host, srv};
 
