@@ -10,7 +10,6 @@ use std::ffi::{c_int, c_long};
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use crate::api::{self, Handle};
 use crate::table::{Kind, Spec};
@@ -130,12 +129,6 @@ fn count_reading(mut script: Script) -> Time {
     }
     assert!(work < WORK_MAX, "a script has written, and does not end");
     script.began
-}
-
-/// The real monotonic clock. A reading does not count as work of a script.
-pub(crate) fn uptime() -> Duration {
-    let [seconds, nanos] = real(CLOCK_MONOTONIC);
-    Duration::new(seconds as u64, nanos as u32)
 }
 
 fn real(clock: c_int) -> Time {

@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 
 use crate::api::{self, Context, Handle, ServerEvent, Value};
 use crate::event::{CHANNEL, Event, PATTERN, PUBLISHED_MAX, SHARD};
-use crate::{background, clock, random, write};
+use crate::{clock, random, write};
 
 /// A batch whose seed lacks these bits has a digest.
 const SAMPLE_MASK: u64 = 15;
@@ -88,8 +88,6 @@ pub(crate) fn leave(context: Context) -> Vec<u8> {
     if HAS_SCRIPT_WRITTEN.get() {
         Event::ScriptWrote.emit(&mut events);
     }
-    // Blind writes come between batches, and the service knows their events.
-    IS_WRITING.set(false);
     context.select(0);
     events
 }
@@ -118,7 +116,6 @@ fn record(event: Event<'_>) {
 extern "C" fn on_key(context: Context, class: c_int, name: *const c_char, key: Handle) -> c_int {
     clock::refund_reading();
     if !is_writing() {
-        background::count_key();
         return 0;
     }
     // SAFETY: the server passes a C string and a string, which live until this function returns.

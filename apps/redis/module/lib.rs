@@ -17,7 +17,6 @@
 //! with different times still share a batch. All state belongs to the server's main thread.
 
 mod api;
-mod background;
 mod clock;
 #[path = "../src/event.rs"]
 mod event;

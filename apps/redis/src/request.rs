@@ -30,9 +30,6 @@ pub(crate) const BURST_MAX: usize = 512 << 10;
 pub(crate) const PIECE: u8 = 2;
 /// Bytes in each piece. The last one is shorter.
 pub(crate) const PIECE_LEN: usize = 128 << 10;
-/// Minimum number of keys in a blind request. Fewer `SET`s keep their name in the statistics of the
-/// server.
-const BLIND_MIN: usize = 4;
 /// First byte of an encoded [`Job::Commands`].
 const COMMANDS: u8 = 0;
 
@@ -110,16 +107,6 @@ pub(crate) struct Watched {
 /// Whether the service itself has to execute the command.
 pub(crate) fn comes_alone(command: &Command) -> bool {
     matches!(command.kind, Kind::Blocking | Kind::Subscription | Kind::Setting)
-}
-
-/// Whether the parts only have [blind writes](Command::is_blind), for enough keys of one database.
-pub(crate) fn are_blind(parts: &[Part]) -> bool {
-    let is_blind = |part: &Part| {
-        part.mode.db == parts[0].mode.db
-            && matches!(&part.job, Job::Commands(commands) if commands.iter().all(Command::is_blind))
-    };
-    let keys = parts.iter().flat_map(|part| part.job.commands()).map(|command| command.len() / 2);
-    parts.iter().all(is_blind) && keys.take(BLIND_MIN).sum::<usize>() >= BLIND_MIN
 }
 
 impl Part {

@@ -15,7 +15,6 @@ use r2p2::Instant;
 use r2p2_seal::{Secret, is_equal};
 
 use super::group_commit::{GroupCommit, Hold, Load};
-use super::merging::merge;
 use crate::notice::{FIRST, LAST};
 use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
 
@@ -78,8 +77,6 @@ pub(super) struct Sent {
     pub(super) is_write: bool,
     /// The connections, each with the number of replies that it expects.
     pub(super) parts: Vec<(u64, usize)>,
-    /// Whether the request has one command in place of all parts.
-    pub(super) is_merged: bool,
     /// Whether a part tells the service that a connection has ended.
     has_leave: bool,
     load: Load,
@@ -252,14 +249,9 @@ impl Link {
         self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))
     }
 
-    fn submit(&mut self, mut parts: Vec<Part>, mut sent: Sent) -> io::Result<()> {
+    fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
         if parts.is_empty() {
             return Ok(());
-        }
-        if sent.load.commands > 1
-            && let Some(merged) = merge(&parts, sent.load.bytes)
-        {
-            (parts, sent.is_merged) = (vec![merged], true);
         }
         let buffer = Vec::with_capacity(sent.load.bytes + 16 * parts.len());
         let request = postcard::to_extend(&Request { is_write: sent.is_write, parts }, buffer);

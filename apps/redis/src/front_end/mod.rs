@@ -11,7 +11,6 @@ mod connections;
 mod dispatch;
 mod group_commit;
 mod link;
-mod merging;
 mod notices;
 mod scripts;
 mod session;

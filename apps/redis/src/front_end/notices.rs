@@ -59,7 +59,6 @@ impl FrontEnd {
     fn conclude(&mut self, link: usize, sent: &Sent, outcome: Outcome) {
         let error = match outcome {
             Outcome::Ok(reply) => match reply.strip_prefix(MAGIC) {
-                Some(notices) if sent.is_merged => return self.conclude_merged(sent, notices),
                 Some(notices) => return self.handle_all(link, notices),
                 None => "the cluster runs another service; start its nodes with `--app redis`".into(),
             },
@@ -79,14 +78,6 @@ impl FrontEnd {
             }
         };
         self.answer_all(sent, &write::error(format!("ERR {error}")));
-    }
-
-    /// The only command of an entry always has room, and its short reply needs no message.
-    fn conclude_merged(&mut self, sent: &Sent, notices: &[u8]) {
-        match Notice::parse_all(notices).find(|(notice, _)| matches!(notice, Notice::Done { answered: 1, .. })) {
-            Some((_, reply)) => self.answer_all(sent, reply),
-            None => sent.parts.iter().for_each(|(id, _)| self.abandon(*id, UNKNOWN)),
-        }
     }
 
     /// Gives the same reply to every command of a request.

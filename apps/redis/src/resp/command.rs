@@ -84,21 +84,6 @@ impl Command {
         })
     }
 
-    /// The encoded arguments behind the name.
-    pub(crate) fn behind_name(&self) -> &[u8] {
-        read::header(&self.bytes).and_then(|(_, rest)| read::string(rest)).unwrap_or_default().1
-    }
-
-    /// Whether the command only has keys and their new values. It returns `OK`, whatever the data
-    /// and the time.
-    pub(crate) fn is_blind(&self) -> bool {
-        match self.name {
-            "set" => self.len() == 3,
-            "mset" => self.len() % 2 == 1,
-            _ => false,
-        }
-    }
-
     /// The argument at this position; empty if there is none.
     pub(crate) fn argument(&self, at: usize) -> &[u8] {
         self.arguments().nth(at).unwrap_or_default()

@@ -8,7 +8,6 @@
 //! The same recovery undoes a write whose reply turns out to be too long. Replies to writes are
 //! equal on all replicas, so they all undo it.
 
-mod assignments;
 mod batch;
 mod dump;
 mod process;
@@ -17,12 +16,9 @@ use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::sync::Arc;
 
-use assignments::Assignments;
 pub(crate) use batch::{Batch, Replies};
 pub(crate) use dump::Dump;
 use process::{Installation, Process};
-
-use crate::resp::Command;
 
 /// Bytes of writes after which the next checkpoint is due, unless the last one is larger.
 const JOURNAL_LEN: u64 = 64 << 20;
@@ -38,8 +34,6 @@ pub(crate) struct Server {
     /// The checkpoint that is being written, and the number of journal entries that it contains.
     next: Option<(Checkpoint, usize)>,
     journal: Vec<Vec<u8>>,
-    /// Writes behind the journal. There are none while a batch is in flight.
-    assignments: Assignments,
     /// Bytes of writes since the last attempt at a checkpoint.
     written: u64,
     in_flight: VecDeque<Batch>,
@@ -60,47 +54,13 @@ impl Server {
     pub(crate) fn start(seed: u128) -> io::Result<Self> {
         let installation = Installation::new(seed)?;
         let process = Some(Process::start(&installation, None)?);
-        let (journal, assignments, in_flight) = Default::default();
-        Ok(Self {
-            process,
-            checkpoint: None,
-            next: None,
-            journal,
-            assignments,
-            written: 0,
-            in_flight,
-            sent: 0,
-            installation,
-        })
+        let (journal, in_flight) = Default::default();
+        Ok(Self { process, checkpoint: None, next: None, journal, written: 0, in_flight, sent: 0, installation })
     }
 
     /// Queues a batch. The next [`receive`](Self::receive) sends all queued ones together.
     pub(crate) fn send(&mut self, batch: Batch) {
-        self.flush_assignments();
         self.in_flight.push_back(batch.finish());
-    }
-
-    /// Whether no batch is in flight.
-    pub(crate) fn is_idle(&self) -> bool {
-        self.in_flight.is_empty()
-    }
-
-    /// Queues a [blind write](Command::is_blind) for an idle server, which executes it before the
-    /// next batch.
-    pub(crate) fn assign(&mut self, db: u8, command: &Command) {
-        if !self.assignments.has_room(db) {
-            self.flush_assignments();
-        }
-        self.assignments.push(db, command.len() - 1, command.behind_name());
-    }
-
-    fn flush_assignments(&mut self) {
-        let Some(commands) = self.assignments.take() else { return };
-        if let Some(Err(error)) = self.process.as_mut().map(|process| process.send([&commands])) {
-            tracing::warn!(%error, "{ENDED}");
-            self.process = None;
-        }
-        self.record(commands);
     }
 
     fn record(&mut self, mut commands: Vec<u8>) {
@@ -177,7 +137,7 @@ impl Server {
             }
         }
         let last_len = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.dump.len().ok());
-        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN) && self.next.is_none() && self.is_idle() {
+        if self.written > last_len.unwrap_or(0).max(JOURNAL_LEN) && self.next.is_none() && self.in_flight.is_empty() {
             self.written = 0;
             let setup = setup().finish();
             let dump = self.save(Batch::new(setup.micros, 0, false)).map_err(warn);
@@ -188,7 +148,6 @@ impl Server {
     /// Replaces the process by one with the data of an RDB file, and drops all batches in flight.
     pub(crate) fn restore(&mut self, rdb: &mut dyn Read, setup: Batch) -> io::Result<()> {
         (self.process, self.next, self.journal, self.written, self.in_flight, self.sent) = Default::default();
-        self.assignments = Assignments::default();
         let dump = Dump::new(self.installation.new_directory()?);
         dump.fill(rdb)?;
         self.checkpoint = Some(Checkpoint { dump: Arc::new(dump), setup: setup.finish() });

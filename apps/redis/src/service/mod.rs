@@ -6,10 +6,6 @@
 //! they block, wake a client, check watched keys or change settings. Only those change the state
 //! that decides whether a request is plain. So all replicas decide alike, however far they look
 //! ahead.
-//!
-//! A plain request is *blind* if it only has `SET` without options and `MSET`. Its replies are
-//! known, so the service answers at once. The server gets the values later, but before any other
-//! command.
 
 mod changes;
 mod expiries;
@@ -42,10 +38,6 @@ use turn::Turn;
 /// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
 const FORMAT: [u8; 8] = *b"redis/1\n";
 
-/// A blind request whose seed lacks these bits waits for the server all the same, and gets a
-/// digest. That finds a server that has ended or differs.
-const BLIND_SAMPLE_MASK: u64 = 255;
-
 const MALFORMED: &str = "not executed: this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
@@ -53,15 +45,9 @@ const STARTED: &str = "`Redis::start` comes before any other call";
 #[derive(Debug, Default)]
 pub struct Redis {
     server: Option<RefCell<Server>>,
-    in_flight: RefCell<VecDeque<Begun>>,
+    /// The plain requests whose commands the server has got, the oldest first.
+    in_flight: RefCell<VecDeque<Plan>>,
     state: State,
-}
-
-/// A plain request whose commands the server has got.
-#[derive(Debug)]
-enum Begun {
-    Batch(Plan),
-    Blind(Request),
 }
 
 impl Redis {
@@ -112,19 +98,8 @@ impl StateMachine for Redis {
         let Some(request) = Request::parse(request).filter(|request| self.state.is_plain(request)) else {
             return false;
         };
-        let begun = if context.seed() & BLIND_SAMPLE_MASK != 0 && self.state.is_blind(&request) {
-            let mut server = self.server().borrow_mut();
-            if !server.is_idle() {
-                return false;
-            }
-            for part in &request.parts {
-                part.job.commands().iter().for_each(|command| server.assign(part.mode.db, command));
-            }
-            Begun::Blind(request)
-        } else {
-            Begun::Batch(self.send(context, &request))
-        };
-        self.in_flight.get_mut().push_back(begun);
+        let plan = self.send(context, &request);
+        self.in_flight.get_mut().push_back(plan);
         true
     }
 
@@ -140,27 +115,22 @@ impl StateMachine for Redis {
         if self.in_flight.get_mut().is_empty() {
             self.begin(context, Class::Write, request);
         }
-        let begun = self.in_flight.get_mut().pop_front();
+        let plan = self.in_flight.get_mut().pop_front();
         let mut turn = self.turn(context);
         turn.reply_room = reply.remaining().saturating_sub(OVERHEAD_MAX).min(BURST_MAX);
-        match begun {
-            Some(Begun::Batch(plan)) => turn.complete(&plan),
-            Some(Begun::Blind(request)) => turn.acknowledge(&request.parts),
-            None => match Request::parse(request) {
-                Some(request) => turn.execute(&request.parts),
-                None => return reply.fail(MALFORMED),
-            },
+        if let Some(plan) = plan {
+            turn.complete(&plan);
+        } else if let Some(request) = Request::parse(request) {
+            turn.execute(&request.parts);
+        } else {
+            return reply.fail(MALFORMED);
         }
         reply.write(&turn.finish());
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let begun = self.in_flight.borrow_mut().pop_front();
-        let plan = match begun {
-            Some(Begun::Batch(plan)) => Some(plan),
-            Some(Begun::Blind(_)) => unreachable!("a blind request is a write"),
-            None => Request::parse(request).map(|request| self.send(context, &request)),
-        };
+        let plan = begun.or_else(|| Request::parse(request).map(|request| self.send(context, &request)));
         let Some(plan) = plan else { return reply.fail(MALFORMED) };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {

@@ -61,10 +61,6 @@ impl Settings {
         }
     }
 
-    pub(super) fn notifies(&self) -> bool {
-        self.0.get("notify-keyspace-events").is_some_and(|classes| !classes.is_empty())
-    }
-
     pub(super) fn notifies_expiry(&self) -> bool {
         self.0.get("notify-keyspace-events").is_some_and(|classes| classes.contains(&b'x') || classes.contains(&b'A'))
     }

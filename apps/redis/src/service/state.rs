@@ -11,7 +11,7 @@ use super::settings::Settings;
 use super::subscriptions::Subscriptions;
 use super::uploads::Uploads;
 use super::waiters::Waiters;
-use crate::request::{Job, LEN_MAX, Part, Request, are_blind, comes_alone};
+use crate::request::{Job, LEN_MAX, Part, Request, comes_alone};
 use crate::resp::{Blob, Command};
 use crate::server::Batch;
 use crate::table::Kind;
@@ -47,11 +47,6 @@ impl State {
             |parts: &[Part]| !self.may_overflow(parts) && parts.iter().all(|part| self.is_plain_job(&part.job));
         // With notifications, a write may set the timer for the next expiry.
         !request.is_write || (!self.settings.notifies_expiry() && is_plain(&request.parts))
-    }
-
-    /// Whether the replies and events of a plain request are known without the server.
-    pub(super) fn is_blind(&self, Request { parts, .. }: &Request) -> bool {
-        are_blind(parts) && !self.settings.notifies()
     }
 
     /// Whether the replies may be too long for one entry, even if each has only one value.

@@ -87,7 +87,7 @@ fn operate(client: &mut Client, key: String, rng: &mut SmallRng) -> (Op, Ret) {
 }
 
 #[test]
-fn blind_writes_take_effect_like_any_others() {
+fn pipelined_and_shared_writes_survive_the_end_of_servers_and_a_restart() {
     let scratch = Scratch::new();
     let options = ["--data", &scratch.path("data"), "--durability", "os"];
     let Some(mut cluster) = Cluster::start(&options) else { return };
@@ -105,7 +105,6 @@ fn blind_writes_take_effect_like_any_others() {
         client.expect("MULTI\nMGET a b c\nTTL a\nEXEC", &format!("[[{round} {round} {round}] -1]"));
         other.expect("GET a", &(round + 10).to_string());
     }
-    assert!(client.call("INFO commandstats").contains("cmdstat_client|reply"), "some writes were blind");
     client.expect(&(assign(1) + "\nMSET a 1 b"), "ERR wrong number");
     client.expect(&(assign(1) + "\nSET a 2 NX"), "nil");
 

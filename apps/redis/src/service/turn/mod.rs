@@ -15,8 +15,8 @@ use super::state::State;
 use super::waiters::Owner;
 use crate::event::{Event, PUBLISHED_MAX};
 use crate::notice::{FIRST, LAST, MAGIC, Notice};
-use crate::request::{LEN_MAX, Part};
-use crate::resp::{read, write};
+use crate::request::LEN_MAX;
+use crate::resp::read;
 use crate::server::{Batch, Replies, Server};
 
 /// Maximum length of a message to a front end in bytes. It fits the smallest `reply_max`.
@@ -80,21 +80,6 @@ impl<'a> Turn<'a> {
             let output = replies.join(positions.clone());
             self.spend(output);
             self.done(span.connection, positions.len(), output);
-        }
-    }
-
-    /// Answers the parts of a blind request.
-    pub(super) fn acknowledge(&mut self, parts: &[Part]) {
-        let mut output = Vec::new();
-        for Part { connection, mode, job, .. } in parts {
-            output.clear();
-            for command in job.commands() {
-                for key in command.arguments().skip(1).step_by(2) {
-                    self.handle(Event::Changed { db: mode.db, key });
-                }
-                output.extend_from_slice(write::OK);
-            }
-            self.done(*connection, job.commands().len(), &output);
         }
     }
 
