@@ -103,7 +103,7 @@ impl Run for Trivial {
 /// does with a datagram except for the cores.
 struct Raw {
     deliveries: u64,
-    world: World<Registers>,
+    world: World,
 }
 
 const RAW: [Address; 2] = [Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1), Address::v4(Ipv4Addr::new(10, 9, 0, 2), 1)];
@@ -138,7 +138,7 @@ impl Run for Raw {
 /// A cluster under load. Each client always has `PIPELINE` operations in flight.
 struct Cluster {
     deliveries: u64,
-    world: World<Registers>,
+    world: World,
     clients: usize,
     submitted: u64,
 }

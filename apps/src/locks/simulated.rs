@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hovercraft::service::{IntoStateMachine, Typed, decode, encode};
+use hovercraft::service::{IntoStateMachine, decode, encode};
 use hovercraft_runtime::client::{Event, Kind, Outcome, Ticket};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -11,8 +11,6 @@ use simulator::world::ClockConfig;
 use simulator::{Latency, Party, World, WorldConfig};
 
 use super::*;
-
-type Cluster = World<Typed<Locks>>;
 
 const CLIENTS: usize = 5;
 const LEASE: Duration = LEASE_MIN;
@@ -40,7 +38,7 @@ fn the_lock_never_has_two_holders_and_no_waiting_client_is_forgotten() {
 }
 
 struct Run {
-    world: Cluster,
+    world: World,
     actors: Vec<Actor>,
     rng: SmallRng,
     seed: u64,
@@ -154,7 +152,7 @@ impl Run {
 }
 
 impl Actor {
-    fn act(&mut self, now: Instant, world: &mut Cluster, number: usize, rng: &mut SmallRng) {
+    fn act(&mut self, now: Instant, world: &mut World, number: usize, rng: &mut SmallRng) {
         for (_, completion) in world.completions(number) {
             if self.released == Some(completion.ticket) {
                 (self.released, self.claim) = (None, new_claim());

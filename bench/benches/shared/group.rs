@@ -38,7 +38,7 @@ pub(super) struct Group {
 
 struct Member {
     node: Node,
-    applier: Applier<Counter>,
+    applier: Applier,
     timeout: Instant,
 }
 

@@ -5,7 +5,6 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 
 use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
 use super::plan::{Plan, Texts};
@@ -21,7 +20,7 @@ const COPIES: usize = 32;
 const CALLS_MAX: usize = 50;
 
 /// Explains a finding.
-pub(super) fn explain<M: StateMachine>(plan: &Arc<Plan<M>>, log: &Executed, finding: &Finding) -> Violation {
+pub(super) fn explain(plan: &Arc<Plan>, log: &Executed, finding: &Finding) -> Violation {
     let texts = &plan.texts;
     let index = finding.index();
     let mut what = String::new();
@@ -76,8 +75,8 @@ pub(super) fn explain<M: StateMachine>(plan: &Arc<Plan<M>>, log: &Executed, find
 
 /// Returns the probable cause of a difference, and the first call with which copies of the service
 /// differ, if they do.
-fn cause<M: StateMachine>(
-    plan: &Arc<Plan<M>>,
+fn cause(
+    plan: &Arc<Plan>,
     log: &Executed,
     at: Place,
     by: [Replica; 2],
@@ -100,7 +99,7 @@ fn cause<M: StateMachine>(
 
 /// Lets copies of the service execute the last calls up to a place. They begin with the last state
 /// that all replicas had. Returns the first call with which the copies differ.
-fn first_difference<M: StateMachine>(plan: &Arc<Plan<M>>, log: &Executed, end: Place) -> Option<Place> {
+fn first_difference(plan: &Arc<Plan>, log: &Executed, end: Place) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let copy = |_| start.map_or_else(|| Ok(ServiceCopy::new(plan)), |(_, state)| ServiceCopy::restored(plan, state));
     let mut copies: Vec<_> = (0..COPIES).map(copy).collect::<Result<_, _>>().ok()?;

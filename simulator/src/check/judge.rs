@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
-use hovercraft_core::{LogIndex, Mode, StateMachine};
+use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::Outcome;
 
 use super::executed::{Action, Answer, Executed, Logs, lock};
@@ -31,7 +31,7 @@ use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
 
 /// Returns the mistake of the service that a log shows, if any.
-pub(crate) fn found_in_logs<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Option<Violation> {
+pub(crate) fn found_in_logs(plan: &Arc<Plan>, logs: &Logs) -> Option<Violation> {
     logs.all().iter().find_map(|log| {
         let log = lock(log);
         log.finding.as_ref().map(|finding| explain(plan, &log, finding))
@@ -42,7 +42,7 @@ pub(crate) fn found_in_logs<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -
 const UNMIXED_MAX: usize = 1024;
 
 /// Returns the last calls in the log that shows a mistake, or else in the first log.
-pub(crate) fn evidence<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Vec<String> {
+pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
     let all = logs.all();
     let log = all.iter().find(|log| lock(log).finding.is_some()).or(all.first());
     log.map(|log| last_calls(&plan.texts, &lock(log))).unwrap_or_default()
@@ -50,12 +50,7 @@ pub(crate) fn evidence<M: StateMachine>(plan: &Arc<Plan<M>>, logs: &Logs) -> Vec
 
 /// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also does after
 /// a mistake of the service: that is a finding of the log.
-pub(crate) fn judge<M: StateMachine>(
-    options: &Options,
-    plan: &Arc<Plan<M>>,
-    logs: &Logs,
-    operations: &[Operation],
-) -> Verdict {
+pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations: &[Operation]) -> Verdict {
     let all = logs.all();
     let mut logs: Vec<_> = all.iter().map(|log| lock(log)).collect();
     if logs.iter().any(|log| log.finding.is_some()) {
@@ -101,7 +96,7 @@ pub(crate) fn judge<M: StateMachine>(
 }
 
 /// Describes an answer that no execution of the request has given.
-fn wrong_answer<M>(plan: &Plan<M>, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
+fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
     let (_, outcome) = operation.end.as_ref()?;
     let is_right = |answer: &Answer| match (answer, outcome) {
         (Answer::Reply(reply), Outcome::Ok(received)) => reply == received,
@@ -135,7 +130,7 @@ fn wrong_answer<M>(plan: &Plan<M>, logs: &[MutexGuard<'_, Executed>], operation:
 
 /// Describes a write that took effect more often than clients with sessions have submitted it.
 /// Submissions of which the client was told that they have not been executed do not count.
-fn executed_too_often<M>(plan: &Plan<M>, log: &Executed, operations: &[Operation]) -> Option<String> {
+fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
     let mut submitted: BTreeMap<&Bytes, Option<usize>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
         let count = submitted.entry(&operation.request).or_insert(Some(0));
@@ -162,7 +157,7 @@ fn executed_too_often<M>(plan: &Plan<M>, log: &Executed, operations: &[Operation
 }
 
 /// Describes two operations whose order in the log contradicts their order in real time.
-fn against_real_time<M>(plan: &Plan<M>, operations: &[Operation]) -> Option<String> {
+fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
     // A read sees the write at its own index.
     let place = |operation: &Operation| Some((operation.index?, operation.is_read));
     let is_answered = |operation: &&Operation| matches!(operation.end, Some((_, Outcome::Ok(_))));

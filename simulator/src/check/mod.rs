@@ -104,7 +104,8 @@ where
         reply_value: S::reply_value,
     };
     let plan = Plan {
-        new: Arc::new(move || new().into_state_machine()),
+        new: Arc::new(move || new().into_state_machine().into()),
+        classify: <S::Machine as hovercraft_core::StateMachine>::classify,
         clients: Arc::new(|_, _| Box::new(|rng, _| draw::<S, Kind>(rng))),
         probe: None,
         invariants: Vec::new(),
@@ -128,9 +129,9 @@ fn draw<S: Subject<Kind>, Kind>(rng: &mut SmallRng) -> Bytes {
 /// A test of a service in simulated clusters, see [`check`].
 #[must_use = "a check does nothing before `runs`"]
 pub struct Check<S: Subject<Kind>, Kind> {
-    plan: Plan<S::Machine>,
+    plan: Plan,
     seed: u64,
-    kind: PhantomData<fn() -> Kind>,
+    kind: PhantomData<fn() -> (S, Kind)>,
 }
 
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
@@ -199,7 +200,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         let place = Location::caller();
         self.plan.invariants.push(Invariant {
             name: format!("the invariant at {}:{}", place.file(), place.line()),
-            holds: Arc::new(move |machine| holds(S::of(machine))),
+            holds: Arc::new(move |machine| holds(S::of(machine.downcast()))),
         });
         self
     }
@@ -265,7 +266,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     }
 
     #[cfg(test)]
-    pub(crate) fn plan(&self) -> Arc<Plan<S::Machine>> {
+    pub(crate) fn plan(&self) -> Arc<Plan> {
         Arc::new(self.plan.clone())
     }
 

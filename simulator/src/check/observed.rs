@@ -4,25 +4,25 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Effects, Partitions, SnapshotView};
-use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd, StateMachine};
+use hovercraft_core::service::{Effects, Machine, Partitions, SnapshotView};
+use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
 use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, State, lock};
 use super::plan::Plan;
 use crate::panics;
 
 /// One replica of a service under test.
-pub(crate) struct Observed<M> {
-    machine: M,
-    plan: Arc<Plan<M>>,
+pub(crate) struct Observed {
+    machine: Box<dyn Machine>,
+    plan: Arc<Plan>,
     /// `None` for a [twin](crate::cores::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
 }
 
-impl<M: StateMachine> Observed<M> {
+impl Observed {
     /// Creates the initial state on a node. The node id 0 stands for a twin.
-    pub(crate) fn new(plan: Arc<Plan<M>>, logs: &Logs, node: u16) -> Self {
+    pub(crate) fn new(plan: Arc<Plan>, logs: &Logs, node: u16) -> Self {
         Self { machine: (plan.new)(), plan, log: (node > 0).then(|| logs.join()), progress: Progress::new(node) }
     }
 
@@ -32,17 +32,17 @@ impl<M: StateMachine> Observed<M> {
         action: Action,
         context: &mut Context<'_>,
         reply_max: usize,
-        run: impl FnOnce(&mut M, &mut Context<'_>) -> Answer,
+        run: impl FnOnce(&mut dyn Machine, &mut Context<'_>) -> Answer,
     ) {
-        let Some(log) = &self.log else { return drop(run(&mut self.machine, context)) };
+        let Some(log) = &self.log else { return drop(run(&mut *self.machine, context)) };
         let call = Call { action, context: **context, reply_max };
         let earlier = context.effects().messages.len();
         let answer = {
             let _reporter = PanicReporter { log, call: &call };
-            run(&mut self.machine, context)
+            run(&mut *self.machine, context)
         };
         let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
-        let state = || state_of(&self.machine, context.effects());
+        let state = || state_of(&*self.machine, context.effects());
         let is_first = lock(log).called(&mut self.progress, &call, &done, state);
         // All replicas have the same state, or another check fails.
         if is_first {
@@ -52,12 +52,12 @@ impl<M: StateMachine> Observed<M> {
 
     fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
         for invariant in &self.plan.invariants {
-            let name = match panics::catch(|| (invariant.holds)(&self.machine)) {
+            let name = match panics::catch(|| (invariant.holds)(&*self.machine)) {
                 Ok(true) => continue,
                 Ok(false) => invariant.name.clone(),
                 Err(message) => format!("{}: {message}", invariant.name),
             };
-            let state = state_of(&self.machine, &Effects::default()).service;
+            let state = state_of(&*self.machine, &Effects::default()).service;
             let finding = Finding::Invariant { call: call.clone(), done: done.clone(), name, state };
             lock(log).finding.get_or_insert(finding);
             return;
@@ -65,11 +65,22 @@ impl<M: StateMachine> Observed<M> {
     }
 }
 
-impl<M: StateMachine> StateMachine for Observed<M> {
-    const VERSION: u32 = M::VERSION;
+impl Machine for Observed {
+    fn version(&self) -> u32 {
+        self.machine.version()
+    }
 
-    fn classify(request: &[u8]) -> Class {
-        M::classify(request)
+    /// The record has one call at a time, so no request begins before its turn.
+    fn in_flight_max(&self) -> usize {
+        0
+    }
+
+    fn begin(&mut self, _: &QueryContext, _: Class, _: &Bytes) -> bool {
+        false
+    }
+
+    fn classifier(&self) -> fn(&[u8]) -> Class {
+        self.machine.classifier()
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
@@ -119,15 +130,6 @@ impl<M: StateMachine> StateMachine for Observed<M> {
         self.machine.partitions()
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.machine.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        self.progress.restored();
-        self.machine.restore(snapshot)
-    }
-
     fn view(&self) -> Box<dyn SnapshotView> {
         self.machine.view()
     }
@@ -139,7 +141,7 @@ impl<M: StateMachine> StateMachine for Observed<M> {
 }
 
 /// Returns the state as a snapshot contains it.
-pub(super) fn state_of<M: StateMachine>(machine: &M, effects: &Effects) -> State {
+pub(super) fn state_of(machine: &dyn Machine, effects: &Effects) -> State {
     let mut state = Vec::new();
     machine.view().write(&mut state).expect("writing to a vector does not fail");
     State { service: state.into(), timers: effects.timers.clone() }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::{Class, StateMachine};
+use hovercraft_core::Class;
+use hovercraft_core::service::Machine;
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
@@ -12,14 +13,17 @@ use super::value::Value;
 use crate::swarm::options::Options;
 
 /// A service under test, with its clients and checks.
-pub(crate) struct Plan<M> {
+#[derive(Clone)]
+pub(crate) struct Plan {
     /// Creates the initial state.
-    pub(crate) new: Arc<dyn Fn() -> M + Send + Sync>,
+    pub(crate) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    /// Decides whether a request is a read or a write.
+    pub(crate) classify: fn(&[u8]) -> Class,
     /// Creates the request generator of a client.
     pub(crate) clients: NewGenerator,
     /// Returns a request for the drill. Without it, the drill draws requests from `clients`.
     pub(crate) probe: Option<fn(Kind) -> Bytes>,
-    pub(crate) invariants: Vec<Invariant<M>>,
+    pub(crate) invariants: Vec<Invariant>,
     pub(crate) models: Vec<Model>,
     /// Whether equal seeds are known to give equal runs.
     pub(crate) is_deterministic: bool,
@@ -28,6 +32,27 @@ pub(crate) struct Plan<M> {
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
     pub(crate) texts: Texts,
+}
+
+impl Plan {
+    /// Draws a request of this kind. `None` if the generator hardly ever returns one.
+    pub(crate) fn draw_kind(
+        &self,
+        kind: Kind,
+        rng: &mut SmallRng,
+        client: &mut SimulatedClient,
+        generator: &mut Generator,
+    ) -> Option<Bytes> {
+        (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.kind_of(request) == kind)
+    }
+
+    /// Returns whether the service reads or writes when it executes the request.
+    pub(crate) fn kind_of(&self, request: &[u8]) -> Kind {
+        match (self.classify)(request) {
+            Class::Read => Kind::Read,
+            Class::Write => Kind::Write,
+        }
+    }
 }
 
 /// Creates the generator of the client with this number.
@@ -50,10 +75,13 @@ pub(crate) enum ModelVerdict {
 }
 
 /// A condition that always holds.
-pub(crate) struct Invariant<M> {
+#[derive(Clone)]
+pub(crate) struct Invariant {
     pub(crate) name: String,
-    pub(crate) holds: Arc<dyn Fn(&M) -> bool + Send + Sync>,
+    pub(crate) holds: Arc<Condition>,
 }
+
+type Condition = dyn Fn(&dyn Machine) -> bool + Send + Sync;
 
 /// Functions that make bytes readable.
 #[derive(Clone, Copy, Debug)]
@@ -66,24 +94,6 @@ pub(crate) struct Texts {
     pub(crate) state: fn(&[u8]) -> Option<Value>,
     /// Same for replies.
     pub(crate) reply_value: fn(&[u8]) -> Option<Value>,
-}
-
-impl<M> Clone for Plan<M> {
-    fn clone(&self) -> Self {
-        Self {
-            new: self.new.clone(),
-            clients: self.clients.clone(),
-            invariants: self.invariants.clone(),
-            models: self.models.clone(),
-            ..*self
-        }
-    }
-}
-
-impl<M> Clone for Invariant<M> {
-    fn clone(&self) -> Self {
-        Self { name: self.name.clone(), holds: self.holds.clone() }
-    }
 }
 
 /// A client in a simulation, as its request generator sees it.
@@ -125,21 +135,3 @@ impl SimulatedClient {
 
 /// Maximum number of requests that are drawn until one is of a certain kind.
 const DRAWS_MAX: u32 = 200;
-
-/// Draws a request of this kind. `None` if the generator hardly ever returns one.
-pub(crate) fn draw_kind<M: StateMachine>(
-    kind: Kind,
-    rng: &mut SmallRng,
-    client: &mut SimulatedClient,
-    generator: &mut Generator,
-) -> Option<Bytes> {
-    (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| kind_of::<M>(request) == kind)
-}
-
-/// Returns whether the service reads or writes when it executes the request.
-pub(crate) fn kind_of<M: StateMachine>(request: &[u8]) -> Kind {
-    match M::classify(request) {
-        Class::Read => Kind::Read,
-        Class::Write => Kind::Write,
-    }
-}

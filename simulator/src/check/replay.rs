@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use hovercraft_core::service::Effects;
-use hovercraft_core::{Context, LogIndex, Reply, StateMachine};
+use hovercraft_core::service::{Effects, Machine};
+use hovercraft_core::{Context, LogIndex, Reply};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -17,19 +17,19 @@ use super::plan::Plan;
 const RESTORES: f64 = 0.1;
 
 /// A copy of a service.
-pub(super) struct ServiceCopy<M> {
-    machine: M,
+pub(super) struct ServiceCopy {
+    machine: Box<dyn Machine>,
     effects: Effects,
 }
 
-impl<M: StateMachine> ServiceCopy<M> {
+impl ServiceCopy {
     /// Creates a copy with the initial state.
-    pub(super) fn new(plan: &Plan<M>) -> Self {
+    pub(super) fn new(plan: &Plan) -> Self {
         Self { machine: (plan.new)(), effects: Effects::default() }
     }
 
     /// Creates a copy with the state of a snapshot.
-    pub(super) fn restored(plan: &Plan<M>, state: &State) -> Result<Self, String> {
+    pub(super) fn restored(plan: &Plan, state: &State) -> Result<Self, String> {
         let mut copy = Self::new(plan);
         copy.machine.restore_from(&mut &state.service[..])?;
         copy.effects.timers = state.timers.clone();
@@ -37,7 +37,7 @@ impl<M: StateMachine> ServiceCopy<M> {
     }
 
     pub(super) fn state(&self) -> State {
-        state_of(&self.machine, &self.effects)
+        state_of(&*self.machine, &self.effects)
     }
 
     /// Executes a call.
@@ -76,16 +76,12 @@ impl<M: StateMachine> ServiceCopy<M> {
 
 /// Executes a log on a new copy, and compares all results and states. With random numbers, the copy
 /// is replaced now and then by one that is restored from a snapshot.
-pub(super) fn replay<M: StateMachine>(
-    plan: &Arc<Plan<M>>,
-    log: &Executed,
-    mut restores: Option<&mut SmallRng>,
-) -> Option<Finding> {
+pub(super) fn replay(plan: &Arc<Plan>, log: &Executed, mut restores: Option<&mut SmallRng>) -> Option<Finding> {
     let mut copy = ServiceCopy::new(plan);
     let mut me = Replica::copy(false);
     let mut reads = log.reads.iter().peekable();
     // Reads at an index see the write at the same index.
-    let mut read_until = |end: LogIndex, copy: &mut ServiceCopy<M>, me: Replica| {
+    let mut read_until = |end: LogIndex, copy: &mut ServiceCopy, me: Replica| {
         while let Some((_, calls)) = reads.next_if(|(index, _)| **index < end) {
             if let Some(finding) = calls.iter().find_map(|known| compare(copy, known, me)) {
                 return Some(finding);
@@ -117,11 +113,7 @@ pub(super) fn replay<M: StateMachine>(
 }
 
 /// Executes a call on a copy, and compares the result.
-fn compare<M: StateMachine>(
-    copy: &mut ServiceCopy<M>,
-    (call, known, by): &(Call, Done, Replica),
-    me: Replica,
-) -> Option<Finding> {
+fn compare(copy: &mut ServiceCopy, (call, known, by): &(Call, Done, Replica), me: Replica) -> Option<Finding> {
     let found = copy.call(call);
     (found != *known).then(|| Finding::Results { call: call.clone(), by: [*by, me], found: [known.clone(), found] })
 }

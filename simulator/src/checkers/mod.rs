@@ -103,9 +103,7 @@ use hovercraft_core::applier::{Applier, Effect};
 use hovercraft_core::entry::{Entry, RequestHead};
 use hovercraft_core::log::Log;
 use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::{
-    Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, StateMachine,
-};
+use hovercraft_core::{Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId};
 use r2p2::{Address, DigestKey};
 
 pub use violation::Violation;
@@ -315,13 +313,13 @@ impl Checkers {
     }
 
     /// Checks an entry that a node has executed.
-    pub fn applied<S: StateMachine>(
+    pub fn applied(
         &mut self,
         node: &Node,
         index: LogIndex,
         (entry, body): (&Entry, &[u8]),
         effect: Effect,
-        applier: &Applier<S>,
+        applier: &Applier,
     ) -> Result {
         let id = node.me().node();
         self.scan_log(node)?;
@@ -363,7 +361,7 @@ impl Checkers {
     }
 
     /// Checks a node that has replaced its state with a snapshot of everything up to `index`.
-    pub fn installed<S: StateMachine>(&mut self, node: &Node, index: LogIndex, applier: &Applier<S>) -> Result {
+    pub fn installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
         let id = node.me().node();
         self.same_log.installed(id, index);
         self.read_only.started(id);

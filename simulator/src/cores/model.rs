@@ -107,7 +107,7 @@ impl Model {
         let config = ApplierConfig { workers: self.workers, ..ApplierConfig::new(NodeId(1)) };
         let mut run = Run {
             costs: self.costs,
-            applier: Applier::new(Parallel::default(), config),
+            applier: Applier::new(Parallel::<Timed, Bytewise>::default(), config),
             arrivals: (0..count).map(arrive).collect(),
             arrived: 0,
             backlog: VecDeque::from([entry(1, None)]),
@@ -131,7 +131,7 @@ const FIRST: u64 = 2;
 
 struct Run {
     costs: Costs,
-    applier: Applier<Parallel<Timed, Bytewise>>,
+    applier: Applier,
     arrivals: Vec<(Instant, Operation)>,
     arrived: usize,
     backlog: VecDeque<Work>,

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use hovercraft_core::NodeId;
 use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Checkpoint, Job, Route, Step, Work};
-use hovercraft_core::{NodeId, StateMachine};
+use hovercraft_core::service::Machine;
 use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -16,8 +17,8 @@ use crate::checkers::{Result, Violation};
 /// It lags behind by a random amount, and its jobs end in random order. It must send exactly the
 /// packets of the original, in any order, and reach the same hashes and snapshots.
 #[derive(Debug)]
-pub struct Twin<S> {
-    applier: Applier<S>,
+pub struct Twin {
+    applier: Applier,
     backlog: VecDeque<Work>,
     /// The first jobs run, one on each worker. The others wait.
     jobs: VecDeque<Box<Job>>,
@@ -37,9 +38,9 @@ struct Expected {
     difference: Option<String>,
 }
 
-impl<S: StateMachine> Twin<S> {
+impl Twin {
     /// Creates a twin with `config.workers` workers.
-    pub fn new(service: S, config: ApplierConfig, mut rng: SmallRng) -> Self {
+    pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
         let (backlog, jobs, packets, checkpoints) = Default::default();
         let expected = Expected { node: config.me, packets, checkpoints, difference: None };
         let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
@@ -47,7 +48,7 @@ impl<S: StateMachine> Twin<S> {
     }
 
     /// The applier with workers.
-    pub fn applier(&self) -> &Applier<S> {
+    pub fn applier(&self) -> &Applier {
         &self.applier
     }
 
@@ -72,7 +73,7 @@ impl<S: StateMachine> Twin<S> {
     ///
     /// # Errors
     /// The first difference.
-    pub fn catch_up(&mut self, original: &Applier<S>) -> Result {
+    pub fn catch_up(&mut self, original: &Applier) -> Result {
         self.advance(1.0);
         if !self.backlog.is_empty() || !self.applier.is_idle() {
             self.expected.differs(format!("it is stuck after entry {}", self.applier.applied()));
@@ -91,7 +92,7 @@ impl<S: StateMachine> Twin<S> {
     ///
     /// # Panics
     /// If the service cannot restore its snapshot.
-    pub fn install(&mut self, original: &Applier<S>) {
+    pub fn install(&mut self, original: &Applier) {
         self.applier.restore(&mut &original.snapshot()[..]).expect("a frozen state can be restored");
     }
 

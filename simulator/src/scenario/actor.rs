@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use r2p2::client::{Completion, Kind, Outcome, Ticket};
 
 use super::{PATIENCE, give_up};
@@ -43,13 +42,13 @@ impl<B: Clone + Into<Bytes>> Operation for (Kind, B) {
 
 /// Handle for a client of a scenario.
 #[derive(Debug)]
-pub struct ClientHandle<'a, S: StateMachine> {
-    world: &'a mut World<S>,
+pub struct ClientHandle<'a> {
+    world: &'a mut World,
     number: usize,
 }
 
-impl<'a, S: StateMachine> ClientHandle<'a, S> {
-    pub(super) fn new(world: &'a mut World<S>, number: usize) -> Self {
+impl<'a> ClientHandle<'a> {
+    pub(super) fn new(world: &'a mut World, number: usize) -> Self {
         Self { world, number }
     }
 

@@ -69,8 +69,8 @@ const ATTEMPT_EVERY: Duration = Duration::from_millis(1);
 
 /// A running scenario. See the module.
 #[derive(Debug)]
-pub struct Scenario<S: StateMachine> {
-    world: World<S>,
+pub struct Scenario {
+    world: World,
 }
 
 impl Setup {
@@ -106,17 +106,17 @@ impl Setup {
     }
 
     /// Starts all nodes with registers as their service.
-    pub fn registers(self) -> Scenario<Registers> {
+    pub fn registers(self) -> Scenario {
         self.of(Registers::default)
     }
 
     /// Starts all nodes, each with a service that `make` creates.
-    pub fn of<S: StateMachine>(self, make: impl Fn() -> S + 'static) -> Scenario<S> {
+    pub fn of<M: StateMachine>(self, make: impl Fn() -> M + 'static) -> Scenario {
         Scenario { world: World::new(self.config, make) }
     }
 }
 
-impl Scenario<Registers> {
+impl Scenario {
     /// Configures a scenario with so many nodes. Their Raft clocks tick every millisecond, which
     /// keeps elections short.
     pub fn cluster(nodes: u16) -> Setup {
@@ -124,9 +124,7 @@ impl Scenario<Registers> {
         config.node.timing.tick = Duration::from_millis(1);
         Setup { config }
     }
-}
 
-impl<S: StateMachine> Scenario<S> {
     /// Waits for a leader and returns the ids of all nodes: the leader first, then the others in
     /// ascending order.
     ///
@@ -141,7 +139,7 @@ impl<S: StateMachine> Scenario<S> {
     }
 
     /// Returns a handle for a client.
-    pub fn client(&mut self, number: usize) -> ClientHandle<'_, S> {
+    pub fn client(&mut self, number: usize) -> ClientHandle<'_> {
         ClientHandle::new(&mut self.world, number)
     }
 
@@ -178,7 +176,7 @@ impl<S: StateMachine> Scenario<S> {
     /// # Panics
     /// If the condition does not hold within [`PATIENCE`].
     #[track_caller]
-    pub fn until(&mut self, what: &str, mut is_so: impl FnMut(&World<S>) -> bool) {
+    pub fn until(&mut self, what: &str, mut is_so: impl FnMut(&World) -> bool) {
         if !self.world.run_until(PATIENCE, |world| is_so(world)) {
             give_up(&self.world, what);
         }
@@ -192,7 +190,7 @@ impl<S: StateMachine> Scenario<S> {
     pub fn repeat<T>(
         &mut self,
         what: &str,
-        mut attempt: impl FnMut(&mut World<S>) -> Result<Option<T>, CommandError>,
+        mut attempt: impl FnMut(&mut World) -> Result<Option<T>, CommandError>,
     ) -> T {
         let end = self.world.now() + PATIENCE;
         loop {
@@ -255,34 +253,28 @@ impl<S: StateMachine> Scenario<S> {
         *self.running_node(id).counters()
     }
 
-    /// Returns the service of a running node.
-    #[track_caller]
-    pub fn service(&self, id: u16) -> &S {
-        self.world.applier(id).unwrap_or_else(|| panic!("n{id} does not run")).service()
-    }
-
     #[track_caller]
     fn running_node(&self, id: u16) -> &hovercraft_core::Node {
         self.world.node(id).unwrap_or_else(|| panic!("n{id} does not run"))
     }
 }
 
-impl<S: StateMachine> Deref for Scenario<S> {
-    type Target = World<S>;
+impl Deref for Scenario {
+    type Target = World;
 
-    fn deref(&self) -> &World<S> {
+    fn deref(&self) -> &World {
         &self.world
     }
 }
 
-impl<S: StateMachine> DerefMut for Scenario<S> {
-    fn deref_mut(&mut self) -> &mut World<S> {
+impl DerefMut for Scenario {
+    fn deref_mut(&mut self) -> &mut World {
         &mut self.world
     }
 }
 
 #[track_caller]
-fn give_up<S: StateMachine>(world: &World<S>, what: &str) -> ! {
+fn give_up(world: &World, what: &str) -> ! {
     let recent: Vec<String> = world.recent().map(ToString::to_string).collect();
     panic!("timed out waiting until {what}\n{world:?}\nmost recent events:\n{}", recent.join("\n"));
 }

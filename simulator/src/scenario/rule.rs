@@ -5,7 +5,6 @@ use std::fmt;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use r2p2::Address;
 
 use crate::flight::{Flight, Party};
@@ -40,7 +39,7 @@ struct Shared {
 }
 
 impl Rule {
-    pub(super) fn add<S: StateMachine>(world: &mut World<S>, kinds: &'static str, holds: bool) -> Self {
+    pub(super) fn add(world: &mut World, kinds: &'static str, holds: bool) -> Self {
         let shared = Rc::new(RefCell::new(Shared {
             kinds,
             from: None,
@@ -112,7 +111,7 @@ impl Rule {
         self.number
     }
 
-    pub(super) fn release<S: StateMachine>(&self, world: &mut World<S>) {
+    pub(super) fn release(&self, world: &mut World) {
         let held = self.shared.borrow_mut().held.as_mut().map(std::mem::take);
         for (from, to, packet) in held.into_iter().flatten() {
             world.send_raw(from, to, packet);

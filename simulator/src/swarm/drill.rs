@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hovercraft_core::node::CLOCK_JUMP_MAX;
-use hovercraft_core::{MemberId, Mode, Node, StateMachine};
+use hovercraft_core::{MemberId, Mode, Node};
 use r2p2::client::{Kind, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
@@ -18,7 +18,6 @@ use rand::Rng;
 use super::fault_kinds::LastingFault;
 use super::options::Options;
 use super::workload::Workload;
-use crate::check::observed::Observed;
 use crate::streams::stream;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
@@ -44,12 +43,7 @@ const AT_DEATH: usize = 3;
 
 /// Runs the drill. `affected` nodes have a fault that never ends. The error describes the first
 /// thing that is not as it should be.
-pub(super) fn run<M: StateMachine>(
-    options: &Options,
-    world: &mut World<Observed<M>>,
-    workload: &mut Workload<M>,
-    affected: &BTreeSet<u16>,
-) -> Result {
+pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
     // A slow disk delays answers for longer than the drill waits.
     if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
@@ -59,11 +53,7 @@ pub(super) fn run<M: StateMachine>(
 
 /// Lets each client write once, with retransmissions. An idle client does not notice that nodes
 /// have moved, and nodes cannot send messages to an idle client that has.
-pub(super) fn meet_again<M: StateMachine>(
-    options: &Options,
-    world: &mut World<Observed<M>>,
-    workload: &mut Workload<M>,
-) -> Result {
+pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Workload) -> Result {
     if !options.moves && !options.nats {
         return Ok(());
     }
@@ -86,10 +76,10 @@ pub(super) fn meet_again<M: StateMachine>(
     Ok(())
 }
 
-struct Drill<'a, M> {
+struct Drill<'a> {
     options: &'a Options,
     /// Draws the requests, and keeps the answers. They are checked at the end of the run.
-    workload: &'a mut Workload<M>,
+    workload: &'a mut Workload,
     /// Whether no fault is left.
     is_healthy: bool,
     /// The rule that loses retransmissions, and the [`setbacks`] when it began.
@@ -98,8 +88,8 @@ struct Drill<'a, M> {
 
 type Result = std::result::Result<(), String>;
 
-impl<M: StateMachine> Drill<'_, M> {
-    fn all(&mut self, world: &mut World<Observed<M>>) -> Result {
+impl Drill<'_> {
+    fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
         // A node that was behind keeps old requests until they expire. As the next leader it would
         // order them again, before those of the drill.
@@ -150,19 +140,19 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Loses retransmissions from now on.
-    fn lose_copies(&mut self, world: &mut World<Observed<M>>) {
+    fn lose_copies(&mut self, world: &mut World) {
         self.pass_copies(world);
         self.losing = Some((lose_retransmissions(world), setbacks(world, self.is_healthy)));
     }
 
-    fn pass_copies(&mut self, world: &mut World<Observed<M>>) {
+    fn pass_copies(&mut self, world: &mut World) {
         if let Some((rule, _)) = self.losing.take() {
             world.remove_rule(rule);
         }
     }
 
     /// Checks the time of day that a write sees.
-    fn check_date(&mut self, world: &mut World<Observed<M>>) -> Result {
+    fn check_date(&mut self, world: &mut World) -> Result {
         let before = self.workload.operations.len();
         self.call(world, world.clients().count() - 1, Kind::Write)?;
         self.workload.check_sessions(self.options, world);
@@ -188,7 +178,7 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Executes one operation.
-    fn call(&mut self, world: &mut World<Observed<M>>, client: usize, kind: Kind) -> Result {
+    fn call(&mut self, world: &mut World, client: usize, kind: Kind) -> Result {
         // The first answer may be that the session has expired.
         for _ in 0..3 {
             self.lose_copies(world);
@@ -213,7 +203,7 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Waits for the outcome of a client's operation.
-    fn outcome(&mut self, world: &mut World<Observed<M>>, client: usize, limit: Duration) -> Option<Outcome> {
+    fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
         world.run_until(limit, |world| world.has_completions_of(client));
         let is_set_back = |(_, before): &(u64, Vec<u64>)| {
             setbacks(world, self.is_healthy).iter().zip(before).any(|(now, was)| now > was)
@@ -229,7 +219,7 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Whether the others can go on without the leader.
-    fn can_lose_leader(&self, world: &World<Observed<M>>) -> bool {
+    fn can_lose_leader(&self, world: &World) -> bool {
         let (Some(leader), Some(members)) = (world.leader(), world.members()) else { return false };
         let lives = |id: MemberId| {
             let node = id.node().0;
@@ -239,7 +229,7 @@ impl<M: StateMachine> Drill<'_, M> {
     }
 
     /// Kills the leader in the middle of some operations.
-    fn lose_leader(&mut self, world: &mut World<Observed<M>>) -> Result {
+    fn lose_leader(&mut self, world: &mut World) -> Result {
         let Some(leader) = world.leader() else { return Err("there is no leader any more".to_owned()) };
         // The request of a client in mode `raft` dies with its leader. A request that may only wait
         // for a short time does not always survive an election.
@@ -288,7 +278,7 @@ fn name(kind: Kind) -> &'static str {
 
 /// Loses all copies of requests except the first one for each receiver. Returns the number of the
 /// rule.
-fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
+fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
     world.lose_when(move |flight| {
         if !matches!((flight.what, flight.from), ("request", Party::Client(_)) | ("drop", Party::Gateway)) {
@@ -314,7 +304,7 @@ fn lose_retransmissions<S: StateMachine>(world: &mut World<S>) -> u64 {
 /// Counts, for each host, the events after which a client may have to retransmit. A replier that
 /// needs a snapshot never executes its entries. A lasting fault may cause a leader transfer, which
 /// drops old requests.
-fn setbacks<S: StateMachine>(world: &World<S>, is_healthy: bool) -> Vec<u64> {
+fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
     let count = |node: &Node| {
         node.counters().snapshots_received + if is_healthy { 0 } else { node.counters().leader_suspected_transfer }
     };
@@ -322,12 +312,12 @@ fn setbacks<S: StateMachine>(world: &World<S>, is_healthy: bool) -> Vec<u64> {
 }
 
 /// Returns a node that has unordered requests.
-fn holds_requests<S: StateMachine>(world: &World<S>) -> Option<u16> {
+fn holds_requests(world: &World) -> Option<u16> {
     (1..=world.hosts()).find(|id| world.node(*id).is_some_and(|node| !node.unordered().is_empty()))
 }
 
 /// Returns a running member that lacks committed entries.
-fn lagging<S: StateMachine>(world: &World<S>) -> Option<u16> {
+fn lagging(world: &World) -> Option<u16> {
     let leader = world.node(world.leader()?)?;
     let is_behind = |node: &Node| {
         leader.membership().get(node.me()).is_some() && node.consensus().log().last() < leader.consensus().commit()
@@ -336,7 +326,7 @@ fn lagging<S: StateMachine>(world: &World<S>) -> Option<u16> {
 }
 
 /// Checks that nothing is left of earlier work.
-fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
+fn no_leaks(world: &World) -> Result {
     const EMPTY: [&str; 4] = [
         "messages that wait for the disk",
         "entries with the applier",
@@ -357,7 +347,7 @@ fn no_leaks<S: StateMachine>(world: &World<S>) -> Result {
 
 /// Number of each host's elections that no leader has asked for. A leader that was deaf or slow may
 /// still hand leadership over.
-fn elections<S: StateMachine>(world: &World<S>) -> Vec<u64> {
+fn elections(world: &World) -> Vec<u64> {
     let count =
         |node: &Node| node.counters().elections_started.saturating_sub(node.counters().leader_suspected_transfer);
     (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()

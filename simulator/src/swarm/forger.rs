@@ -12,7 +12,6 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use hovercraft_core::message::{AggCommit, AppendAck, Envelope, Message};
 use network_roles::credit::RpcId;
 use r2p2::Address;
@@ -51,7 +50,7 @@ struct Heard {
 
 impl Forger {
     /// Observes all messages from now on, until [`World::heal`].
-    pub(super) fn listen<S: StateMachine>(&self, world: &mut World<S>) {
+    pub(super) fn listen(&self, world: &mut World) {
         let heard = Rc::clone(&self.0);
         world.lose_when(move |flight| {
             let mut heard = heard.borrow_mut();
@@ -87,7 +86,7 @@ impl Forger {
     }
 
     /// Sends forged messages, based on those that it observed.
-    pub(super) fn forge<S: StateMachine>(&self, world: &mut World<S>, has_keys: bool, rng: &mut SmallRng) {
+    pub(super) fn forge(&self, world: &mut World, has_keys: bool, rng: &mut SmallRng) {
         let heard = self.0.borrow();
         let (mut forged, mut captured) = (Vec::new(), Vec::new());
         for &RpcId { client, rid } in &heard.requests {
@@ -121,7 +120,7 @@ impl Forger {
     }
 }
 
-fn nodes<S: StateMachine>(world: &World<S>) -> impl Iterator<Item = Address> + use<S> {
+fn nodes(world: &World) -> impl Iterator<Item = Address> + use<> {
     (1..=world.hosts()).map(peer_address)
 }
 

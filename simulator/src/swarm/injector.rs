@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::StateMachine;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
@@ -57,7 +56,7 @@ enum FaultChange {
 
 impl Injector {
     /// Applies the faults that last for the whole fault phase, and schedules the others.
-    pub(super) fn new<S: StateMachine>(options: &Options, world: &mut World<S>) -> Self {
+    pub(super) fn new(options: &Options, world: &mut World) -> Self {
         lasting_rules(options, world);
         if let Some((slow, processing)) = options.slow {
             world.set_processing(slow, Some(processing));
@@ -95,12 +94,12 @@ impl Injector {
     }
 
     /// Describes the next membership change that is not finished, if there is one.
-    pub(super) fn unfinished<S: StateMachine>(&self, world: &World<S>) -> Option<String> {
+    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         self.operator.unfinished(world)
     }
 
     /// Starts and ends all faults that are due.
-    pub(super) fn act<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>) {
+    pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         self.operator.act(world);
         self.stragglers.act(world);
         while self.next() <= world.now() {
@@ -117,7 +116,7 @@ impl Injector {
         self.due.insert((at, self.changes), change);
     }
 
-    fn start_fault<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, fault: Fault) {
+    fn start_fault(&mut self, options: &Options, world: &mut World, fault: Fault) {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
             FaultKind::Split => self.cut(world, fault.id, sides(options, world.hosts(), rng, true)),
@@ -246,7 +245,7 @@ impl Injector {
         }
     }
 
-    fn end_fault<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, id: FaultId) {
+    fn end_fault(&mut self, options: &Options, world: &mut World, id: FaultId) {
         self.paths.end(world, id);
         self.stragglers.end(world, id);
         if self.cuts.remove(&id).is_some() {
@@ -278,7 +277,7 @@ impl Injector {
     }
 
     /// Ends all faults except the lasting one, and restarts every node that may return.
-    pub(super) fn heal<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>) {
+    pub(super) fn heal(&mut self, options: &Options, world: &mut World) {
         world.heal();
         world.set_network(NetworkConfig::default());
         world.let_clocks_run();
@@ -317,7 +316,7 @@ impl Injector {
     }
 
     /// Restarts a node, even if its scheduled crash has not happened yet.
-    fn restart<S: StateMachine>(&mut self, world: &mut World<S>, id: u16) {
+    fn restart(&mut self, world: &mut World, id: u16) {
         let turned_away = matches!(
             world.stopped(id),
             Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
@@ -329,20 +328,20 @@ impl Injector {
         }
     }
 
-    fn break_disk<S: StateMachine>(&mut self, world: &mut World<S>, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
+    fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
         if let Some(node) = victim(world, rng) {
             self.down.insert(id, vec![node]);
             world.set_disk_fault(node, Some(fault));
         }
     }
 
-    fn cut<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId, pairs: Vec<(Party, Party)>) {
+    fn cut(&mut self, world: &mut World, id: FaultId, pairs: Vec<(Party, Party)>) {
         self.cuts.insert(id, pairs);
         self.block(world);
     }
 
     /// Blocks exactly the pairs that active partitions cut off.
-    fn block<S: StateMachine>(&self, world: &mut World<S>) {
+    fn block(&self, world: &mut World) {
         world.reconnect();
         for &(from, to) in self.cuts.values().flatten() {
             world.block(from, to);
@@ -351,14 +350,14 @@ impl Injector {
 }
 
 /// Gives a node a fast service, and room for snapshots.
-fn repair<S: StateMachine>(world: &mut World<S>, id: u16) {
+fn repair(world: &mut World, id: u16) {
     world.set_service_delay(id, Duration::ZERO);
     world.set_archive_full(id, false);
 }
 
 /// Changes a setting of the cluster, and gives the next process on a host other limits than the log
 /// has.
-fn change_settings<S: StateMachine>(options: &Options, world: &mut World<S>, rng: &mut SmallRng) {
+fn change_settings(options: &Options, world: &mut World, rng: &mut SmallRng) {
     // Until the first settings are committed, any configuration may still become that of the
     // cluster.
     if !world.leader().and_then(|id| world.node(id)).is_some_and(|node| node.cluster().is_complete()) {
@@ -373,7 +372,7 @@ fn change_settings<S: StateMachine>(options: &Options, world: &mut World<S>, rng
 }
 
 /// Draws a running node. In half of the draws it is the leader.
-fn victim<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Option<u16> {
+fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
     let leader = rng.random_bool(0.5);
     let running = world.running();
     let at = rng.random_range(0..running.len().max(1));
@@ -382,7 +381,7 @@ fn victim<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Option<u16> 
 }
 
 /// Draws the party whose clock is changed. Mostly it is a node.
-fn clock_owner<S: StateMachine>(options: &Options, world: &World<S>, rng: &mut SmallRng) -> Option<Party> {
+fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
     let clients = options.clients + options.plain_clients;
     if rng.random_bool(0.2) {
         return Some(Party::Client(rng.random_range(0..clients)));
@@ -395,7 +394,7 @@ fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
 }
 
 /// Adds the loss at single receivers, and the node that receives nothing from clients.
-fn lasting_rules<S: StateMachine>(options: &Options, world: &mut World<S>) {
+fn lasting_rules(options: &Options, world: &mut World) {
     for (at, &share) in options.receiver_loss.iter().enumerate() {
         if share > 0.0 {
             let id = at as u16 + 1;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hovercraft_core::{Mode, StateMachine};
+use hovercraft_core::Mode;
 use r2p2::server::Via;
 use rand::seq::SliceRandom;
 
@@ -19,7 +19,7 @@ const SLOW: DiskConfig = DiskConfig { latency: Duration::from_millis(200), jitte
 
 /// Begins the lasting fault of a run. Returns the affected nodes, which need not keep up with the
 /// others. There are none if the group cannot afford the fault.
-pub(super) fn begin<S: StateMachine>(options: &Options, world: &mut World<S>) -> BTreeSet<u16> {
+pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     // During a membership change it is not known which nodes the group can afford to lose.
     let Some(kind) = options.lasting.filter(|_| !options.changes_members()) else { return BTreeSet::new() };
     // In mode `raft` only the leader takes requests, and no other node notices that it is deaf. A

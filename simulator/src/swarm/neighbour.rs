@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use hovercraft_core::StateMachine;
 use r2p2::Instant;
 use r2p2::client::{Kind, Outcome};
 
@@ -20,7 +19,7 @@ const STEP: u64 = 1_000;
 
 /// A cluster of three nodes without any fault. Its client increments a register.
 pub(super) struct Neighbour {
-    world: World<Registers>,
+    world: World,
     /// Its age when the other cluster starts.
     ahead: Duration,
     writes: u64,
@@ -42,7 +41,7 @@ impl Neighbour {
     }
 
     /// Catches up with the time of the other cluster, and exchanges datagrams with it.
-    pub(super) fn act<S: StateMachine>(&mut self, other: &mut World<S>) {
+    pub(super) fn act(&mut self, other: &mut World) {
         other.pass_to(&mut self.world);
         while self.world.step(other.now() + self.ahead) {}
         self.world.pass_to(other);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
-use hovercraft_core::{MemberId, Membership, NodeId, StateMachine};
+use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -109,7 +109,7 @@ impl Operator {
 
     /// Describes a membership change that is not finished, if any: the operator's current task, or
     /// a step that the group takes itself.
-    pub(super) fn unfinished<S: StateMachine>(&self, world: &World<S>) -> Option<String> {
+    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
         if let Some(task) = self.task {
             return Some(format!("the operator has not finished {task:?}"));
         }
@@ -122,14 +122,14 @@ impl Operator {
     }
 
     /// Returns whether the group certainly keeps a majority if this node never returns.
-    pub(super) fn can_spare<S: StateMachine>(&self, world: &World<S>, id: u16) -> bool {
+    pub(super) fn can_spare(&self, world: &World, id: u16) -> bool {
         let Some(members) = self.settled(world) else { return false };
         self.can_lose(world, members, Some(id))
             && clients_find(world, members, |other| other != id && !self.is_dead(other))
     }
 
     /// Continues the current task or starts the next one, if it is time to.
-    pub(super) fn act<S: StateMachine>(&mut self, world: &mut World<S>) {
+    pub(super) fn act(&mut self, world: &mut World) {
         if world.now() < self.attempt_at {
             return;
         }
@@ -173,7 +173,7 @@ impl Operator {
     }
 
     /// Chooses the details of a task, if there is anything to do.
-    fn begin<S: StateMachine>(&mut self, world: &mut World<S>, fault: Fault) -> Option<Task> {
+    fn begin(&mut self, world: &mut World, fault: Fault) -> Option<Task> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         let members = self.settled(world)?.clone();
         let now = world.now();
@@ -225,7 +225,7 @@ impl Operator {
     }
 
     /// Restarts a node with the kept copy of its data, if the group can do without the node.
-    fn roll_back<S: StateMachine>(&mut self, world: &mut World<S>, id: u16, epoch: u64) -> Option<Task> {
+    fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64) -> Option<Task> {
         if self.settled(world)?.epoch != epoch || !self.is_alive(world, world.member(id)?) || !self.can_spare(world, id)
         {
             return None;
@@ -238,14 +238,14 @@ impl Operator {
     }
 
     /// Prepares an empty host for a node, which starts when the group has admitted it.
-    fn admits<S: StateMachine>(&self, world: &mut World<S>, id: u16, promote: bool) -> Option<Task> {
+    fn admits(&self, world: &mut World, id: u16, promote: bool) -> Option<Task> {
         world.kill(id);
         world.replace_disk(id);
         Some(Task::Admits { id, promote })
     }
 
     /// Tries again to remove a node. Returns whether another attempt is needed.
-    fn remove<S: StateMachine>(&self, world: &mut World<S>, id: u16, kills: bool) -> bool {
+    fn remove(&self, world: &mut World, id: u16, kills: bool) -> bool {
         let Some(members) = self.settled(world).cloned() else { return true };
         if members.of_node(NodeId(id)).is_none() {
             if kills {
@@ -262,7 +262,7 @@ impl Operator {
 
     /// Returns whether a majority is alive now and after the removal, and every client still knows
     /// a member afterwards.
-    fn can_remove<S: StateMachine>(&self, world: &World<S>, members: &Membership, id: u16) -> bool {
+    fn can_remove(&self, world: &World, members: &Membership, id: u16) -> bool {
         let without = members.without(NodeId(id)).ok();
         without.is_some_and(|next| {
             self.can_lose(world, &next, None) && clients_find(world, &next, |other| !self.is_dead(other))
@@ -270,14 +270,14 @@ impl Operator {
     }
 
     /// Returns whether this member runs or will run again.
-    fn is_alive<S: StateMachine>(&self, world: &World<S>, member: MemberId) -> bool {
+    fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
         world.member(id) == Some(member) && !world.is_gone(id) && !self.dead.contains(&id) && !self.has_rolled_back(id)
     }
 
     /// Returns whether a majority is alive without this node. That must hold now, and when all
     /// nodes that are to vote do so.
-    fn can_lose<S: StateMachine>(&self, world: &World<S>, members: &Membership, id: Option<u16>) -> bool {
+    fn can_lose(&self, world: &World, members: &Membership, id: Option<u16>) -> bool {
         let alive = |member: &MemberId| self.is_alive(world, *member) && Some(member.node().0) != id;
         let alive: BTreeSet<MemberId> = members.members.keys().copied().filter(alive).collect();
         let will_vote = |role| role != MemberRole::Learner { promote: false };
@@ -293,7 +293,7 @@ impl Operator {
 
     /// Returns the members if the leader's latest membership is committed and no node knows a later
     /// one. That includes members that are down and will return with their disks.
-    fn settled<'a, S: StateMachine>(&self, world: &'a World<S>) -> Option<&'a Membership> {
+    fn settled<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.members()?;
         let later = |id: &u16| world.epoch(*id) > members.epoch && !self.affected.contains(id);
         let returns = members.members.keys().filter(|id| self.is_alive(world, **id)).map(|id| id.node().0);
@@ -303,7 +303,7 @@ impl Operator {
 }
 
 /// Returns the last batch of a node of which all other members know, even after a crash.
-fn known_batch<S: StateMachine>(world: &World<S>, id: u16) -> Option<u64> {
+fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.member(id)?;
     let others = world.members()?.members.keys().filter(|other| **other != member);
     let known = |other: &MemberId| world.stored(other.node().0)?.peers.iter().find(|peer| peer.member == member);
@@ -312,7 +312,7 @@ fn known_batch<S: StateMachine>(world: &World<S>, id: u16) -> Option<u64> {
 
 /// Returns whether every client that needs addresses of nodes knows one that stays. It learns the
 /// others with its next answer.
-fn clients_find<S: StateMachine>(world: &World<S>, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
+fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool) -> bool {
     // A member that leaves is part of the membership until the change is finished.
     let stays = |at: &Address| {
         let mut staying = members.members.values().filter(|member| member.role != MemberRole::Leaving);

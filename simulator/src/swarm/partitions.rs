@@ -1,6 +1,5 @@
 //! Partitions, as the pairs (from, to) that they cut off.
 
-use hovercraft_core::StateMachine;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
@@ -49,7 +48,7 @@ pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> V
 }
 
 /// Returns the connections between the leader, perhaps with one follower, and all other nodes.
-pub(super) fn around_leader<S: StateMachine>(world: &World<S>, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+pub(super) fn around_leader(world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
     let friend = (world.running().len() >= 5).then(|| rng.random_range(1..=world.hosts()));
     let inside: Vec<u16> = world.leader().into_iter().chain(friend).collect();
     let outside = (1..=world.hosts()).filter(|id| !inside.contains(id)).map(Party::Node);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_core::StateMachine;
 use r2p2::server::Via;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -20,14 +19,7 @@ pub(super) struct PathFaults {
 
 impl PathFaults {
     /// Starts a fault. `victim` is the node that it affects, if it affects only one.
-    pub(super) fn start<S: StateMachine>(
-        &mut self,
-        options: &Options,
-        world: &mut World<S>,
-        id: FaultId,
-        victim: u16,
-        rng: &mut SmallRng,
-    ) {
+    pub(super) fn start(&mut self, options: &Options, world: &mut World, id: FaultId, victim: u16, rng: &mut SmallRng) {
         match id.kind {
             FaultKind::Move if rng.random_bool(0.2) => world.move_host_back(victim),
             FaultKind::Move => world.move_host(victim),
@@ -49,7 +41,7 @@ impl PathFaults {
     }
 
     /// Ends a fault. A move ends when the name server follows.
-    pub(super) fn end<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId) {
+    pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let Some(rule) = self.rules.remove(&id) {
             world.remove_rule(rule);
         }

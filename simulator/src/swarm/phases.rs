@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_core::{Mode, StateMachine};
+use hovercraft_core::Mode;
 use r2p2::Instant;
 
 use super::events::ErrorWatch;
@@ -26,10 +26,10 @@ use crate::{World, WorldConfig, panics};
 const OPERATIONS_AFTER: usize = 3;
 
 /// Executes a run with any service.
-pub(crate) fn run_plan<M: StateMachine>(
+pub(crate) fn run_plan(
     options: &Options,
     recording: Option<RecordingConfig>,
-    plan: &Arc<Plan<M>>,
+    plan: &Arc<Plan>,
 ) -> (Report, Option<Recording>) {
     // Without a log, each process executes requests of its own.
     let logs = Logs::new(options.mode != Mode::Unreplicated);
@@ -37,9 +37,8 @@ pub(crate) fn run_plan<M: StateMachine>(
     let watch = ErrorWatch::default();
     let verdict = panics::catch(|| {
         let config = WorldConfig { recording, workers: true, ..options.world() };
-        let (replicas, shared) = (plan.clone(), logs.clone());
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
-        let world = slot.insert(World::with_services(config, move |id| Observed::new(replicas.clone(), &shared, id)));
+        let world = slot.insert(observed_world(config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
         judge_run(options, world, workload, plan, &watch, waits_for)
     });
@@ -47,7 +46,7 @@ pub(crate) fn run_plan<M: StateMachine>(
     let found = panics::catch(|| judge::found_in_logs(plan, &logs)).ok().flatten();
     let verdict = found.map(Verdict::Safety).unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
-    let mut world: Option<World<Observed<M>>> = slot;
+    let mut world: Option<World> = slot;
     let recording = world.as_mut().and_then(World::take_recording);
     let (world, workload) = (world.as_ref(), workload.as_ref());
     let report = Report {
@@ -69,17 +68,18 @@ pub(crate) fn run_plan<M: StateMachine>(
     (report, recording)
 }
 
+/// Creates a world whose replicas record their calls in `logs`.
+fn observed_world(config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
+    let (plan, logs) = (plan.clone(), logs.clone());
+    World::with_machines(config, plan.classify, Box::new(move |id| Box::new(Observed::new(plan.clone(), &logs, id))))
+}
+
 /// Executes all phases. Returns a description of what did not recover, if anything.
-fn run_phases<M: StateMachine>(
-    options: &Options,
-    world: &mut World<Observed<M>>,
-    workload: &mut Workload<M>,
-    watch: &ErrorWatch,
-) -> Option<String> {
+fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, watch: &ErrorWatch) -> Option<String> {
     let mut injector = Injector::new(options, world);
     let mut neighbour = Neighbour::start(options);
     let end = world.now() + options.fault_time;
-    let goes_on = |world: &World<_>, workload: &Workload<M>| {
+    let goes_on = |world: &World, workload: &Workload| {
         world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
     };
     while world.now() < end && goes_on(world, workload) {
@@ -125,16 +125,16 @@ fn run_phases<M: StateMachine>(
 }
 
 /// Advances the time to `at`, or until a client has a completion.
-fn advance<S: StateMachine>(world: &mut World<S>, at: Instant) {
+fn advance(world: &mut World, at: Instant) {
     let at = at.max(world.now() + Duration::from_nanos(1));
     while world.step(at) && !world.has_completions() {}
 }
 
-fn judge_run<M: StateMachine>(
+fn judge_run(
     options: &Options,
-    world: &World<Observed<M>>,
-    workload: &Workload<M>,
-    plan: &Arc<Plan<M>>,
+    world: &World,
+    workload: &Workload,
+    plan: &Arc<Plan>,
     watch: &ErrorWatch,
     waits_for: Option<String>,
 ) -> Verdict {
@@ -169,7 +169,7 @@ fn judge_run<M: StateMachine>(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use hovercraft_core::{Class, Context, QueryContext, Reply};
+    use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
     use super::*;
     use crate::Registers;
@@ -220,9 +220,7 @@ mod tests {
             let options = Options::draw(seed_of(2, number));
             let (plan, logs) = (registers().0.plan(), Logs::new(options.mode != Mode::Unreplicated));
             let mut workload = Workload::new(&options, plan.clone(), logs.clone());
-            let (replicas, shared) = (plan.clone(), logs.clone());
-            let mut world =
-                World::with_services(options.world(), move |id| Observed::new(replicas.clone(), &shared, id));
+            let mut world = observed_world(options.world(), &plan, &logs);
             assert_eq!(run_phases(&options, &mut world, &mut workload, &ErrorWatch::default()), None);
             let log = logs.all().remove(0);
             let indices = judge::indices(&lock(&log), &workload.operations);

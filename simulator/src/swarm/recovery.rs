@@ -3,14 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hovercraft_core::{Mode, StateMachine, Term};
+use hovercraft_core::{Mode, Term};
 use network_roles::gateway::Gateway;
 use r2p2::Instant;
 
 use super::injector::Injector;
 use super::options::Options;
 use super::workload::Workload;
-use crate::check::observed::Observed;
 use crate::{Party, World};
 
 /// Maximum time that the cluster may take to recover and to answer all clients after the last
@@ -40,7 +39,7 @@ impl StableLeader {
     /// A leader must order all waiting requests, including those from before its election
     /// (protocol.md §7.3), unless it waits for a majority or a replier. The clients'
     /// retransmissions would hide a failure to do so.
-    pub(super) fn overdue_request<S: StateMachine>(&mut self, world: &World<S>, tick: Duration) -> Option<String> {
+    pub(super) fn overdue_request(&mut self, world: &World, tick: Duration) -> Option<String> {
         let leader = world.leader()?;
         let node = world.node(leader)?;
         let now = Some((leader, node.consensus().term()));
@@ -57,12 +56,7 @@ impl StableLeader {
 }
 
 /// Describes the first thing that has not recovered after the faults, if any.
-pub(super) fn unfinished<M: StateMachine>(
-    options: &Options,
-    world: &World<Observed<M>>,
-    workload: &Workload<M>,
-    injector: &Injector,
-) -> Option<String> {
+pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, injector: &Injector) -> Option<String> {
     let outstanding = workload.outstanding(options);
     if outstanding > 0 || workload.next(options) < Instant::FAR_FUTURE {
         return Some(format!("{outstanding} operations have not ended"));

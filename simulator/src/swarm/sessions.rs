@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use hovercraft_core::{Limits, QueryContext, SessionEnd, StateMachine};
+use hovercraft_core::{Limits, QueryContext, SessionEnd};
 use r2p2::client::Event;
 
 use super::options::Options;
@@ -45,7 +45,7 @@ struct Session {
 
 impl Sessions {
     /// Checks all calls of the service and all events of clients since the last check.
-    pub(super) fn check<S: StateMachine>(&mut self, options: &Options, world: &mut World<S>, logs: &Logs) -> Result {
+    pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
         // Behind a router there are no sessions, and many logs.
         let (None, [log]) = (options.router(), &logs.all()[..]) else { return Ok(()) };
         let from = self.last.map_or(Bound::Unbounded, |(place, _)| Bound::Excluded(place));
@@ -128,7 +128,7 @@ impl Sessions {
 
 /// Checks that no client relies on a session that has expired, if all clocks are as good as
 /// documented.
-fn check_lease<S: StateMachine>(options: &Options, world: &World<S>, session: u64) -> Result {
+fn check_lease(options: &Options, world: &World, session: u64) -> Result {
     let faults = world.faults();
     let are_clocks_good = options.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
     // With a wrong policy, a client takes direct reads for ordered ones.

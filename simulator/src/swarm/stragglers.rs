@@ -10,7 +10,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -50,7 +49,7 @@ struct Held {
 
 impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
-    pub(super) fn start<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId, node: u16, rng: &mut SmallRng) {
+    pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         world.set_seal_delay(node, SEAL_DELAY);
         let shared = Rc::new(RefCell::new(Held { datagrams: Vec::new(), node }));
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
@@ -77,21 +76,21 @@ impl Stragglers {
     }
 
     /// Delivers held entries while their node checks a snapshot, which is then outdated.
-    pub(super) fn act<S: StateMachine>(&mut self, world: &mut World<S>) {
+    pub(super) fn act(&mut self, world: &mut World) {
         while let Some((&id, _)) = self.0.iter().find(|(_, (_, held))| world.is_sealing(held.borrow().node)) {
             self.end(world, id);
         }
     }
 
     /// Ends all faults.
-    pub(super) fn heal<S: StateMachine>(&mut self, world: &mut World<S>) {
+    pub(super) fn heal(&mut self, world: &mut World) {
         while let Some((&id, _)) = self.0.first_key_value() {
             self.end(world, id);
         }
     }
 
     /// Ends a fault, if it is of this kind, and delivers its messages.
-    pub(super) fn end<S: StateMachine>(&mut self, world: &mut World<S>, id: FaultId) {
+    pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);
         world.set_seal_delay(held.borrow().node, Duration::ZERO);

@@ -3,24 +3,17 @@
 
 use std::time::Duration;
 
-use hovercraft_core::StateMachine;
-
 use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY};
 use super::workload::Workload;
 use crate::World;
-use crate::check::observed::Observed;
 
 /// A run does not wait for timers that are due later than this.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Waits for the next timer, and for all messages that were sent so far. The error says what is
 /// missing.
-pub(super) fn finish<M: StateMachine>(
-    options: &Options,
-    world: &mut World<Observed<M>>,
-    workload: &mut Workload<M>,
-) -> Result<(), String> {
+pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Workload) -> Result<(), String> {
     let node = world.leader().unwrap_or(1);
     let timer = world
         .applier(node)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::{Mode, StateMachine};
+use hovercraft_core::Mode;
 use r2p2::Instant;
 use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
@@ -16,9 +16,8 @@ use super::options::Options;
 use super::sessions::Sessions;
 use crate::World;
 use crate::check::executed::Logs;
-use crate::check::observed::Observed;
 use crate::check::operation::Operation;
-use crate::check::plan::{Generator, Plan, SimulatedClient, draw_kind, kind_of};
+use crate::check::plan::{Generator, Plan, SimulatedClient};
 use crate::streams::stream;
 
 /// A cache of this size never evicts the replies of a run.
@@ -28,8 +27,8 @@ const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 const PATIENCE: Duration = Duration::from_millis(5);
 
 /// All clients of a run.
-pub(super) struct Workload<M> {
-    plan: Arc<Plan<M>>,
+pub(super) struct Workload {
+    plan: Arc<Plan>,
     /// The record of the entries that the replicas have executed.
     pub(super) logs: Logs,
     pub(super) sessions: Sessions,
@@ -53,8 +52,8 @@ struct ClientWork {
     outstanding: BTreeMap<Ticket, (usize, Instant)>,
 }
 
-impl<M: StateMachine> Workload<M> {
-    pub(super) fn new(options: &Options, plan: Arc<Plan<M>>, logs: Logs) -> Self {
+impl Workload {
+    pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
         let clients = (0..options.clients + options.plain_clients)
             .map(|number| ClientWork {
                 rng: match number.checked_sub(options.plain_clients) {
@@ -111,7 +110,7 @@ impl<M: StateMachine> Workload<M> {
     /// Ends the fault phase. Clients with sessions submit `more` further operations each.
     /// Sessionless clients stop and cancel their operations, because their requests are not
     /// retransmitted.
-    pub(super) fn finish(&mut self, world: &mut World<Observed<M>>, more: usize) {
+    pub(super) fn finish(&mut self, world: &mut World, more: usize) {
         for (number, client) in self.clients.iter_mut().enumerate() {
             client.left = if client.state.has_session { more } else { 0 };
             client.next = world.now();
@@ -125,14 +124,14 @@ impl<M: StateMachine> Workload<M> {
     }
 
     /// Checks what has happened in the sessions since the last call.
-    pub(super) fn check_sessions(&mut self, options: &Options, world: &mut World<Observed<M>>) {
+    pub(super) fn check_sessions(&mut self, options: &Options, world: &mut World) {
         if let Err(violation) = self.sessions.check(options, world, &self.logs) {
             world.report(violation);
         }
     }
 
     /// Processes completions, then cancels and submits all operations that are due.
-    pub(super) fn act(&mut self, options: &Options, world: &mut World<Observed<M>>) {
+    pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
         for number in 0..self.clients.len() {
@@ -163,7 +162,7 @@ impl<M: StateMachine> Workload<M> {
         }
     }
 
-    fn submit(&mut self, options: &Options, world: &mut World<Observed<M>>, number: usize) {
+    fn submit(&mut self, options: &Options, world: &mut World, number: usize) {
         let now = world.now();
         let may_write = self.plan.has_sessionless_writes;
         let client = &mut self.clients[number];
@@ -172,7 +171,7 @@ impl<M: StateMachine> Workload<M> {
         let request = if client.state.has_session || may_write {
             (client.generator)(&mut client.rng, &mut client.state)
         } else {
-            let drawn = draw_kind::<M>(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
+            let drawn = self.plan.draw_kind(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
             let Some(request) = drawn else { return };
             request
         };
@@ -190,7 +189,7 @@ impl<M: StateMachine> Workload<M> {
         let cancel = client.rng.random_bool(options.cancels);
         let patience = wait(&mut client.rng, PATIENCE);
         let cancel_at = if cancel { now + patience } else { Instant::FAR_FUTURE };
-        let kind = match (kind_of::<M>(&request), is_misjudged) {
+        let kind = match (self.plan.kind_of(&request), is_misjudged) {
             (Kind::Read, false) | (Kind::Write, true) => Kind::Read,
             (Kind::Write, false) | (Kind::Read, true) => Kind::Write,
         };
@@ -202,19 +201,14 @@ impl<M: StateMachine> Workload<M> {
     ///
     /// # Errors
     /// The client has reached its limits.
-    pub(super) fn probe(
-        &mut self,
-        world: &mut World<Observed<M>>,
-        number: usize,
-        kind: Kind,
-    ) -> Result<bool, SubmitError> {
+    pub(super) fn probe(&mut self, world: &mut World, number: usize, kind: Kind) -> Result<bool, SubmitError> {
         let client = &mut self.clients[number];
         if kind == Kind::Write && !client.state.has_session && !self.plan.has_sessionless_writes {
             return Ok(false);
         }
         let request = match self.plan.probe {
             Some(probe) => Some(probe(kind)),
-            None => draw_kind::<M>(kind, &mut client.rng, &mut client.state, &mut client.generator),
+            None => self.plan.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator),
         };
         let Some(request) = request else { return Ok(false) };
         self.send(world, number, kind, request, Instant::FAR_FUTURE).map(|()| true)
@@ -222,7 +216,7 @@ impl<M: StateMachine> Workload<M> {
 
     fn send(
         &mut self,
-        world: &mut World<Observed<M>>,
+        world: &mut World,
         number: usize,
         kind: Kind,
         request: Bytes,
@@ -234,7 +228,7 @@ impl<M: StateMachine> Workload<M> {
         self.operations.push(Operation {
             client: number,
             has_session: client.state.has_session,
-            is_read: kind_of::<M>(&request) == Kind::Read,
+            is_read: self.plan.kind_of(&request) == Kind::Read,
             request,
             call: world.now(),
             end: None,

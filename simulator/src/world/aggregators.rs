@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use hovercraft_core::{GroupId, StateMachine};
+use hovercraft_core::GroupId;
 use network_roles::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
 use network_roles::{Output, Role, To};
 use r2p2::Address;
@@ -35,7 +35,7 @@ pub(super) struct AggregatorHost {
     process: u64,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns the number of hosts for aggregators.
     pub fn aggregators(&self) -> u16 {
         self.config.aggregators

@@ -1,10 +1,10 @@
 //! Clients: their operations and the results.
 
 use bytes::Bytes;
+use hovercraft_core::NodeId;
 use hovercraft_core::client::{
     Completion, Contacts, Endpoint, EndpointOutput, Event, Kind, Receivers, Recipient, SubmitError, Ticket,
 };
-use hovercraft_core::{NodeId, StateMachine};
 use r2p2::Instant;
 use r2p2::server::Via;
 
@@ -29,7 +29,7 @@ pub(super) struct ClientHost {
     pub(super) translation: Translation,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Submits an operation of a client.
     pub fn submit(&mut self, client: usize, kind: Kind, body: impl Into<Bytes>) -> Ticket {
         self.try_submit(client, kind, body).expect("the client has not reached its limits")

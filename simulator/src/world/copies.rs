@@ -1,6 +1,5 @@
 //! Old copies of a node's data (protocol.md §7.5).
 
-use hovercraft_core::StateMachine;
 use hovercraft_core::snapshot::MemoryArchive;
 use hovercraft_core::storage::Stored;
 
@@ -14,7 +13,7 @@ pub struct DataCopy {
     snapshots: MemoryArchive,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns a copy of a node's data, as a snapshot of its machine has it.
     ///
     /// # Panics

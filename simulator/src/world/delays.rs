@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use hovercraft_core::StateMachine;
 use r2p2::Instant;
 
 use super::{ScheduledEvent, World};
@@ -16,7 +15,7 @@ pub(super) struct ServiceDelay {
     pub(super) is_pending: bool,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Sets the additional time that a node needs to check a received snapshot.
     pub(crate) fn set_seal_delay(&mut self, id: u16, delay: Duration) {
         self.host_mut(id).archive.set_seal_delay(delay);

@@ -7,7 +7,7 @@ use hovercraft_core::applier::Work;
 use hovercraft_core::message::{AppendAck, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::ArchiveEvent;
-use hovercraft_core::{Destination, NodeId, Output, StateMachine};
+use hovercraft_core::{Destination, NodeId, Output};
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 
@@ -21,7 +21,7 @@ use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::{self, Checkers};
 use crate::flight::{Party, internal, message};
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Hands a datagram to its receiver, and lets the receiver act.
     pub(super) fn deliver(&mut self, datagram: Datagram) {
         let to = datagram.to;

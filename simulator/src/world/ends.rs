@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::{LogIndex, MemberId, StateMachine};
+use hovercraft_core::{LogIndex, MemberId};
 use r2p2::Instant;
 use rand::Rng;
 
@@ -35,7 +35,7 @@ pub(super) struct Failovers {
     ended: Vec<Duration>,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns the duration of every failover: the time from the exit of a leader until a client
     /// had the answer to an operation that was committed afterwards.
     pub fn failovers(&self) -> &[Duration] {

@@ -1,6 +1,6 @@
 //! Events of a run, which help to find the cause of a failure.
 
-use hovercraft_core::{Node, StateMachine};
+use hovercraft_core::Node;
 
 use super::World;
 use crate::event::{Event, EventKind};
@@ -49,7 +49,7 @@ pub struct Faults {
 /// Maximum number of recent events that are kept.
 const RECENT_MAX: usize = 64;
 
-impl<S: StateMachine> World<S> {
+impl World {
     pub(super) fn record_event(&mut self, what: EventKind) {
         self.record_event_with(what, String::new);
     }

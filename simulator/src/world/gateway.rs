@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use network_roles::gateway::{Gateway, GatewayConfig};
 use network_roles::router::{Router, RouterConfig};
 use network_roles::{Output, Role, To};
@@ -58,7 +57,7 @@ impl Core {
     }
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns the gateway's core, if there is a gateway and it runs.
     pub fn gateway(&self) -> Option<&Gateway> {
         match &self.gateway.core {

@@ -9,7 +9,7 @@ use hovercraft_core::session::SessionLimits;
 
 use hovercraft_core::settings::Settings;
 use hovercraft_core::storage::{Storage, Stored};
-use hovercraft_core::{ClusterId, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine, Term};
+use hovercraft_core::{ClusterId, MemberId, Membership, Node, NodeConfig, NodeId, Term};
 use r2p2::Address;
 use rand::Rng;
 
@@ -27,7 +27,7 @@ use crate::flight::Party;
 use crate::network::Sockets;
 use crate::streams::{scramble, stream};
 
-pub(super) struct Host<S: StateMachine> {
+pub(super) struct Host {
     pub(super) id: NodeId,
     /// Identity that ran here last, and the membership with which it was first started.
     pub(super) member: Option<(MemberId, Membership)>,
@@ -35,7 +35,7 @@ pub(super) struct Host<S: StateMachine> {
     pub(super) is_gone: bool,
     /// The cluster that the node was told when it was admitted.
     pub(super) cluster: ClusterId,
-    pub(super) running: Option<Running<S>>,
+    pub(super) running: Option<Running>,
     pub(super) is_paused: bool,
     /// Whether the node still reads datagrams that have waited during its last pause.
     pub(super) was_paused: bool,
@@ -102,13 +102,13 @@ pub struct Packets {
     pub received: u64,
 }
 
-pub(super) struct Running<S: StateMachine> {
+pub(super) struct Running {
     pub(super) node: Node,
-    pub(super) applier: Applier<S>,
-    pub(super) twin: Option<Twin<S>>,
+    pub(super) applier: Applier,
+    pub(super) twin: Option<Twin>,
 }
 
-impl<S: StateMachine> Running<S> {
+impl Running {
     /// Tells the node how far the applier has come.
     pub(super) fn report_applied(&mut self, now: r2p2::Instant) {
         self.node.handle_agenda(self.applier.agenda());
@@ -116,7 +116,7 @@ impl<S: StateMachine> Running<S> {
     }
 }
 
-impl<S: StateMachine> Host<S> {
+impl Host {
     /// Creates a host on which nothing runs.
     pub(super) fn new(id: u16, disk: Option<Disk>, archive: Archive, service_version: u32) -> Self {
         Self {
@@ -156,7 +156,7 @@ impl<S: StateMachine> Host<S> {
     }
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Kills a node. Its memory is lost, and so is any part of the data that its disk has not
     /// synced.
     pub fn kill(&mut self, id: u16) {
@@ -391,7 +391,8 @@ impl<S: StateMachine> World<S> {
         };
         let mut clock_rng = stream(self.config.seed, "clock", u64::from(id) << 32 | self.host(id).process);
         let clock = Clock::start(self.now, self.config.clocks, &mut clock_rng);
-        let node = Node::restart(clock.local(self.now), config, S::classify, stored).expect("synced data is complete");
+        let node =
+            Node::restart(clock.local(self.now), config, self.classify, stored).expect("synced data is complete");
         let applier_config = ApplierConfig {
             settings,
             forwarders: self.config.node.forwarders.clone(),
@@ -463,11 +464,11 @@ impl<S: StateMachine> World<S> {
         self.host(id).packets
     }
 
-    pub(super) fn host(&self, id: u16) -> &Host<S> {
+    pub(super) fn host(&self, id: u16) -> &Host {
         &self.hosts[usize::from(id - 1)]
     }
 
-    pub(super) fn host_mut(&mut self, id: u16) -> &mut Host<S> {
+    pub(super) fn host_mut(&mut self, id: u16) -> &mut Host {
         &mut self.hosts[usize::from(id - 1)]
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hovercraft_core::message::{
     AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
 };
-use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId, StateMachine};
+use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy};
@@ -55,7 +55,7 @@ struct Invalid {
     is_counted: bool,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Sends invalid messages before this share of the messages that nodes and aggregators
     /// receive from each other, until [`World::heal`].
     pub fn impersonate(&mut self, share: f64) {

@@ -3,7 +3,7 @@
 
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::CommandError;
-use hovercraft_core::{Incarnation, MemberId, Membership, Node, NodeId, StateMachine};
+use hovercraft_core::{Incarnation, MemberId, Membership, Node, NodeId};
 use r2p2::Instant;
 
 use super::World;
@@ -16,7 +16,7 @@ pub(super) fn first_membership(nodes: u16) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Asks the leader to admit a node on this host, and starts the node once it is admitted. The
     /// host must run nothing, or a process without state.
     ///

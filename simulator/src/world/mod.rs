@@ -36,7 +36,8 @@ use hovercraft_core::applier::Applier;
 use hovercraft_core::client::Endpoint;
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::{MemberId, Membership, Node, NodeId, StateMachine};
+use hovercraft_core::service::Machine;
+use hovercraft_core::{Class, MemberId, Membership, Node, NodeId, StateMachine};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;
@@ -75,9 +76,10 @@ use members::first_membership;
 use network::{Datagram, Rule};
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
-pub struct World<S: StateMachine> {
+pub struct World {
     config: WorldConfig,
-    make_service: Box<dyn Fn(u16) -> S>,
+    make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
+    classify: fn(&[u8]) -> Class,
     now: Instant,
     rng: SmallRng,
     /// Randomness for the detection of process exits.
@@ -87,7 +89,7 @@ pub struct World<S: StateMachine> {
     events: Schedule<ScheduledEvent>,
     /// Number of events handled at the current instant.
     events_now: u64,
-    hosts: Vec<Host<S>>,
+    hosts: Vec<Host>,
     clients: Vec<ClientHost>,
     aggregators: Vec<AggregatorHost>,
     gateway: GatewayHost,
@@ -139,14 +141,23 @@ enum ScheduledEvent {
 /// Maximum number of events at one instant. Beyond it, some core asks to be woken at once for ever.
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Creates a world in which all nodes have just started and there is no leader.
-    pub fn new(config: WorldConfig, make_service: impl Fn() -> S + 'static) -> Self {
+    pub fn new<M: StateMachine>(config: WorldConfig, make_service: impl Fn() -> M + 'static) -> Self {
         Self::with_services(config, move |_| make_service())
     }
 
     /// Creates a world like [`World::new`]. `make_service` gets the id of the node that starts.
-    pub fn with_services(mut config: WorldConfig, make_service: impl Fn(u16) -> S + 'static) -> Self {
+    pub fn with_services<M: StateMachine>(config: WorldConfig, make_service: impl Fn(u16) -> M + 'static) -> Self {
+        Self::with_machines(config, M::classify, Box::new(move |id| make_service(id).into()))
+    }
+
+    /// Creates a world like [`World::with_services`], for services whose type is erased.
+    pub(crate) fn with_machines(
+        mut config: WorldConfig,
+        classify: fn(&[u8]) -> Class,
+        make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
+    ) -> Self {
         let rng = stream(config.seed, "corruption", 0);
         let seed = stream(config.seed, "network", 0).random();
         let parties = usize::from(config.hosts() + config.aggregators) + config.clients + 1;
@@ -158,7 +169,8 @@ impl<S: StateMachine> World<S> {
         config.node.registers = config.router.is_some();
         config.node.settings.sessions = config.sessions;
         let mut world = Self {
-            make_service: Box::new(make_service),
+            make_service,
+            classify,
             now: Instant::ZERO,
             rng,
             ends: stream(config.seed, "ends", 0),
@@ -233,7 +245,7 @@ impl<S: StateMachine> World<S> {
 
     /// Returns checkers for a new group.
     fn new_checkers(&self) -> Checkers {
-        Checkers::new(&self.config.node, &first_membership(self.config.nodes), S::classify)
+        Checkers::new(&self.config.node, &first_membership(self.config.nodes), self.classify)
     }
 
     /// Returns the index of the checkers that observe a node.
@@ -294,8 +306,14 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Returns a node's applier, if the node runs.
-    pub fn applier(&self, id: u16) -> Option<&Applier<S>> {
+    pub fn applier(&self, id: u16) -> Option<&Applier> {
         self.host(id).running.as_ref().map(|running| &running.applier)
+    }
+
+    /// Returns the service of a running node, which must be an `M`.
+    #[track_caller]
+    pub fn service<M: StateMachine>(&self, id: u16) -> &M {
+        self.applier(id).unwrap_or_else(|| panic!("n{id} does not run")).service().downcast()
     }
 
     /// Returns why a node stopped by itself, if it did.
@@ -431,7 +449,7 @@ impl<S: StateMachine> World<S> {
     }
 }
 
-impl<S: StateMachine> fmt::Debug for World<S> {
+impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let nodes: Vec<&Node> = self.hosts.iter().filter_map(|host| Some(&host.running.as_ref()?.node)).collect();
         f.debug_struct("World").field("now", &self.now).field("nodes", &nodes).finish_non_exhaustive()

@@ -1,12 +1,12 @@
 //! Hosts that get other addresses (protocol.md §7.14).
 
-use hovercraft_core::{Addresses, NodeId, StateMachine};
+use hovercraft_core::{Addresses, NodeId};
 use r2p2::Address;
 
 use super::World;
 use super::addresses::{addresses, after_moves, peer_address, request_address};
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Gives a host another address. Datagrams to the old one are lost. Its node learns its new
     /// address, as from the operating system.
     pub fn move_host(&mut self, id: u16) {

@@ -5,7 +5,6 @@
 use std::net::Ipv4Addr;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use r2p2::Address;
 
 use super::World;
@@ -15,10 +14,10 @@ use crate::flight::Party;
 /// First byte of the addresses of the other world.
 const OTHER: u8 = 11;
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Passes to another world what this one has sent to it since the last call: all multicast, and
     /// answers to its hosts. The first call only connects the worlds.
-    pub fn pass_to<T: StateMachine>(&mut self, other: &mut World<T>) {
+    pub fn pass_to(&mut self, other: &mut Self) {
         for (from, to, packet) in self.outbound.replace(Vec::new()).unwrap_or_default() {
             other.faults.of_neighbour += 1;
             match to {

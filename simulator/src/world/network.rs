@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::StateMachine;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 use rand::Rng;
@@ -36,7 +35,7 @@ pub(super) struct Datagram {
     pub(super) is_corrupt: bool,
 }
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Drops everything that one party sends to another.
     pub fn block(&mut self, from: Party, to: Party) {
         if self.blocked.insert((from, to)) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use hovercraft_core::Node;
 use hovercraft_core::applier::Applier;
-use hovercraft_core::{Node, StateMachine};
 use network_roles::aggregator::Counters;
 
 use super::World;
@@ -12,7 +12,7 @@ use crate::cores::Twin;
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns the summed counters of all nodes, appliers, session tables and clients, and the most
     /// useful ones of aggregators. Processes that have ended are included. Names of client counters
     /// start with `client_`.
@@ -62,12 +62,7 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
 }
 
 /// Adds the counters of a node.
-pub(super) fn add<S: StateMachine>(
-    totals: &mut CounterTotals,
-    node: &Node,
-    applier: &Applier<S>,
-    twin: Option<&Twin<S>>,
-) {
+pub(super) fn add(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();
     let more = [

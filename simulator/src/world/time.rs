@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::{StateMachine, UnixTime};
+use hovercraft_core::UnixTime;
 use r2p2::Instant;
 
 use super::alarm::{Alarm, WakeUp};
@@ -10,7 +10,7 @@ use super::clock::Clock;
 use super::{EventKind, ScheduledEvent, World};
 use crate::flight::Party;
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Returns the local time of a party, or the world's time if the party has no clock.
     pub fn local_now(&self, party: Party) -> Instant {
         self.clock(party).map_or(self.now, |clock| clock.local(self.now))

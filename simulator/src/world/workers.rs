@@ -1,6 +1,5 @@
 //! Processes with different numbers of workers.
 
-use hovercraft_core::StateMachine;
 use hovercraft_core::applier::ApplierConfig;
 use rand::seq::IndexedRandom;
 
@@ -10,7 +9,7 @@ use crate::checkers;
 use crate::cores::Twin;
 use crate::streams::stream;
 
-impl<S: StateMachine> World<S> {
+impl World {
     /// Lets the workers of all nodes finish, and compares their states with those of one thread.
     pub fn finish_workers(&mut self) {
         let mut running = self.hosts.iter_mut().filter_map(|host| host.running.as_mut());
@@ -20,7 +19,7 @@ impl<S: StateMachine> World<S> {
     }
 
     /// Draws the workers of a new process.
-    pub(super) fn new_twin(&self, config: &ApplierConfig) -> Option<Twin<S>> {
+    pub(super) fn new_twin(&self, config: &ApplierConfig) -> Option<Twin> {
         let id = config.me.0;
         let mut rng = stream(self.config.seed, "workers", u64::from(id) << 32 | self.host(id).process);
         let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| self.config.workers && **count > 0)?;
@@ -30,7 +29,7 @@ impl<S: StateMachine> World<S> {
     }
 }
 
-impl<S: StateMachine> Running<S> {
+impl Running {
     pub(super) fn finish_workers(&mut self) -> checkers::Result {
         self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
     }

@@ -16,6 +16,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
 use r2p2::{Address, MessageHead};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use simulator::Registers;
 use simulator::registers::Request;
 use simulator::world::{peer_address, request_address};
 use simulator::{Party, World, WorldConfig};
@@ -160,11 +161,11 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
 fn an_executed_sessionless_request_is_never_reported_as_not_executed() {
     let mut config = WorldConfig::new(1, 3);
     config.client.sessions = false;
-    let mut world: World<Verbose> = World::new(config, Verbose::default);
+    let mut world: World = World::new(config, Verbose::default);
     world.elect();
     world.submit(0, Kind::Write, &b"x"[..]);
     world.run_for(Duration::from_secs(1));
-    let executed = world.applier(1).unwrap().service().0;
+    let executed = world.service::<Verbose>(1).0;
     let completions = world.completions(0);
     for (_, completion) in completions {
         assert!(
@@ -225,7 +226,7 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
         // Each operation adds 1 to a key of its own, so the sum is the number of executed
         // operations.
         let id = world.leader().unwrap();
-        let executed: u64 = (0..40).map(|key| world.applier(id).unwrap().service().value(key)).sum();
+        let executed: u64 = (0..40).map(|key| world.service::<Registers>(id).value(key)).sum();
         if executed + dropped.len() as u64 > 40 {
             eprintln!(
                 "seed {seed}: of 40 requests {executed} were executed and {} reported as not executed",
@@ -294,7 +295,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
         world.send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(Duration::from_millis(5));
-    assert_eq!(world.applier(leader).unwrap().service().value(5), 1);
+    assert_eq!(world.service::<Registers>(leader).value(5), 1);
     for _ in 0..30 {
         call(&mut world, 0, Request::Add(1, 1));
     }
@@ -307,7 +308,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     world.elect();
     world.run_for(Duration::from_secs(1));
     let id = world.running()[0];
-    assert_eq!(world.applier(id).unwrap().service().value(5), 1, "the late copy must not be executed");
+    assert_eq!(world.service::<Registers>(id).value(5), 1, "the late copy must not be executed");
 }
 
 fn sessionless_request(rid: u16, body: &[u8]) -> Bytes {

@@ -38,7 +38,7 @@ fn address(party: Party, is_internal: bool) -> Option<Address> {
     })
 }
 
-fn world(rng: &mut SmallRng, seed: u64) -> World<Registers> {
+fn world(rng: &mut SmallRng, seed: u64) -> World {
     let mut config = WorldConfig::new(seed, [1, 3, 3, 3, 5][rng.random_range(0..5)]);
     config.collect = true;
     config.clients = 3;

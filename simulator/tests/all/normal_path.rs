@@ -7,6 +7,7 @@ use hovercraft_core::node::Counters;
 use hovercraft_core::{Mode, Timing};
 use r2p2::client::{Kind, Outcome};
 use simulator::NetworkConfig;
+use simulator::Registers;
 use simulator::registers::{Request, decode_reply};
 
 #[test]
@@ -47,7 +48,7 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     converge(&mut world);
     let shares: Vec<u64> = (1..=3).map(|id| counters(&world, id).replies_assigned).collect();
     assert!(shares.iter().all(|share| *share > operations as u64 / 6), "{shares:?}");
-    let queries: u64 = (1..=3).map(|id| world.applier(id).unwrap().service().queries()).sum();
+    let queries: u64 = (1..=3).map(|id| world.service::<Registers>(id).queries()).sum();
     assert_eq!(queries, operations as u64 / 2, "each read runs on one node only");
 }
 

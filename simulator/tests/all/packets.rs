@@ -45,7 +45,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let mut world = World::new(config, Registers::default);
     let leader = world.elect();
     write(&mut world, 100);
-    let counts = |world: &World<Registers>| {
+    let counts = |world: &World| {
         (1..=nodes).map(|id| world.packets(id)).map(|packets| (packets.sent, packets.received)).collect::<Vec<_>>()
     };
     let (before, began) = (counts(&world), world.now());
@@ -77,7 +77,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     }
 }
 
-fn write(world: &mut World<Registers>, count: u64) {
+fn write(world: &mut World, count: u64) {
     for _ in 0..count {
         world.submit(0, Kind::Write, Request::Add(1, 1).encode());
         assert!(world.run_until(Duration::from_secs(1), |world| world.has_completions()));

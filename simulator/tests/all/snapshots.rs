@@ -11,6 +11,7 @@ use r2p2::client::Kind;
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, MessageHead};
+use simulator::Registers;
 use simulator::registers::Request;
 use simulator::world::request_address;
 use simulator::{Party, WorldConfig};
@@ -310,7 +311,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     send(&mut world);
     fill(&mut world, 0, 200);
     converge(&mut world);
-    assert_eq!(world.applier(1).unwrap().service().value(5), 1);
+    assert_eq!(world.service::<Registers>(1).value(5), 1);
     for id in 1..=3 {
         world.kill(id);
     }
@@ -322,7 +323,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     send(&mut world);
     world.run_for(Duration::from_secs(1));
     converge(&mut world);
-    assert_eq!(world.applier(1).unwrap().service().value(5), 1, "the late copy must not be executed");
+    assert_eq!(world.service::<Registers>(1).value(5), 1, "the late copy must not be executed");
 }
 
 /// If there is no room for a snapshot, the node continues without one and can take it later.

@@ -129,7 +129,7 @@ impl Load {
 
     fn check(&self, world: &Cluster, seed: u64) {
         let id = world.running()[0];
-        let last = i128::from(world.applier(id).unwrap().service().value(COUNTER));
+        let last = i128::from(world.service::<Registers>(id).value(COUNTER));
         let totals = Totals::new(0, last, self.counter.iter().flatten().copied());
         if let Err(violation) = totals.check() {
             panic!("seed {seed}: {violation}");

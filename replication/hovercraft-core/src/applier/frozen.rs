@@ -23,7 +23,7 @@ use super::failure::{RestoreError, catch};
 use super::{Applier, Unacknowledged};
 use crate::blocks::{BlockReader, BlockWriter};
 use crate::id::LogIndex;
-use crate::service::{AgreedClock, SnapshotView, StateMachine, Timers, UnixTime};
+use crate::service::{AgreedClock, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
 use crate::settings::Settings;
 
@@ -38,7 +38,7 @@ const SECTION_HASHES: u16 = 4;
 
 /// The state of an applier at one index of the log.
 ///
-/// It shares memory with the applier as far as the service supports that ([`StateMachine::view`]).
+/// It shares memory with the applier as far as the service supports that ([`crate::StateMachine::view`]).
 /// Another thread writes it while the applier continues.
 pub struct Frozen {
     applied: LogIndex,
@@ -91,7 +91,7 @@ impl fmt::Debug for Frozen {
     }
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     /// Returns the present state, which another thread can write.
     ///
     /// # Panics
@@ -104,7 +104,7 @@ impl<S: StateMachine> Applier<S> {
             settings: self.settings.clone(),
             hash: self.state_hash(),
             replies_hash: self.replies_hash,
-            program: S::VERSION,
+            program: self.program,
             sessions: if mutated!(SnapshotWithoutSessions) {
                 SessionTable::new(*self.sessions.limits())
             } else {
@@ -156,8 +156,8 @@ impl<S: StateMachine> Applier<S> {
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
-        if settings.service_version > S::VERSION {
-            return Err(RestoreError::TooOld { needed: settings.service_version, has: S::VERSION });
+        if settings.service_version > self.program {
+            return Err(RestoreError::TooOld { needed: settings.service_version, has: self.program });
         }
         let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
         let upkeep = parse_upkeep(&read_section(from, SECTION_UPKEEP)?)?;
@@ -168,7 +168,7 @@ impl<S: StateMachine> Applier<S> {
         if program != !complement {
             return Err(Bad::Damaged("the version of the program cannot be read").into());
         }
-        let is_comparable = program == S::VERSION && has_hash == 1;
+        let is_comparable = program == self.program && has_hash == 1;
         if u16::from_be_bytes(array(from)?) != SECTION_END {
             return Err(Bad::Damaged("it has a section that this program does not know").into());
         }
@@ -272,7 +272,7 @@ mod tests {
     use super::*;
     use crate::entry::{Entry, EntryKind, RequestHead};
     use crate::id::NodeId;
-    use crate::service::{Class, Context, QueryContext, Reply};
+    use crate::service::{Class, Context, QueryContext, Reply, StateMachine};
 
     #[test]
     fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
@@ -291,7 +291,7 @@ mod tests {
             (entry, Bytes::from(body))
         };
         let mut applier = Applier::new(Piecewise::default(), ApplierConfig::new(NodeId(1)));
-        let apply = |applier: &mut Applier<Piecewise>, body: Vec<u8>| {
+        let apply = |applier: &mut Applier, body: Vec<u8>| {
             let (entry, body) = request(body);
             let index = applier.applied() + 1;
             let work = Work::Apply(Committed { index, entry, body, replayed: false });
@@ -312,7 +312,7 @@ mod tests {
         };
         let (result, restored) = restore(&bytes, false, 1000);
         assert_eq!((result, restored.applied()), (Ok(()), 1));
-        assert_eq!(restored.service().state, state);
+        assert_eq!(restored.service().downcast::<Piecewise>().state, state);
         // The error of the reader is reported, whatever the service returns.
         assert_eq!(restore(&bytes[..bytes.len() - 5], false, 1000).0, Err(SnapshotError::Truncated.into()));
         let read_error = RestoreError::Read("the disk has failed".into());

@@ -31,7 +31,7 @@ use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
 use crate::redirects::Redirects;
-use crate::service::{AgreedClock, Caller, Effects, QueryContext, Reply, StateMachine, Timers, UnixTime};
+use crate::service::{AgreedClock, Caller, Effects, Machine, QueryContext, Reply, Timers, UnixTime};
 use crate::session::{Admission, SessionTable, mix, mix_bytes};
 use crate::settings::Settings;
 pub use config::ApplierConfig;
@@ -52,8 +52,12 @@ pub use work::{Committed, Work};
 /// It takes the node core's [`Work`] in order. It never waits, reads no clock and opens no socket:
 /// it passes packets to the `send` function of each call.
 #[derive(Debug)]
-pub struct Applier<S> {
-    service: S,
+pub struct Applier {
+    service: Box<dyn Machine>,
+    /// Version of the service in this program.
+    program: u32,
+    /// Maximum number of requests that the service begins before their turn.
+    in_flight_max: usize,
     sessions: SessionTable,
     applied: LogIndex,
     /// The settings in force, part of the replicated state once a log entry has set them.
@@ -102,13 +106,14 @@ pub struct Applier<S> {
     counters: ApplierCounters,
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     /// Creates an applier before the first log entry.
     ///
     /// # Panics
     /// If `reply_max` exceeds its limit, see [`ApplierConfig::settings`], or if a limit of the
     /// sessions is invalid.
-    pub fn new(mut service: S, config: ApplierConfig) -> Self {
+    pub fn new(service: impl Into<Box<dyn Machine>>, config: ApplierConfig) -> Self {
+        let mut service = service.into();
         // A service that cannot write its state can only be restored by a restart of the node.
         let write = || {
             let mut state = Vec::new();
@@ -120,6 +125,8 @@ impl<S: StateMachine> Applier<S> {
         Self {
             scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
             started: None,
+            program: service.version(),
+            in_flight_max: service.in_flight_max(),
             service,
             sessions: SessionTable::new(config.settings.sessions),
             applied: 0,
@@ -332,7 +339,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// Without a log (mode `unreplicated`) the version of the program is in force.
     fn version_in_force(&self) -> u32 {
-        if self.settings.service_version == 0 { S::VERSION } else { self.settings.service_version }
+        if self.settings.service_version == 0 { self.program } else { self.settings.service_version }
     }
 
     /// The context of the entry at `index`, whose time is `now`.
@@ -352,8 +359,8 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// The service.
-    pub fn service(&self) -> &S {
-        &self.service
+    pub fn service(&self) -> &dyn Machine {
+        &*self.service
     }
 
     /// The session table.
@@ -385,7 +392,7 @@ impl<S: StateMachine> Applier<S> {
             (EntryKind::Settings, _) => {
                 let settings = Settings::parse(body).expect("the node core has parsed the settings");
                 assert!(
-                    settings.service_version <= S::VERSION,
+                    settings.service_version <= self.program,
                     "the node core stops before a version that this program does not have"
                 );
                 if !mutated!(SettingsOfConfig) {

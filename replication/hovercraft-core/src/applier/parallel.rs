@@ -16,7 +16,7 @@ use r2p2::Address;
 use super::answer::{self, Answer};
 use super::scheduler::{Job, Lender, Next, Plan, Route, Scheduler, State, Ticket};
 use super::{Applier, ApplyPanic, Effect, Work};
-use crate::service::{Class, StateMachine};
+use crate::service::Class;
 
 /// Result of [`Applier::step`].
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub enum Step {
     Retired,
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     /// Decides how to execute the first work of `upcoming`. Without any, it returns
     /// [`Route::Wait`].
     #[inline]

@@ -12,24 +12,24 @@ use r2p2::wire::Session;
 use super::failure::catch;
 use super::{Applier, Committed, Work};
 use crate::entry::EntryKind;
-use crate::service::{Class, StateMachine};
+use crate::service::Class;
 use crate::session::excludes;
 
-impl<S: StateMachine> Applier<S> {
-    /// Lets the service [begin](StateMachine::begin) the requests at the front of `upcoming`,
+impl Applier {
+    /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of `upcoming`,
     /// unless earlier ones are still in flight. The caller then passes exactly this work to
     /// [`handle`](Self::handle), in order.
     ///
     /// The call is optional, and costs nothing for a service without a pipeline.
     #[inline]
     pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if S::IN_FLIGHT_MAX == 0 || self.begun > self.applied || self.broken {
+        if self.in_flight_max == 0 || self.begun > self.applied || self.broken {
             return;
         }
         let due = self.agenda().due;
         let mut time = self.sessions.time();
         let mut earlier: Vec<Session> = Vec::new();
-        for work in upcoming.into_iter().take(S::IN_FLIGHT_MAX) {
+        for work in upcoming.into_iter().take(self.in_flight_max) {
             let &Work::Apply(Committed { index, ref entry, ref body, replayed }) = work else { return };
             time = time.max(entry.time);
             if entry.kind != EntryKind::Request || self.skip == index || time >= due {

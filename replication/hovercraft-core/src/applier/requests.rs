@@ -10,10 +10,10 @@ use super::scheduler::State;
 use super::{Applier, Effect};
 use crate::entry::{Entry, RequestHead};
 use crate::id::LogIndex;
-use crate::service::{Context, QueryContext, StateMachine};
+use crate::service::{Context, QueryContext};
 use crate::session::{Admission, CachedReply, Lookup, Remembered, mix, mix_bytes};
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     pub(super) fn open(
         &mut self,
         index: LogIndex,
@@ -45,7 +45,7 @@ impl<S: StateMachine> Applier<S> {
             return Ok(Effect::ReadElsewhere);
         }
         let by_program = mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2);
-        let version = if by_program { S::VERSION } else { self.version_in_force() };
+        let version = if by_program { self.program } else { self.version_in_force() };
         let context = QueryContext { version, ..self.context(index, time, self.sessions.caller(&entry.request)) };
         self.reply.clear();
         let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };

@@ -12,7 +12,7 @@ use super::unacknowledged::Outgoing;
 use super::{Applier, Effect};
 use crate::entry::{Entry, RequestHead};
 use crate::id::{ClusterId, LogIndex};
-use crate::service::{AgreedClock, Caller, ClientId, Context, SessionEnd, StateMachine};
+use crate::service::{AgreedClock, Caller, ClientId, Context, Machine, SessionEnd};
 use crate::upkeep::Upkeep;
 
 /// Maximum number of messages that are repeated for one [`Work::Repeat`](super::Work::Repeat),
@@ -38,7 +38,7 @@ impl Default for Agenda {
     }
 }
 
-impl<S: StateMachine> Applier<S> {
+impl Applier {
     /// Returns the work for the leader that follows from the applied state. The driver passes it to
     /// [`Node::handle_agenda`](crate::Node::handle_agenda) together with the applied index.
     pub fn agenda(&mut self) -> Agenda {
@@ -99,13 +99,13 @@ impl<S: StateMachine> Applier<S> {
         time: Instant,
         entry: &Entry,
         when: &str,
-        callback: impl FnOnce(&mut S, &mut Context<'_>),
+        callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
     ) -> Result<(), ApplyPanic> {
         if self.skip == index {
             return Ok(());
         }
         let mut context = Context::new(self.context(index, time, Caller::NONE), &mut self.effects);
-        let service = &mut self.service;
+        let service = &mut *self.service;
         catch(|| callback(service, &mut context)).map_err(|message| {
             (self.broken, self.halted) = (true, Some(index));
             ApplyPanic::new(index, &entry.request, b"", format!("{message} (when it {when})"))

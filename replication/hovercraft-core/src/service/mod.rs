@@ -10,6 +10,7 @@ mod context;
 mod history;
 mod interface;
 mod keys;
+mod machine;
 mod parallel;
 mod reply;
 mod timers;
@@ -26,6 +27,7 @@ pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
 pub use interface::Interface;
 pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
+pub use machine::Machine;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,

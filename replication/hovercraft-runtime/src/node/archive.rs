@@ -15,7 +15,7 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use hovercraft_core::applier::{Applier, Frozen, RestoreError};
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::{SnapshotView, StateMachine};
+use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{
     Archive, ArchiveEvent, ArchiveWork, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
 };
@@ -159,11 +159,7 @@ impl ArchiveHandle {
 
     /// Restores an applier from a snapshot on the archive thread and returns it through the
     /// channel. The channel stays empty if the archive fails or the node stops.
-    pub(super) fn install<S: StateMachine>(
-        &self,
-        info: SnapshotInfo,
-        mut applier: Applier<S>,
-    ) -> Receiver<Result<Applier<S>, RestoreError>> {
+    pub(super) fn install(&self, info: SnapshotInfo, mut applier: Applier) -> Receiver<Result<Applier, RestoreError>> {
         let (give, installed) = bounded(1);
         let handle = self.clone();
         let restore = move |opened| {
@@ -179,11 +175,7 @@ impl ArchiveHandle {
 
     /// Restores an applier from a snapshot and reports that to the node core. Returns false if the
     /// node stops meanwhile; the applier must not be used any more.
-    pub(super) fn restore<S: StateMachine>(
-        &self,
-        opened: Opened,
-        applier: &mut Applier<S>,
-    ) -> Result<bool, RestoreError> {
+    pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
         let mut state = Interrupted { inner: opened.state, shared: &self.shared };
         let restored = applier.restore(&mut state);
         if self.is_stopping() {
@@ -345,7 +337,7 @@ mod tests {
 
     use super::*;
     use hovercraft_core::applier::ApplierConfig;
-    use hovercraft_core::service::{Class, Context, QueryContext, Reply};
+    use hovercraft_core::service::{Class, Context, QueryContext, Reply, StateMachine};
     use hovercraft_core::snapshot::MemoryArchive;
 
     struct EmptyService;

@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Halt, Work};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::node::Histogram;
-use hovercraft_core::service::StateMachine;
 use r2p2::Instant;
 use r2p2_udp::TransmitBatch;
 
@@ -77,7 +76,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) fn of<S: StateMachine>(applier: &Applier<S>, recorder: &Recorder) -> Self {
+    pub(super) fn of(applier: &Applier, recorder: &Recorder) -> Self {
         let counters = of_part("applier", applier.counters().iter());
         let counters = counters.chain(of_part("operation", recorder.counters.iter())).collect();
         Self {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt, RestoreError, Route, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
-use hovercraft_core::service::StateMachine;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
@@ -25,8 +24,8 @@ const TURN_MIN: Duration = Duration::from_micros(50);
 const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests between two turns of the network loop.
-pub(super) struct Inline<S: StateMachine> {
-    applier: Slot<S>,
+pub(super) struct Inline {
+    applier: Slot,
     applied: LogIndex,
     agenda: Agenda,
     archive: ArchiveHandle,
@@ -43,16 +42,16 @@ pub(super) struct Inline<S: StateMachine> {
 }
 
 /// The applier, or the channel through which it returns.
-enum Slot<S: StateMachine> {
-    Ready(Box<Applier<S>>),
+enum Slot {
+    Ready(Box<Applier>),
     /// The archive thread has the applier and restores it from a snapshot. The network thread must
     /// not wait for that.
-    Restoring(Receiver<Result<Applier<S>, RestoreError>>),
+    Restoring(Receiver<Result<Applier, RestoreError>>),
 }
 
-impl<S: StateMachine> Inline<S> {
+impl Inline {
     pub(super) fn new(
-        applier: Applier<S>,
+        applier: Applier,
         archive: ArchiveHandle,
         clock: Clock,
         waker: Waker,
@@ -94,7 +93,7 @@ impl<S: StateMachine> Inline<S> {
     }
 }
 
-impl<S: StateMachine> Execution for Inline<S> {
+impl Execution for Inline {
     fn push(&mut self, job: Job) {
         self.backlog.push(job);
         self.is_waiting = false;

@@ -45,7 +45,6 @@
 //! and continues from there. If that data is an old copy, the node marks it, joins as its next
 //! incarnation and keeps the copy aside.
 
-mod any_service;
 mod archive;
 mod arrivals;
 mod boot_marker;
@@ -74,11 +73,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
-use hovercraft_core::applier::ApplierConfig;
+use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::Node;
-use hovercraft_core::service::IntoStateMachine;
+use hovercraft_core::service::{IntoStateMachine, Machine};
 use hovercraft_core::snapshot::{Archive, MemoryArchive};
 use hovercraft_core::storage::{Storage, Stored};
 use r2p2_udp::Clock;
@@ -94,16 +93,17 @@ pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
 pub use vitals::disk_space;
 
-use any_service::{AnyService, ExecutionParts};
 use archive::ArchiveThread;
 use disk::Disk;
 use driver::{Driver, Helpers, Settings};
-use execution::OnPanic;
+use execution::{Execution, OnPanic};
 use identity::Startup;
+use inline::Inline;
 use membership_record::MembershipRecord;
 use network_changes::NetworkChanges;
 use old_copy::Mark;
 use restore::SNAPSHOTS;
+use threaded::Threaded;
 use vitals::Vitals;
 use watch::Watch;
 
@@ -131,7 +131,7 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
     name: &str,
     service: S,
 ) -> Result<RunningNode, StartError> {
-    start_machine(config, node, name, Box::new(service.into_state_machine()))
+    start_machine(config, node, name, service.into_state_machine().into())
 }
 
 /// Checks the configuration for the start of `node`, and returns its entry.
@@ -153,7 +153,7 @@ fn start_machine(
     config: &ClusterConfig,
     node: NodeId,
     name: &str,
-    mut service: Box<dyn AnyService>,
+    mut service: Box<dyn Machine>,
 ) -> Result<RunningNode, StartError> {
     // `rehearsal` repeats the steps that can fail, so a new one belongs there too.
     let entry = own_entry(config, node)?;
@@ -205,7 +205,7 @@ fn start_machine(
         archive: true,
         old_copy,
         service_version: service.version(),
-        has_partitions: service.has_partitions(),
+        has_partitions: service.partitions().is_some(),
         cluster_seed,
         feedback_epoch,
         digest_key: keys.as_ref().map(Keys::digest_key).unwrap_or_default(),
@@ -257,9 +257,14 @@ fn start_machine(
     // Without a group, there is no leader that could decide to skip an entry.
     let on_panic = if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt };
     let recorder = Recorder::new(node, clock, config.telemetry.slow_operation_ms);
-    let answers = has_apply_thread.then(|| sockets.answers(config, &entry, answers_guard));
-    let parts = ExecutionParts { archive: archive_handle, answers, clock, waker: sockets.waker(), on_panic, recorder };
-    let execution = service.execute(applier_config, parts).map_err(StartError::Thread)?;
+    let (applier, waker, on_panic) = (Applier::new(service, applier_config), sockets.waker(), (node, on_panic));
+    let execution: Box<dyn Execution> = if has_apply_thread {
+        let answers = sockets.answers(config, &entry, answers_guard);
+        let threaded = Threaded::spawn(applier, archive_handle, answers, clock, waker, on_panic, recorder);
+        Box::new(threaded.map_err(StartError::Thread)?)
+    } else {
+        Box::new(Inline::new(applier, archive_handle, clock, waker, on_panic, recorder))
+    };
     let driver = Driver::new(core, sockets, execution, helpers, settings, stop);
     let thread = network.spawn(move || driver.run()).map_err(StartError::Thread)?;
     let mut running = RunningNode { node, stopper, role_watch, thread: Some(thread), metrics: None };

@@ -6,16 +6,15 @@
 use std::fs;
 use std::path::Path;
 
-use hovercraft_core::applier::RestoreError;
+use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::Node;
-use hovercraft_core::service::{Class, IntoStateMachine};
+use hovercraft_core::service::{Class, IntoStateMachine, Machine};
 use hovercraft_core::snapshot::Archive as _;
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
 
-use super::any_service::AnyService;
 use super::restore::SNAPSHOTS;
 use super::{StartError, identity, old_copy, own_entry, sockets, with_snapshot};
 use crate::archive::FileArchive;
@@ -25,18 +24,13 @@ use crate::storage::{DiskStorage, data_in};
 use crate::trusted;
 
 /// A new copy of a service, which only tries to load a state.
-pub struct TrialService(Box<dyn AnyService>);
+#[derive(Debug)]
+pub struct TrialService(Box<dyn Machine>);
 
 impl TrialService {
     /// Takes a service in its initial state.
     pub fn new<Kind, S: IntoStateMachine<Kind>>(service: S) -> Self {
-        Self(Box::new(service.into_state_machine()))
-    }
-}
-
-impl std::fmt::Debug for TrialService {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TrialService").finish_non_exhaustive()
+        Self(service.into_state_machine().into())
     }
 }
 
@@ -71,7 +65,9 @@ impl StoredState {
         let Some(snapshots) = &mut self.snapshots else { return Ok(()) };
         let Some(newest) = snapshots.list().pop() else { return Ok(()) };
         let opened = snapshots.open(newest.id).map_err(|error| RestoreError::Read(error.to_string()))?;
-        opened.map_or(Ok(()), |mut opened| service.0.load(config.applier_config(node), &mut opened.state))
+        opened.map_or(Ok(()), |mut opened| {
+            Applier::new(service.0, config.applier_config(node)).restore(&mut opened.state)
+        })
     }
 }
 

@@ -6,7 +6,6 @@ use std::thread::{self, JoinHandle};
 
 use hovercraft_core::applier::{Applier, Job, Route, Step, Ticket, Work, poll_time};
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::StateMachine;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::NodeError;
@@ -89,9 +88,9 @@ impl Workers {
 
     /// Schedules work if its route says so. Otherwise the caller gets it back, and executes it.
     #[inline]
-    pub(super) fn accept<S: StateMachine>(
+    pub(super) fn accept(
         &mut self,
-        applier: &mut Applier<S>,
+        applier: &mut Applier,
         route: Route,
         (work, timeline): (Work, Option<Timeline>),
     ) -> Option<(Work, Option<Timeline>)> {
@@ -103,9 +102,9 @@ impl Workers {
 
     /// Takes a step with the scheduled work, or completes jobs. After false, the caller may sleep
     /// until the pool wakes it.
-    pub(super) fn advance<S: StateMachine>(
+    pub(super) fn advance(
         &mut self,
-        applier: &mut Applier<S>,
+        applier: &mut Applier,
         answers: &mut TransmitBatch,
         recorder: &mut Recorder,
     ) -> Result<bool, NodeError> {
@@ -123,9 +122,9 @@ impl Workers {
     }
 
     /// Completes the jobs that have run. Returns whether there were any.
-    pub(super) fn collect<S: StateMachine>(
+    pub(super) fn collect(
         &mut self,
-        applier: &mut Applier<S>,
+        applier: &mut Applier,
         answers: &mut TransmitBatch,
         recorder: &mut Recorder,
     ) -> bool {

@@ -7,7 +7,7 @@ use r2p2::client::{Completion, Kind, Outcome};
 use simulator::registers::{Request, decode_reply};
 use simulator::{Latency, Registers, World, WorldConfig};
 
-pub(crate) type Cluster = World<Registers>;
+pub(crate) type Cluster = World;
 
 /// Configuration of a cluster with a tick of 1 ms, so that elections take little of the test's
 /// virtual time.

@@ -9,7 +9,7 @@ use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use simulator::registers::Request::{Add, Get, Set};
 use simulator::scenario::Setup;
 use simulator::world::{DiskConfig, aggregator_address, peer_address};
-use simulator::{Party, Registers, Scenario};
+use simulator::{Party, Scenario};
 
 use super::operator::{admit, lead, settle};
 
@@ -28,7 +28,7 @@ fn cluster(nodes: u16) -> Setup {
 
 /// Waits until the current leader has armed an aggregator more than `before` times.
 #[track_caller]
-fn until_armed(s: &mut Scenario<Registers>, before: u64) {
+fn until_armed(s: &mut Scenario, before: u64) {
     s.until("the aggregator is armed", |world| {
         world
             .leader()
@@ -39,7 +39,7 @@ fn until_armed(s: &mut Scenario<Registers>, before: u64) {
 
 /// Waits until the aggregator of a new group is armed, and runs one operation.
 #[track_caller]
-fn begin(s: &mut Scenario<Registers>) {
+fn begin(s: &mut Scenario) {
     until_armed(s, 0);
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
 }
@@ -204,7 +204,7 @@ pub(crate) fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     s.converge();
 }
 
-fn term_of(world: &simulator::World<Registers>, id: u16) -> u64 {
+fn term_of(world: &simulator::World, id: u16) -> u64 {
     world.node(id).unwrap().consensus().term()
 }
 
@@ -445,9 +445,8 @@ pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
     begin(&mut s);
     s.set_disk(next, DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
     lead(&mut s, next);
-    let arm = |world: &simulator::World<Registers>| {
-        world.node(next).expect("the process runs").counters().aggregator_arms_confirmed > 0
-    };
+    let arm =
+        |world: &simulator::World| world.node(next).expect("the process runs").counters().aggregator_arms_confirmed > 0;
     s.until("the aggregator is armed before the leader's first entry is on disk", arm);
     let consensus = s.node(next).expect("the process runs").consensus();
     assert!(consensus.persisted() < consensus.log().last());

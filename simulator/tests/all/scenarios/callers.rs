@@ -47,11 +47,11 @@ impl Service for Visitors {
     }
 }
 
-fn submit(world: &mut World<Typed<Visitors>>, client: usize, kind: Kind) {
+fn submit(world: &mut World, client: usize, kind: Kind) {
     world.submit(client, kind, encode(&(kind == Kind::Write)));
 }
 
-fn answer(s: &mut Scenario<Typed<Visitors>>, client: usize) -> Seen {
+fn answer(s: &mut Scenario, client: usize) -> Seen {
     match &s.client(client).end(1)[0].outcome {
         Outcome::Ok(reply) => decode(reply).expect("the reply is valid"),
         other => panic!("{other:?}"),
@@ -85,7 +85,7 @@ pub(crate) fn an_anonymous_request_has_no_client_and_is_executed_once() {
     }
     s.close(0);
     s.run_for(Duration::from_millis(100));
-    let visitors = &s.service(1).0;
+    let visitors = &s.service::<Typed<Visitors>>(1).0;
     assert!(visitors.opened.is_empty() && visitors.ended.is_empty(), "the service hears nothing of the session");
 }
 
@@ -101,5 +101,5 @@ pub(crate) fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
     s.run_for(Duration::from_millis(100));
     s.close(1);
     s.run_for(Duration::from_millis(100));
-    assert_eq!(s.service(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
+    assert_eq!(s.service::<Typed<Visitors>>(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
 }

@@ -47,7 +47,7 @@ pub(crate) fn an_abandoned_write_is_fenced_by_the_next_one() {
     assert_eq!(s.client(0).value(Set(1, 2)), 0);
     s.release(&late);
     s.run_for(Duration::from_millis(100));
-    assert_eq!(s.service(leader).value(1), 2);
+    assert_eq!(s.service::<Registers>(leader).value(1), 2);
     s.converge();
 }
 
@@ -70,7 +70,7 @@ pub(crate) fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
     s.stop(&deaf);
     s.release(&late);
     s.run_for(Duration::from_millis(100));
-    assert_eq!(s.service(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
     s.converge();
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     s.client(0).end(2);
     s.release(&late);
     s.run_for(Duration::from_millis(100));
-    assert_eq!(s.service(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
+    assert_eq!(s.service::<Registers>(leader).value(1), 2, "SET 1 was given up, and SET 2 was answered");
     s.converge();
 }
 

@@ -10,9 +10,9 @@ use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::{ClusterId, GroupId};
 use r2p2::wire::{HEADER_LEN, Header, Packet};
+use simulator::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::peer_address;
-use simulator::{Registers, Scenario};
 
 const OTHER: ClusterId = ClusterId(9 << 32 | 9);
 
@@ -101,7 +101,7 @@ fn a_node_that_has_executed_a_skipped_entry_stops() {
 }
 
 /// Tells the leader to skip the entry of a write that was answered.
-fn skip_executed_entry(s: &mut Scenario<Registers>) -> Result<(), CommandError> {
+fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.converge();
     s.command(|node, now| {
@@ -113,7 +113,7 @@ fn skip_executed_entry(s: &mut Scenario<Registers>) -> Result<(), CommandError> 
 }
 
 /// Returns the envelope of the next message of this kind from a node.
-fn envelope(s: &mut Scenario<Registers>, kind: &'static str, from: u16) -> Envelope {
+fn envelope(s: &mut Scenario, kind: &'static str, from: u16) -> Envelope {
     let (sender, captured) = std::sync::mpsc::channel();
     let sent = s.watch(kind).from(from).which(move |flight| sender.send(flight.packet.to_vec()).is_ok());
     s.client(0).value(Add(1, 1));
@@ -123,7 +123,7 @@ fn envelope(s: &mut Scenario<Registers>, kind: &'static str, from: u16) -> Envel
     Message::parse(&packet[HEADER_LEN..].to_vec().into()).unwrap().0
 }
 
-fn send(s: &mut Scenario<Registers>, from: u16, to: u16, envelope: &Envelope, message: &Message) {
+fn send(s: &mut Scenario, from: u16, to: u16, envelope: &Envelope, message: &Message) {
     assert_eq!(envelope.group, GroupId(1));
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
     packet.extend_from_slice(&message.emit(envelope));

@@ -197,7 +197,7 @@ impl StateMachine for Hashed {
     }
 }
 
-pub(super) type Office = World<Hashed>;
+pub(super) type Office = World;
 
 pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office {
     let mut config = WorldConfig::new(seed, 3);
@@ -225,7 +225,7 @@ pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> Answ
 
 /// The state of the service on some node.
 pub(super) fn desk(world: &Office) -> &Desk {
-    &world.applier(world.running()[0]).expect("the node runs").service().0.0
+    &world.service::<Hashed>(world.running()[0]).0.0
 }
 
 pub(super) fn notes(events: Vec<(Instant, Event)>) -> Vec<(Instant, Note)> {

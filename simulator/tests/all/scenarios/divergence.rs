@@ -76,7 +76,7 @@ pub(super) fn a_diverged_replica_answers_nothing() {
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
     s.excuse_state(leader);
-    s.service(leader).error.set(1);
+    s.service::<Buggy>(leader).error.set(1);
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
     s.stop(&lost);
@@ -151,21 +151,21 @@ pub(super) fn other_versions_of_the_service_are_not_compared() {
 }
 
 /// Executes a write that damages the state of each of these replicas in another way.
-fn damage(s: &mut Scenario<Buggy>, replicas: &[u16]) {
+fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
         s.excuse_state(*id);
-        s.service(*id).error.set(u64::from(*id));
+        s.service::<Buggy>(*id).error.set(u64::from(*id));
     }
     s.client(0).value(Add(1, 1));
 }
 
-fn until_diverged(s: &mut Scenario<Buggy>, id: u16) {
+fn until_diverged(s: &mut Scenario, id: u16) {
     s.until("the replica knows that it has diverged", |world| world.node(id).unwrap().diverged_at().is_some());
 }
 
-fn until_repaired(s: &mut Scenario<Buggy>, id: u16) {
+fn until_repaired(s: &mut Scenario, id: u16) {
     s.until("the replica is repaired", |world| world.node(id).unwrap().counters().states_repaired == 1);
-    assert_eq!(s.service(id).registers.value(DAMAGED), 0);
+    assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), 0);
 }
 
 /// Registers whose next write also adds `error` to [`DAMAGED`].

@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use hovercraft_core::MemberId;
+use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Scenario;
-use simulator::{Party, Registers};
 
 /// Time for a few round trips, and for the system to report the end of a process. It is far below
 /// every timeout.
 const AT_ONCE: Duration = Duration::from_millis(2);
 
 /// The leader and its term.
-fn leader_and_term(s: &Scenario<Registers>) -> (Option<u16>, u64) {
+fn leader_and_term(s: &Scenario) -> (Option<u16>, u64) {
     let leader = s.leader();
     (leader, leader.map_or(0, |id| s.term(id)))
 }
@@ -125,7 +125,7 @@ pub(crate) fn a_late_heartbeat_does_not_delay_the_election() {
     let last = s.hold("heartbeat").from(old);
     s.until("a heartbeat is in flight", |_| last.hits() > 0);
     s.kill(old);
-    let suspects = |world: &simulator::World<Registers>| {
+    let suspects = |world: &simulator::World| {
         let mut others = world.running().into_iter().filter_map(|id| world.node(id));
         others.all(|node| node.counters().leader_suspected_process_ended > 0)
     };

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use simulator::Scenario;
-use simulator::registers::Registers;
 use simulator::registers::Request::{Add, Get};
 
 /// Adds 1 so many times, and returns the last value.
-fn series(s: &mut Scenario<Registers>, count: u64) -> u64 {
+fn series(s: &mut Scenario, count: u64) -> u64 {
     (0..count).fold(0, |_, _| s.client(0).value(Add(1, 1)))
 }
 
 /// Returns a cluster with two sessions. The last write of client 0 has taken the fast path, and the
 /// value is 10. The next tick of the leader is far away.
-fn on_the_fast_path() -> Scenario<Registers> {
+fn on_the_fast_path() -> Scenario {
     let mut s = Scenario::cluster(3)
         .clients(2)
         .patient_clients()

@@ -7,7 +7,7 @@ use r2p2::client::Route;
 use simulator::flight::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Setup;
-use simulator::{Registers, Scenario, World};
+use simulator::{Scenario, World};
 
 use super::operator::{Load, admit, group, lead, remove, settle};
 
@@ -21,8 +21,8 @@ fn clients(mode: Mode, unicast: bool) -> Setup {
     })
 }
 
-fn nodes(s: &Scenario<Registers>, client: usize) -> Vec<NodeId> {
-    let world: &World<Registers> = s;
+fn nodes(s: &Scenario, client: usize) -> Vec<NodeId> {
+    let world: &World = s;
     world.client(client).nodes().iter().map(|(node, _)| *node).collect()
 }
 
@@ -92,7 +92,7 @@ pub(crate) fn an_idle_client_finds_the_group_through_one_known_node() {
         assert_eq!(s.client(1).value(Add(1, 1)), 5);
         s.run_for(Duration::from_millis(500));
         assert_eq!(nodes(&s, 1), [3, 4, 5].map(NodeId));
-        let world: &World<Registers> = &s;
+        let world: &World = &s;
         let asked = world.client(1).search_counters().asked_in_silence;
         assert_eq!(asked > 0, mode == Mode::Raft, "only in mode raft does no node answer");
         // The client now knows the new members, so it needs no node that it was configured with.
@@ -147,8 +147,8 @@ pub(crate) fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     settle(&mut s);
     s.converge();
     let epoch = s.members().expect("there is a leader").epoch;
-    let named = |s: &Scenario<Registers>, id| {
-        let world: &World<Registers> = s;
+    let named = |s: &Scenario, id| {
+        let world: &World = s;
         world.applier(id).map(|applier| (applier.membership_epoch(), applier.counters().writes_applied < 250))
     };
     assert_eq!(named(&s, 5), Some((epoch, true)), "after it joined from a snapshot");

@@ -13,13 +13,13 @@ use r2p2::DigestKey;
 use r2p2_seal::{Accepted, Batch, Guard, GuardConfig, KeyName, Purpose, Secret, Source};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{aggregator_address, peer_address};
-use simulator::{Party, Registers, Scenario};
+use simulator::{Party, Scenario};
 
 /// Sender, receiver and bytes of packets.
 type Heard = Rc<RefCell<Vec<(Party, Party, Bytes)>>>;
 
 /// Records the messages of this kind.
-fn listen(s: &mut Scenario<Registers>, what: &'static str) -> Heard {
+fn listen(s: &mut Scenario, what: &'static str) -> Heard {
     let all = Heard::default();
     let heard = Rc::clone(&all);
     s.lose_when(move |flight| {
@@ -94,7 +94,7 @@ fn changed_fields_do_harm_only_without_keys() {
 }
 
 /// A group of five with keys, whose aggregator is at work.
-fn aggregated(unicast: bool) -> Scenario<Registers> {
+fn aggregated(unicast: bool) -> Scenario {
     let with_keys = |config: &mut simulator::WorldConfig| {
         (config.node.mode, config.aggregators, config.node.fold_single) = (Mode::HovercraftPlusPlus, 1, true);
         (config.node.digest_key, config.unicast) = (DigestKey::new([7; 16]), unicast);

@@ -9,7 +9,7 @@ use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
 use simulator::registers::Request::Add;
 use simulator::world::peer_address;
-use simulator::{Flight, Party, Registers, Scenario};
+use simulator::{Flight, Party, Scenario};
 
 use super::moves::states_addresses;
 
@@ -94,7 +94,7 @@ pub(crate) fn an_old_copy_does_not_count_through_the_aggregator() {
 
 /// Moves the leader and a follower. Then the third node returns without its state, or with a copy
 /// of its data from before the moves. Returns that node, which is not started yet.
-fn forget_moves(is_durable: bool) -> (Scenario<Registers>, u16) {
+fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).registers();
     let [leader, forgets, other] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);

@@ -3,17 +3,16 @@
 
 use std::time::Duration;
 
-use hovercraft_core::StateMachine;
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, RefusalReason};
 use hovercraft_core::service::{Typed, decode, encode, with_key};
 use r2p2::message::{Message, MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, ReplyStatus, Session};
 use r2p2::{Address, DigestKey, Instant};
+use simulator::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 use simulator::world::request_address;
-use simulator::{Registers, Scenario};
 
 use super::callers::{Seen, Visitors};
 
@@ -29,7 +28,7 @@ struct Client {
 
 impl Client {
     /// Opens a session with a key.
-    fn open(s: &mut Scenario<impl StateMachine>, number: u32, rights: u8) -> Self {
+    fn open(s: &mut Scenario, number: u32, rights: u8) -> Self {
         let at = Address::new([10, 9, 9, number as u8], 900);
         let mut client = Self { at, key: ClientKey { number, rights }, rid: 0, session: 0 };
         let answer = client.ask(s, 0, 1 << 40, b"").expect("the group opens a session");
@@ -38,7 +37,7 @@ impl Client {
     }
 
     /// Sends an operation of `session` to the group, and returns the answer.
-    fn ask(&mut self, s: &mut Scenario<impl StateMachine>, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
+    fn ask(&mut self, s: &mut Scenario, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
         let packet = self.request(session, seq, body);
         s.send_raw_to_group(self.at, packet);
         s.run_for(Duration::from_millis(5));
@@ -46,7 +45,7 @@ impl Client {
     }
 
     /// Sends a command to one node, and returns its answer.
-    fn command(&mut self, s: &mut Scenario<Registers>, node: u16, command: &AdminCommand) -> Option<Message> {
+    fn command(&mut self, s: &mut Scenario, node: u16, command: &AdminCommand) -> Option<Message> {
         let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
         let packet = self.write(extensions, &command.encode());
         s.send_raw(self.at, request_address(node), packet);
@@ -68,7 +67,7 @@ impl Client {
         packets.remove(0)
     }
 
-    fn answer(&self, s: &mut Scenario<impl StateMachine>) -> Option<Message> {
+    fn answer(&self, s: &mut Scenario) -> Option<Message> {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
         let mut answers = s.mailbox(self.at).into_iter().filter_map(|packet| {
             let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;

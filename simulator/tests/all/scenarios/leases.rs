@@ -5,11 +5,11 @@ use std::time::Duration;
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
 use simulator::registers::Request::{Add, Get};
-use simulator::{Party, Registers, Scenario};
+use simulator::{Party, Scenario};
 
 const EXPIRY: Duration = Duration::from_secs(2);
 
-fn cluster() -> Scenario<Registers> {
+fn cluster() -> Scenario {
     let cluster = Scenario::cluster(3);
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
@@ -38,7 +38,7 @@ pub(crate) fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let leader = s.elect();
     s.block(Party::Client(0), Party::Node(leader));
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let session = |s: &Scenario<Registers>| s.clients().next().and_then(|client| client.core().session());
+    let session = |s: &Scenario| s.clients().next().and_then(|client| client.core().session());
     let first = session(&s);
     s.run_for(expiry * 10);
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
@@ -60,7 +60,7 @@ pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
 }
 
 /// Two clients with open sessions of 200 ms, behind a gateway with one credit.
-fn behind_a_gateway() -> Scenario<Registers> {
+fn behind_a_gateway() -> Scenario {
     let cluster = Scenario::cluster(3).clients(2).with(|config| {
         config.gateway = Some(GatewayConfig { in_flight_max: 1, ..GatewayConfig::default() });
         (config.client.session_expiry, config.client.unicast_after) = (Some(EXPIRY / 10), AROUND_GATEWAY_AFTER);
@@ -100,7 +100,7 @@ fn a_late_answer_to_a_direct_read_does_not_extend_a_lease() {
     s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.run_for(EXPIRY / 20);
-    let until = |s: &Scenario<Registers>| s.clients().next().and_then(|client| client.session_until());
+    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
     let (before, answers) = (until(&s), s.hold("response"));
     s.client(0).begin(Get(1));
     s.lose("request");

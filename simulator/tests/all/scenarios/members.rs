@@ -7,9 +7,9 @@ use hovercraft_core::admin::Overview;
 use hovercraft_core::membership::{ChangeError, MemberRole};
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::{Incarnation, MemberId, NodeId};
+use simulator::World;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{DiskConfig, addresses};
-use simulator::{Registers, World};
 
 use super::operator::{Load, admit, durable, group, lead, outstanding, remove, settle, settle_except, voters};
 
@@ -220,7 +220,7 @@ pub(crate) fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
 pub(crate) fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     let mut s = group(3, 0).registers();
     let [leader, forgets, other] = s.cast();
-    let overview = |world: &World<Registers>| {
+    let overview = |world: &World| {
         let statuses = (1..=3).filter_map(|id| Some(world.node(id)?.status(world.now())));
         Overview::new(world.node(leader).expect("the leader runs").members_report(), statuses.collect())
     };
@@ -257,7 +257,7 @@ pub(crate) fn a_node_that_waits_for_its_vote_is_not_ready() {
     admit(&mut s, 5);
     // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
     let held = [n2, n3].map(|voter| s.hold("the messages of a voter").from(voter));
-    let status = |world: &World<Registers>| world.node(5).expect("the node runs").status(world.now());
+    let status = |world: &World| world.node(5).expect("the node runs").status(world.now());
     s.until("the new node has executed the log", |world| status(world).behind_us.is_some());
     assert_eq!(status(&s).unready().as_deref(), Some("it has no vote yet"));
     assert_eq!(s.node(5).expect("the node runs").ready_until(), None);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use simulator::Registers;
 use simulator::Scenario;
 use simulator::registers::Request::{Add, Set};
 
@@ -61,7 +62,7 @@ pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
                 let _ = if what == "append_ack" { lost.to(leader) } else { lost.not_to(leader) };
                 s.client(0).begin(Add(1, 1));
                 let healed = s.run_until(Duration::from_millis(100), |world| {
-                    (1..=3).all(|id| world.applier(id).unwrap().service().value(1) == 2)
+                    (1..=3).all(|id| world.service::<Registers>(id).value(1) == 2)
                 });
                 assert!(healed, "{what} lost {victims} times, early commit {early_commit}");
                 assert_eq!(s.client(0).values(1), [2]);

@@ -9,7 +9,7 @@ use r2p2::Address;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::peer_address;
-use simulator::{Flight, Registers, Scenario, World};
+use simulator::{Flight, Scenario, World};
 
 /// §7.14: each node gets another address in turn, while clients send requests. No request fails,
 /// and the log states the new addresses.
@@ -146,7 +146,7 @@ fn a_process_without_state_is_refused_at_a_new_address() {
     assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }
 
-pub(super) fn states_addresses(world: &World<Registers>) -> bool {
+pub(super) fn states_addresses(world: &World) -> bool {
     let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else { return false };
     let members = &leader.committed_membership().members;
     members.iter().all(|(id, member)| member.addresses == world.addresses_of(id.node().0))

@@ -6,7 +6,7 @@ use hovercraft_core::Mode;
 use network_roles::gateway::GatewayConfig;
 use r2p2::server::Via;
 use simulator::registers::Request::{Add, Get};
-use simulator::{Party, Registers, Scenario};
+use simulator::{Party, Scenario};
 
 /// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
 /// operations take no longer than before, except for the first ones.
@@ -45,7 +45,7 @@ pub(crate) fn a_group_works_without_multicast() {
 }
 
 /// Runs one operation every 10 ms for so many seconds.
-fn work(s: &mut Scenario<Registers>, seconds: u32) {
+fn work(s: &mut Scenario, seconds: u32) {
     for _ in 0..seconds * 100 {
         s.client(0).value(Add(1, 1));
         s.run_for(Duration::from_millis(10));
@@ -64,9 +64,8 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
         let rule =
             s.lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
         work(&mut s, 1);
-        let waste = |s: &Scenario<Registers>| {
-            [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate))
-        };
+        let waste =
+            |s: &Scenario| [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate));
         let before = waste(&s);
         work(&mut s, 1);
         assert!(before[0].0 > 0);
@@ -95,7 +94,7 @@ pub(crate) fn an_aggregator_works_without_multicast() {
     assert!(s.counters(leader).agg_commits_received >= before + 100);
     s.remove_rule(rule);
     work(&mut s, 5);
-    let copied = |s: &Scenario<Registers>| s.aggregator(0).expect("it runs").totals().appends_forwarded;
+    let copied = |s: &Scenario| s.aggregator(0).expect("it runs").totals().appends_forwarded;
     let before = copied(&s);
     work(&mut s, 1);
     assert_eq!(copied(&s), before);

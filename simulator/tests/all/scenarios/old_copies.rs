@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
 use hovercraft_core::starts::STARTS_MAX;
+use simulator::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Rule;
-use simulator::{Registers, Scenario};
 
-fn cluster() -> Scenario<Registers> {
+fn cluster() -> Scenario {
     Scenario::cluster(3).with(|config| config.node.durable = true).registers()
 }
 
-fn is_outdated(s: &Scenario<Registers>, id: u16) -> bool {
+fn is_outdated(s: &Scenario, id: u16) -> bool {
     s.node(id).is_some_and(|node| node.old_copy().is_some())
         || matches!(s.stopped(id), Some(StopReason::OldCopy { .. }))
 }
@@ -56,7 +56,7 @@ const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while
 /// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
 /// as it has welcomed the new process, and the other nodes commit a write. Then all nodes stop, and
 /// the copy is put back. Returns the node with the copy, and the minority.
-fn lose_a_write_after_a_start(copying: Copying) -> (Scenario<Registers>, u16, Vec<u16>) {
+fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     let mut s = Scenario::cluster(copying.nodes).with(|config| config.node.durable = true).registers();
     let leader = s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
@@ -80,7 +80,7 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario<Registers>, u16, Ve
 /// Starts the node with the old copy and the nodes that lack the write. They are a majority, and
 /// must wait for the others.
 #[track_caller]
-fn the_write_survives(s: &mut Scenario<Registers>, forgets: u16, absent: &[u16]) {
+fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
     absent.iter().chain([&forgets]).for_each(|id| s.start(*id));
     s.run_for(Duration::from_millis(500));
     assert_eq!(s.leader(), None, "nodes without the write must not lead");

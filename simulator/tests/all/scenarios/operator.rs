@@ -8,7 +8,7 @@ use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Setup;
-use simulator::{Flight, Registers, Scenario, World};
+use simulator::{Flight, Scenario, World};
 
 /// A group of `nodes` nodes, and `spares` further hosts.
 pub(super) fn group(nodes: u16, spares: u16) -> Setup {
@@ -28,7 +28,7 @@ pub(super) struct Load {
 
 impl Load {
     /// Starts 20 operations, and leaves time for some of them to complete.
-    pub(super) fn more(&mut self, s: &mut Scenario<Registers>) {
+    pub(super) fn more(&mut self, s: &mut Scenario) {
         for client in 0..2 {
             s.client(client).begin_many(10, Add(1, 1));
         }
@@ -37,7 +37,7 @@ impl Load {
         self.take(s);
     }
 
-    fn take(&mut self, s: &mut Scenario<Registers>) {
+    fn take(&mut self, s: &mut Scenario) {
         for client in 0..2 {
             for (_, completion) in s.completions(client) {
                 assert!(matches!(completion.outcome, Outcome::Ok(_)), "{:?}", completion.outcome);
@@ -47,13 +47,13 @@ impl Load {
     }
 
     /// Waits until all operations have been answered. Then every client knows the current group.
-    pub(super) fn rest(&mut self, s: &mut Scenario<Registers>) {
+    pub(super) fn rest(&mut self, s: &mut Scenario) {
         s.until("all operations are answered", |world| (0..2).all(|client| world.client(client).outstanding() == 0));
         self.take(s);
     }
 
     /// Checks that all operations were answered and took effect once.
-    pub(super) fn finish(mut self, s: &mut Scenario<Registers>) {
+    pub(super) fn finish(mut self, s: &mut Scenario) {
         self.rest(s);
         assert_eq!(self.ended, self.begun);
         assert_eq!(s.client(0).value(Get(1)), self.begun);
@@ -62,18 +62,18 @@ impl Load {
 
 /// Admits a node and starts it.
 #[track_caller]
-pub(super) fn admit(s: &mut Scenario<Registers>, id: u16) -> MemberId {
+pub(super) fn admit(s: &mut Scenario, id: u16) -> MemberId {
     s.repeat("the node is admitted", |world| world.admit(id, true))
 }
 
 /// Removes a node.
 #[track_caller]
-pub(super) fn remove(s: &mut Scenario<Registers>, id: u16) {
+pub(super) fn remove(s: &mut Scenario, id: u16) {
     s.repeat("the node is removed", |world| removed(world, id));
 }
 
 /// Tries once more to remove a node. Returns `Some` when the removal is complete.
-pub(super) fn removed(world: &mut World<Registers>, id: u16) -> Result<Option<()>, CommandError> {
+pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandError> {
     let is_member = world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some());
     if is_member {
         world.remove(id)?;
@@ -83,7 +83,7 @@ pub(super) fn removed(world: &mut World<Registers>, id: u16) -> Result<Option<()
 
 /// Transfers leadership to a node.
 #[track_caller]
-pub(super) fn lead(s: &mut Scenario<Registers>, id: u16) {
+pub(super) fn lead(s: &mut Scenario, id: u16) {
     s.repeat("the node leads", |world| {
         world.request_transfer(Some(id))?;
         Ok((world.leader() == Some(id)).then_some(()))
@@ -92,33 +92,33 @@ pub(super) fn lead(s: &mut Scenario<Registers>, id: u16) {
 
 /// Waits until no membership change is in progress and all future voters vote.
 #[track_caller]
-pub(super) fn settle(s: &mut Scenario<Registers>) {
+pub(super) fn settle(s: &mut Scenario) {
     s.until("no membership change is in progress", World::members_settled);
 }
 
 /// Same as [`settle`], for a node that was admitted but not started.
 #[track_caller]
-pub(super) fn settle_except(s: &mut Scenario<Registers>, id: u16) {
+pub(super) fn settle_except(s: &mut Scenario, id: u16) {
     s.until("the node is a learner", |world| {
         world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
     });
 }
 
 /// Starts a node if it is down.
-pub(super) fn start_if_down(world: &mut World<Registers>, id: u16) {
+pub(super) fn start_if_down(world: &mut World, id: u16) {
     if world.node(id).is_none() {
         world.start(id);
     }
 }
 
 /// The voters in the leader's committed membership.
-pub(super) fn voters(s: &Scenario<Registers>) -> Vec<u16> {
+pub(super) fn voters(s: &Scenario) -> Vec<u16> {
     s.members().expect("there is a leader").incoming().map(|id| id.node().0).collect()
 }
 
 /// Number of operations of the first client that are in flight.
-pub(super) fn outstanding(s: &Scenario<Registers>) -> usize {
-    let world: &World<Registers> = s;
+pub(super) fn outstanding(s: &Scenario) -> usize {
+    let world: &World = s;
     world.client(0).outstanding()
 }
 

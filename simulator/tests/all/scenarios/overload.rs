@@ -6,8 +6,8 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use simulator::Scenario;
 use simulator::registers::Request::Add;
-use simulator::{Registers, Scenario};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -64,8 +64,7 @@ pub(crate) fn a_leader_stays_in_office_while_its_followers_do_not_run() {
 /// Runs nodes on an overloaded machine for 10 minutes. Each one runs for up to 20 ms, and then
 /// waits for a processor for up to `wait`. Returns the number of terms.
 fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
-    let mut s: Scenario<Registers> =
-        Scenario::cluster(3).seed(seed).with(|config| config.node.timing.tick = 5 * MS).registers();
+    let mut s: Scenario = Scenario::cluster(3).seed(seed).with(|config| config.node.timing.tick = 5 * MS).registers();
     let leader = s.elect();
     let first = s.term(leader);
     let mut rng = SmallRng::seed_from_u64(seed);

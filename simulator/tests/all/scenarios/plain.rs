@@ -34,7 +34,7 @@ fn packet(rid: u16, request: Request) -> Bytes {
 }
 
 /// Sends a request to the group, and returns the number of its answers.
-fn ask(s: &mut Scenario<Registers>, from: Address, rid: u16, request: Request) -> usize {
+fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.send_raw_to_group(from, packet(rid, request));
     s.run_for(SOON);
     s.mailbox(from).len()
@@ -75,7 +75,7 @@ pub(crate) fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     let leader = s.elect();
     for round in 1..=3 {
         assert_eq!([(); 2].map(|()| ask(&mut s, port(0), 0, Add(1, 1))), [1, 0], "a write and its copy");
-        assert_eq!(s.service(leader).value(1), round);
+        assert_eq!(s.service::<Registers>(leader).value(1), round);
         (1..32).for_each(|rid| assert_eq!(ask(&mut s, port(rid % 8), rid, Get(1)), 1));
     }
 }
@@ -127,7 +127,7 @@ pub(crate) fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() 
     s.run_for(SOON);
     s.start(1);
     s.run_for(SOON * 5);
-    assert_eq!((s.mailbox(port(0)).len(), s.service(1).value(1)), (1, 5));
+    assert_eq!((s.mailbox(port(0)).len(), s.service::<Registers>(1).value(1)), (1, 5));
 }
 
 /// A client of the C library that was started again sends the same bytes under the same RPC id.
@@ -143,7 +143,7 @@ pub(crate) fn the_same_bytes_are_a_new_request_later_at_every_node() {
         s.send_raw(client, request_address(node), packet.clone());
         s.run_for(Duration::from_millis(100));
         assert_eq!(s.mailbox(client).len(), 1, "the request to n{node} is answered");
-        assert_eq!(s.service(leader).value(1), value);
+        assert_eq!(s.service::<Registers>(leader).value(1), value);
         s.run_for(Duration::from_secs(7));
     }
     s.converge();

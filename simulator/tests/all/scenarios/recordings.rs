@@ -10,7 +10,7 @@ use network_roles::gateway::GatewayConfig;
 use r2p2::client::{NotExecuted, Outcome};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{client_address, request_address};
-use simulator::{Party, Registers, Scenario};
+use simulator::{Party, Scenario};
 
 use super::routers;
 
@@ -22,7 +22,7 @@ struct Recorder {
 }
 
 impl Recorder {
-    fn start(s: &mut Scenario<Registers>) -> Self {
+    fn start(s: &mut Scenario) -> Self {
         let answers = Rc::new(RefCell::new(Vec::new()));
         let recorded = answers.clone();
         s.watch("*").to(CLIENT).which(move |flight| {
@@ -34,7 +34,7 @@ impl Recorder {
 
     /// Lets `act` run, and withholds all requests of the client for `time`. Answers each of them
     /// with everything that was recorded before.
-    fn answer(&self, s: &mut Scenario<Registers>, time: Duration, act: impl FnOnce(&mut Scenario<Registers>)) {
+    fn answer(&self, s: &mut Scenario, time: Duration, act: impl FnOnce(&mut Scenario)) {
         let (answers, rids) = (self.answers.take(), Rc::new(RefCell::new(Vec::new())));
         let seen = rids.clone();
         s.lose("request").from(CLIENT).which(move |flight| {
@@ -98,7 +98,7 @@ pub(crate) fn no_recorded_answer_extends_a_lease() {
     let recorder = Recorder::start(&mut s);
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.run_for(expiry * 3 / 8);
-    let until = |s: &Scenario<Registers>| s.clients().next().and_then(|client| client.session_until());
+    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
     let before = until(&s);
     recorder.answer(&mut s, expiry / 4, |s| _ = s.client(0).begin(Add(1, 1)));
     assert_eq!((until(&s), s.has_completions_of(0)), (before, false));

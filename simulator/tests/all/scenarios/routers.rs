@@ -5,9 +5,9 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use network_roles::router::RouterConfig;
 use r2p2::wire::Policy;
+use simulator::Scenario;
 use simulator::registers::Request::Add;
 use simulator::scenario::Setup;
-use simulator::{Registers, Scenario};
 
 /// One worker behind a router, and a client without a session.
 pub(super) fn one_worker() -> Setup {
@@ -17,7 +17,7 @@ pub(super) fn one_worker() -> Setup {
     })
 }
 
-pub(super) fn await_worker(s: &mut Scenario<Registers>) {
+pub(super) fn await_worker(s: &mut Scenario) {
     s.until("the worker has registered", |world| world.router().is_some_and(|router| router.workers().count() == 1));
 }
 

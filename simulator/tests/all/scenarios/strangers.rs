@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
 use r2p2::Address;
+use simulator::Scenario;
 use simulator::registers::Request::Add;
 use simulator::world::peer_address;
-use simulator::{Registers, Scenario};
 
 /// §7.5: messages of a second process with a known node id are refused, and the process is told.
 #[test]
@@ -81,7 +81,7 @@ pub(crate) fn garbage_from_a_members_address_is_counted_and_harmless() {
 }
 
 /// Sends the leader an acknowledgement in its own term that claims to come from node `id`.
-fn acknowledge(s: &mut Scenario<Registers>, leader: u16, from: Address, id: u16, boot_id: u64, ack: AppendAck) {
+fn acknowledge(s: &mut Scenario, leader: u16, from: Address, id: u16, boot_id: u64, ack: AppendAck) {
     let member = MemberId::new(NodeId(id), Incarnation(1));
     let envelope = Envelope::new(GroupId(1), member, boot_id, s.term(leader));
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];

@@ -56,7 +56,7 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> (bool, u
     let halted = log.iter().find_map(|work| trial.handle(work.clone(), &mut |_, _| ()).err()).map(|panic| panic.index);
 
     let mut original = Applier::new(M::default(), config.clone());
-    let mut twin = Twin::new(M::default(), ApplierConfig { workers: rng.random_range(1..8), ..config }, rng);
+    let mut twin = Twin::new(M::default().into(), ApplierConfig { workers: rng.random_range(1..8), ..config }, rng);
     for work in log {
         let mut packets: Vec<(Address, Bytes)> = Vec::new();
         let mut send = |to, packet| packets.push((to, packet));

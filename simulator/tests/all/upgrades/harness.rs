@@ -113,7 +113,7 @@ impl Model for Upgraded {
 
 /// A cluster with its clients, and the history that they recorded.
 pub(super) struct Upgrade {
-    pub(super) world: World<Versioned>,
+    pub(super) world: World,
     pub(super) journal: Journal,
     /// Service version of the program on each host.
     programs: BTreeMap<u16, u32>,

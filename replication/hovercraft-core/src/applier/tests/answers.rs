@@ -77,7 +77,7 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_c_implementation() {
     assert_eq!(only(packets).raw, b"\xcc\x08\x11\xc0\x00\x05\x00\x01x");
     // Sessionless requests are not deduplicated by the applier.
     group.apply(group.request(1, None, "append x"));
-    assert_eq!(group.nodes[0].service().text, "xx");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xx");
 }
 
 #[test]

@@ -1,12 +1,14 @@
 //! Timers, callbacks of sessions, and messages to clients.
 
+use std::cell::RefCell;
+
 use super::*;
 use crate::service::SessionEnd;
 
 /// Writes down when it is called. A request `timer ID MS` sets a timer, `tell ID TEXT` sends a
 /// message.
 #[derive(Default)]
-struct Diary(String);
+struct Diary(RefCell<String>);
 
 impl StateMachine for Diary {
     fn classify(_: &[u8]) -> Class {
@@ -28,7 +30,7 @@ impl StateMachine for Diary {
     fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.0 += &format!("{id}@{} ", context.index());
+        *self.0.get_mut() += &format!("{id}@{} ", context.index());
         if id == 9 {
             context.set_timer(9, Instant::ZERO).unwrap();
         }
@@ -38,26 +40,26 @@ impl StateMachine for Diary {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.0 += &format!("+{}@{} ", client.0, context.index());
+        *self.0.get_mut() += &format!("+{}@{} ", client.0, context.index());
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.0 += &format!("{reason:?}{}@{} ", client.0, context.index());
+        *self.0.get_mut() += &format!("{reason:?}{}@{} ", client.0, context.index());
     }
 
     fn snapshot(&self) -> Vec<u8> {
-        self.0.clone().into_bytes()
+        self.0.borrow().clone().into_bytes()
     }
 
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
-        self.0 = String::from_utf8(snapshot.to_vec()).map_err(|error| error.to_string())?;
+        *self.0.get_mut() = String::from_utf8(snapshot.to_vec()).map_err(|error| error.to_string())?;
         Ok(())
     }
 }
 
 /// One node, and what it sends.
 struct Node {
-    applier: Applier<Diary>,
+    applier: Applier,
     sent: Vec<Received>,
 }
 
@@ -107,7 +109,7 @@ impl Node {
 
     /// Takes the calls of the service that it has written down.
     fn diary(&mut self) -> String {
-        std::mem::take(&mut self.applier.service.0)
+        self.applier.service().downcast::<Diary>().0.take()
     }
 }
 

@@ -65,12 +65,12 @@ fn an_entry_can_be_skipped() {
     let (effects, packets) = group.apply(group.for_replier(write, 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     assert_eq!(only(packets).raw, answer.raw);
-    assert_eq!(group.nodes[0].service().text, "");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "");
     group.apply(group.request(1, Some((session, 2, 2)), "append x"));
     let (effects, packets) = group.apply(group.request(1, None, "append y"));
     assert_eq!(effects, [Effect::Skipped; 2]);
     assert!(packets.is_empty(), "the format of the C implementation has no status");
-    assert_eq!(group.nodes[0].service().text, "x");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
 }
 
 #[test]
@@ -105,12 +105,16 @@ fn the_context_is_the_same_on_all_nodes() {
     group.time = Instant::from_nanos(123);
     group.apply(group.request(1, None, "context"));
     group.apply(group.request(2, None, "context"));
-    let [first, second] = group.nodes[0].service().contexts[..] else { panic!() };
-    assert_eq!(group.nodes[1].service().contexts, [first, second], "the same on all nodes");
+    let [first, second] = group.nodes[0].service().downcast::<Text>().contexts[..] else { panic!() };
+    assert_eq!(group.nodes[1].service().downcast::<Text>().contexts, [first, second], "the same on all nodes");
     assert_eq!((first.index(), first.now()), (1, Instant::from_nanos(123) + TICK));
     assert_eq!((second.index(), second.now()), (2, Instant::from_nanos(123) + TICK + TICK));
     assert_ne!(first.seed(), second.seed());
     let mut other = Group::with(|config| config.settings.seed = 8);
     other.apply(other.request(1, None, "context"));
-    assert_ne!(other.nodes[0].service().contexts[0].seed(), first.seed(), "another group has other seeds");
+    assert_ne!(
+        other.nodes[0].service().downcast::<Text>().contexts[0].seed(),
+        first.seed(),
+        "another group has other seeds"
+    );
 }

@@ -72,7 +72,7 @@ proptest! {
             }
         }
         prop_assert!(answers.values().all(|answers| answers.len() == 1), "all answers to one write are equal");
-        let text = &group.nodes[0].service().text;
+        let text = &group.nodes[0].service().downcast::<Text>().text;
         let executed: Vec<&str> = text.split_terminator(',').collect();
         let once: BTreeSet<&str> = executed.iter().copied().collect();
         prop_assert_eq!(executed.len(), once.len(), "{}", text);

@@ -16,7 +16,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus, S
 use super::*;
 use crate::entry::identity;
 use crate::service::ClientId;
-use crate::service::{Class, Context};
+use crate::service::{Class, Context, StateMachine};
 use crate::session::mix_bytes;
 use crate::upkeep::{SessionUpdate, Upkeep};
 
@@ -76,7 +76,7 @@ impl StateMachine for Text {
 
 /// Nodes that execute the same log.
 struct Group {
-    nodes: Vec<Applier<Text>>,
+    nodes: Vec<Applier>,
     index: LogIndex,
     time: Instant,
     config: ApplierConfig,
@@ -124,7 +124,7 @@ impl Group {
         group
     }
 
-    fn applier(&self, node: u16) -> Applier<Text> {
+    fn applier(&self, node: u16) -> Applier {
         Applier::new(Text::default(), ApplierConfig { me: NodeId(node), ..self.config.clone() })
     }
 

@@ -21,7 +21,7 @@ fn requests_in_flight_change_neither_state_nor_answers() {
             let mut packets = Vec::new();
             for (at, work) in log.iter().enumerate() {
                 applier.look_ahead(log[at..].iter().take(rng.random_range(0..sight)));
-                deepest = deepest.max(applier.service().in_flight.borrow().len());
+                deepest = deepest.max(applier.service().downcast::<Remote>().in_flight.borrow().len());
                 applier.handle(work.clone(), &mut |_, packet| packets.push(packet)).unwrap();
             }
             (applier.snapshot(), packets)

@@ -18,7 +18,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
         let (effect, packets) = group.answer_again(node, &write.0.request);
         assert_eq!((effect, &only(packets).raw), (Effect::AnsweredAgain, &first.raw));
     }
-    assert_eq!(group.nodes[0].service().text, "xy");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xy");
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));
     assert_eq!(effects, [Effect::Duplicate; 2]);
     gone(only(packets));
-    assert_eq!(group.nodes[0].service().text, "xy");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xy");
     assert_eq!(group.nodes[1].counters().replies_gone, 2);
 }
 
@@ -85,7 +85,7 @@ fn a_write_of_an_expired_session_is_not_executed() {
     let answer = only(packets);
     assert_eq!((answer.from, answer.extensions.status), (2, Some(ReplyStatus::Expired)));
     assert_eq!(answer.extensions.session, write.0.request.session);
-    assert_eq!(group.nodes[0].service().text, "x");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
     let (effect, packets) = group.answer_again(1, &write.0.request);
     assert_eq!(effect, Effect::AnsweredAgain);
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::Expired));
@@ -109,7 +109,7 @@ fn a_late_copy_of_an_abandoned_write_is_not_executed() {
     let set_1 = group.request(1, Some((session, 1, 1)), "set 1");
     group.apply(group.request(1, Some((session, 2, 2)), "set 2"));
     assert_eq!(group.apply(group.for_replier(set_1, 1)), (vec![Effect::BelowWindow; 2], vec![]));
-    assert_eq!(group.nodes[0].service().text, "2");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "2");
 }
 
 #[test]
@@ -133,5 +133,5 @@ fn a_seq_above_the_window_is_dropped() {
     assert_eq!(effects, [Effect::AboveWindow; 2]);
     let answer = only(packets);
     assert_eq!((answer.from, answer.kind, answer.rid), (2, MessageType::Drop, 5));
-    assert_eq!(group.nodes[0].service().text, "x");
+    assert_eq!(group.nodes[0].service().downcast::<Text>().text, "x");
 }

@@ -67,7 +67,7 @@ fn the_window_at_the_limit_and_one_past_it() {
 
 /// An applier whose jobs end when the test says so.
 struct Driven {
-    applier: Applier<Parallel<Text, Bytewise>>,
+    applier: Applier,
     group: Group,
     jobs: std::collections::VecDeque<Box<Job>>,
     answers: Vec<Bytes>,
@@ -75,7 +75,7 @@ struct Driven {
 
 impl Driven {
     fn new() -> Self {
-        let applier = Applier::new(Parallel::default(), ApplierConfig { workers: 2, ..config(1) });
+        let applier = Applier::new(Parallel::<Text, Bytewise>::default(), ApplierConfig { workers: 2, ..config(1) });
         Self { applier, group: Group::new(), jobs: Default::default(), answers: Vec::new() }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
 use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Route, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
-use hovercraft_core::service::{AgreedClock, StateMachine, UnixTime};
+use hovercraft_core::service::{AgreedClock, UnixTime};
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
@@ -126,8 +126,8 @@ impl Drop for EndGuard {
 }
 
 /// State of the apply thread.
-pub(super) struct ApplyThread<S: StateMachine> {
-    applier: Applier<S>,
+pub(super) struct ApplyThread {
+    applier: Applier,
     archive: ArchiveHandle,
     answers: Answers,
     clock: Clock,
@@ -144,9 +144,9 @@ pub(super) struct ApplyThread<S: StateMachine> {
     is_unflushed: bool,
 }
 
-impl<S: StateMachine> ApplyThread<S> {
+impl ApplyThread {
     pub(super) fn new(
-        applier: Applier<S>,
+        applier: Applier,
         archive: ArchiveHandle,
         answers: Answers,
         clock: Clock,
@@ -249,7 +249,7 @@ impl<S: StateMachine> ApplyThread<S> {
             while is_quiet() && may_poll() {}
         }
         // A service with a pipeline has a process of its own, which needs the core.
-        let yields = if S::IN_FLIGHT_MAX == 0 { YIELDS } else { 0 };
+        let yields = if self.applier.service().in_flight_max() == 0 { YIELDS } else { 0 };
         (0..yields).take_while(|_| is_quiet()).for_each(|_| std::thread::yield_now());
         select_biased! {
             recv(self.bell) -> _ => Err(TryRecvError::Empty),
@@ -293,7 +293,7 @@ impl<S: StateMachine> ApplyThread<S> {
         }
         let now = self.clock.now();
         self.recorder.executed(now, timeline);
-        let is_lazy = S::IN_FLIGHT_MAX > 0 && self.batch.is_empty();
+        let is_lazy = self.applier.service().in_flight_max() > 0 && self.batch.is_empty();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { FLUSH_AFTER } {
             self.flush()?;
         }

@@ -13,7 +13,6 @@ use std::thread::{self, JoinHandle};
 use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
 use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt};
 use hovercraft_core::id::{LogIndex, NodeId};
-use hovercraft_core::service::StateMachine;
 use r2p2::Instant;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
@@ -61,8 +60,8 @@ enum ReportRequest {
 }
 
 impl Threaded {
-    pub(super) fn spawn<S: StateMachine>(
-        applier: Applier<S>,
+    pub(super) fn spawn(
+        applier: Applier,
         archive: ArchiveHandle,
         answers: Answers,
         clock: Clock,
@@ -76,6 +75,7 @@ impl Threaded {
         // A full channel, one batch that is being filled and one that is being executed.
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new(applier.applied()));
+        let has_pipeline = applier.service().in_flight_max() > 0;
         let apply =
             ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
         let thread = thread::Builder::new()
@@ -84,7 +84,7 @@ impl Threaded {
         Ok(Self {
             backlog: Backlog::default(),
             is_full: false,
-            deferral: (S::IN_FLIGHT_MAX > 0).then(|| Deferral::new(clock.now())),
+            deferral: has_pipeline.then(|| Deferral::new(clock.now())),
             clock,
             report: ReportRequest::None,
             to_apply: Some(to_apply),

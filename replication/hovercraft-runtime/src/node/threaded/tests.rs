@@ -11,6 +11,7 @@ use super::*;
 use crate::config::{ClusterConfig, LocalPorts};
 use crate::node::archive::ArchiveThread;
 use crate::node::sockets::Sockets;
+use hovercraft_core::StateMachine;
 use hovercraft_core::applier::{ApplierConfig, Committed, Work};
 use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{Class, Context, QueryContext, Reply};

@@ -1,0 +1,130 @@
+//! A service without its type: [`Machine`].
+
+use std::any::Any;
+use std::fmt;
+use std::io::Read;
+
+use bytes::Bytes;
+
+use super::{Class, ClientId, Context, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine};
+
+/// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
+/// compiled once for all services.
+///
+/// Users never implement this trait: every state machine converts [`Into`] a `Box<dyn Machine>`.
+/// A call through it costs one indirect jump, and allocates nothing.
+pub trait Machine: Any + Send {
+    /// Returns [`StateMachine::VERSION`].
+    fn version(&self) -> u32;
+    /// Returns [`StateMachine::IN_FLIGHT_MAX`].
+    fn in_flight_max(&self) -> usize;
+    /// Returns the function [`StateMachine::classify`].
+    fn classifier(&self) -> fn(&[u8]) -> Class;
+    /// Executes a write; see [`StateMachine::apply`].
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+    /// Executes a read; see [`StateMachine::query`].
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
+    /// Begins a request that completes later; see [`StateMachine::begin`].
+    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool;
+    /// Handles a timer that is due; see [`StateMachine::timer`].
+    fn timer(&mut self, id: u64, context: &mut Context<'_>);
+    /// Handles a new session; see [`StateMachine::session_opened`].
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>);
+    /// Handles the end of a session; see [`StateMachine::session_closed`].
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>);
+    /// Returns a hash of the whole state; see [`StateMachine::state_hash`].
+    fn state_hash(&self) -> Option<u64>;
+    /// Returns a view of the whole state; see [`StateMachine::view`].
+    fn view(&self) -> Box<dyn SnapshotView>;
+    /// Replaces the state by the one that a view wrote.
+    ///
+    /// # Errors
+    /// As for [`StateMachine::restore_from`].
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String>;
+    /// Returns the partitions of a parallel service; see [`StateMachine::partitions`].
+    fn partitions(&mut self) -> Option<&mut dyn Partitions>;
+}
+
+impl dyn Machine {
+    /// Returns the state machine from which this object was made, for tests and invariants.
+    ///
+    /// # Panics
+    /// If that state machine is not an `M`.
+    #[track_caller]
+    pub fn downcast<M: StateMachine>(&self) -> &M {
+        match (self as &dyn Any).downcast_ref::<Adapter<M>>() {
+            Some(Adapter(machine)) => machine,
+            None => panic!("the service is not a {}", std::any::type_name::<M>()),
+        }
+    }
+}
+
+impl fmt::Debug for dyn Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Machine").field("version", &self.version()).finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> From<M> for Box<dyn Machine> {
+    fn from(machine: M) -> Self {
+        Box::new(Adapter(machine))
+    }
+}
+
+/// Implements [`Machine`] for a state machine. With a blanket implementation instead, every call of
+/// a method that both traits have would be ambiguous.
+struct Adapter<M>(M);
+
+impl<M: StateMachine> Machine for Adapter<M> {
+    fn version(&self) -> u32 {
+        M::VERSION
+    }
+
+    fn in_flight_max(&self) -> usize {
+        M::IN_FLIGHT_MAX
+    }
+
+    fn classifier(&self) -> fn(&[u8]) -> Class {
+        M::classify
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.0.apply(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.0.query(context, request, reply);
+    }
+
+    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+        self.0.begin(context, class, request)
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        self.0.timer(id, context);
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        self.0.session_opened(client, context);
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        self.0.session_closed(client, reason, context);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.0.state_hash()
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        self.0.view()
+    }
+
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+        self.0.restore_from(from)
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        self.0.partitions()
+    }
+}
