@@ -130,7 +130,6 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
         Some(26) => "locate",
         Some(27) => "located",
         Some(30 | 31) => "probe",
-        Some(32) => "fast_append",
         Some(33) => "welcome",
         Some(40) => "deaf",
         _ => "fragment",

@@ -32,10 +32,6 @@ pub fn configure(config: &mut ClusterConfig) {
     if config.spin_us == ClusterConfig::SPIN_US_DEFAULT {
         config.spin_us = 0;
     }
-    // Between two requests, a front end writes and reads dozens of connections.
-    if config.timing.think_time_us == 0 {
-        config.timing.think_time_us = 3000;
-    }
     // A command can take seconds, and heartbeats must not wait for it.
     if config.threads == Threads::Auto {
         config.threads = Threads::Two;

@@ -50,7 +50,6 @@ pub(crate) const PIECES: &[Piece] = &[
     Piece { name: "raft_3_64_writes", make: || group(Mode::Raft, 3) },
     Piece { name: "hovercraft_3_64_writes", make: || group(Mode::Hovercraft, 3) },
     Piece { name: "hovercraft_5_64_writes", make: || group(Mode::Hovercraft, 5) },
-    // Single writes take the fast path on three nodes, and the normal path on five.
     Piece { name: "hovercraft_3_1_write", make: || group_of_writes(Mode::Hovercraft, 3, 1) },
     Piece { name: "hovercraft_5_1_write", make: || group_of_writes(Mode::Hovercraft, 5, 1) },
 ];

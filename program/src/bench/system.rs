@@ -335,11 +335,9 @@ impl Usage {
                 .as_ref()
                 .filter(|_| batches > 0)
                 .map(|leader| leader.grown("node.requests_ordered") as f64 / batches as f64),
-            appends: leader.as_ref().map(|leader| {
-                per(leader.grown("node.appends_shared")
-                    + leader.grown("node.appends_unicast")
-                    + leader.grown("node.appends_fast"))
-            }),
+            appends: leader
+                .as_ref()
+                .map(|leader| per(leader.grown("node.appends_shared") + leader.grown("node.appends_unicast"))),
             acks: leader.as_ref().map(|leader| per(leader.grown("node.acks_received"))),
             nodes,
         })

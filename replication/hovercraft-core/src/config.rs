@@ -167,9 +167,6 @@ pub struct Timing {
     /// Maximum time before a follower without a pending acknowledgement reports what it has
     /// applied.
     pub applied_report: Duration,
-    /// Time that a lone client may work between an answer and its next request, and still take the
-    /// fast path (§5.13). A lost fast Append delays an answer by as much more.
-    pub think_time: Duration,
     /// Minimum time for which a leader waits for an AggCommit before it continues without the
     /// aggregator. It adapts upwards to the measured delay, at most to
     /// [`Timing::append_retry_max`].
@@ -210,7 +207,6 @@ impl Default for Timing {
             stuck_after: Duration::from_secs(1),
             order_age_max: Duration::from_secs(1),
             applied_report: Duration::from_millis(1),
-            think_time: Duration::ZERO,
             aggregate_min: Duration::from_millis(2),
             arm_retry_min: Duration::from_millis(10),
             arm_retry_max: Duration::from_secs(1),

@@ -258,11 +258,6 @@ mutations! {
     PanicCancelsTimers "panic-cancels-timers" "§5.12" "Requests overtake the timers of a write that has panicked";
     UndeclaredPartitionsGiven "undeclared-partitions-given" "§5.12" "A write on the main thread receives all partitions";
     AnsweredWriteSkipped "answered-write-skipped" "§5.12" "A write is skipped together with a timer that has panicked";
-    FastAppendAcknowledged "fast-append-acknowledged" "§5.13" "A follower acknowledges every fast Append";
-    FastPathToAnyFollower "fast-path-to-any-follower" "§5.13" "The fast path leads through a follower that lags";
-    FastPathNeverEnds "fast-path-never-ends" "§5.13" "The shared Append does not follow when a series ends";
-    FastPathDelaysOthers "fast-path-delays-others" "§5.13" "Entries of other clients wait for the end of a series";
-    FastPathNeverPaused "fast-path-never-paused" "§5.13" "The leader keeps trying a fast path that fails";
     TimerTooEarly "timer-too-early" "§5.9" "Timers fire up to 5 ms before their time";
     TimersWaitForRequests "timers-wait-for-requests" "§5.9"
         "The leader orders no entry when a timer is due";

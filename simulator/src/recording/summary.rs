@@ -88,7 +88,7 @@ fn about(header: &Header) -> String {
 fn internal(envelope: &Envelope, message: &Message) -> String {
     let term = envelope.term;
     match message {
-        Message::Append(append) | Message::FastAppend(append) => {
+        Message::Append(append) => {
             let (prev, last) = (append.prev, append.last());
             let what = match append.entries.0.len() {
                 0 => "no entries".to_owned(),

@@ -172,16 +172,6 @@ impl Options {
             options.operations /= 3;
             options.retained_entries_max /= if short_log { 3 } else { 1 };
         }
-        // Independent draws hardly ever meet all conditions of the fast path (protocol.md §5.13).
-        if mode.is_spread() && !durable && draw.chance("lone client", 0.1) {
-            options.set_nodes(3);
-            (options.clients, options.plain_clients, options.pipeline, options.operations) = (1, 0, 1, 500);
-            (options.early_commit, options.replier_choice) = (true, ReplierChoice::Jbsq);
-            options.think /= 16;
-            (options.fold_single, options.direct_reads, options.deaf, options.turn) = (false, false, None, None);
-            (options.replier_queue_max, options.window_entries_max) = (32, options.window_entries_max.max(16));
-            options.network.loss /= 4.0;
-        }
         // Gateways and routers must keep the packets of a request together.
         if options.has_frontend() && draw.chance("large at the front", 0.5) {
             options.large = 0.3;

@@ -26,7 +26,7 @@ const SEAL_DELAY: Duration = Duration::from_millis(8);
 
 /// Kinds of messages that are late together.
 const KINDS: &[&[&str]] = &[
-    &["append", "fast_append"],
+    &["append"],
     &["append", "heartbeat"],
     &["append_ack"],
     &["heartbeat", "commit_notice", "agg_commit"],

@@ -272,7 +272,7 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
     let leads = node.consensus().is_leader();
     match message {
         Message::Append(append) if is_later && !append.entries.0.is_empty() => append.entries_term = FAR,
-        Message::Append(append) | Message::FastAppend(append) => match pick {
+        Message::Append(append) => match pick {
             0 => append.prev = NUMBER_MAX,
             1 => append.commit = NUMBER_MAX,
             2 => append.persisted = NUMBER_MAX,

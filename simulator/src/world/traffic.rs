@@ -5,7 +5,7 @@ use crate::flight::Party;
 /// Names of all kinds of datagrams, as in [`crate::Flight::what`]: messages between clients and
 /// nodes first, then internal messages (protocol.md §4). A datagram that arrives with a flipped bit
 /// counts as garbage, whatever it looks like.
-pub const KINDS: [&str; 39] = [
+pub const KINDS: [&str; 38] = [
     "request",
     "response",
     "event",
@@ -41,7 +41,6 @@ pub const KINDS: [&str; 39] = [
     "locate",
     "located",
     "probe",
-    "fast_append",
     "deaf",
     "fragment",
     "garbage",

@@ -31,8 +31,6 @@ fn with_constant_latency_an_operation_takes_four_times_that() {
     let leader = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
     for _ in 0..20 {
-        // Without pauses the client would get the fast path (§5.13).
-        world.run_for(2_000 * US);
         let time = burst(&mut world, 1);
         assert!(time >= 4 * 7 * US, "{time:?}");
         // A replier other than the leader first waits for the commit notice, which takes one more

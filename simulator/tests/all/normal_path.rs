@@ -56,8 +56,7 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
 fn one_shared_append_serves_all_followers() {
     let mut packets = Vec::new();
     for nodes in [3, 5, 9] {
-        // Without early commit there is no fast path, which needs fewer shared Appends.
-        let mut world = cluster(nodes, |config| config.node.early_commit = false);
+        let mut world = cluster(nodes, |_| {});
         let leader = world.elect();
         call(&mut world, 0, Request::Add(1, 1));
         let before = counters(&world, leader);

@@ -36,8 +36,6 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     config.node.mode = mode;
     // Single entries go through the aggregator too, so that all group sizes are measured alike.
     config.node.fold_single = true;
-    // This turns the fast path off, which has tests of its own.
-    config.node.early_commit = false;
     config.aggregators = u16::from(mode == Mode::HovercraftPlusPlus);
     if mode == Mode::Raft {
         config.client.fan_out = Route::Sticky;

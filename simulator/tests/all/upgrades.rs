@@ -211,7 +211,7 @@ fn an_uncommitted_switch_has_no_effect() {
         let leader = upgrade.world.leader().expect("the loop above waits for a leader");
         // The other nodes still hear this leader, but receive none of the entries that it orders.
         let rule = move |flight: &simulator::Flight<'_>| {
-            flight.from == Party::Node(leader) && matches!(flight.what, "append" | "fast_append" | "bodies")
+            flight.from == Party::Node(leader) && matches!(flight.what, "append" | "bodies")
         };
         upgrade.world.lose_when(rule);
         upgrade.install(last, 2);

@@ -26,6 +26,5 @@ pub(super) const LOCATE: u8 = 26;
 pub(super) const LOCATED: u8 = 27;
 pub(super) const PROBE: u8 = 30;
 pub(super) const PROBED: u8 = 31;
-pub(super) const FAST_APPEND: u8 = 32;
 pub(super) const WELCOME: u8 = 33;
 pub(super) const DEAF: u8 = 40;

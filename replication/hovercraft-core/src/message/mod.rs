@@ -37,8 +37,6 @@ use crate::starts::{STARTS_MAX, Start, Starts};
 pub enum Message {
     /// Entries for the log.
     Append(Append),
-    /// An early copy of an entry for its replier, which needs no acknowledgement.
-    FastAppend(Append),
     /// Answer to an Append or a Heartbeat.
     AppendAck(AppendAck),
     /// Sign of life from the leader.
@@ -248,7 +246,6 @@ impl Message {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Append(_) => "append",
-            Self::FastAppend(_) => "fast_append",
             Self::AppendAck(_) => "append_ack",
             Self::Heartbeat(_) => "heartbeat",
             Self::CommitNotice(_) => "commit_notice",
@@ -287,7 +284,7 @@ impl Message {
     pub fn emit(&self, envelope: &Envelope) -> Vec<u8> {
         let mut to = envelope.emit(self.kind());
         match self {
-            Self::Append(append) | Self::FastAppend(append) => append.emit(&mut to),
+            Self::Append(append) => append.emit(&mut to),
             Self::AppendAck(ack) => ack.emit(&mut to),
             Self::Heartbeat(heartbeat) => {
                 to.u8(heartbeat.is_copy.into());
@@ -402,7 +399,6 @@ impl Message {
         }
         let message = match kind {
             kind::APPEND => Self::Append(Append::parse(&mut from)?),
-            kind::FAST_APPEND => Self::FastAppend(Append::parse(&mut from)?),
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
             kind::HEARTBEAT => Self::Heartbeat(Heartbeat {
                 is_copy: from.bool()?,
@@ -489,7 +485,6 @@ impl Message {
     fn kind(&self) -> u8 {
         match self {
             Self::Append(_) => kind::APPEND,
-            Self::FastAppend(_) => kind::FAST_APPEND,
             Self::AppendAck(_) => kind::APPEND_ACK,
             Self::Heartbeat(_) => kind::HEARTBEAT,
             Self::CommitNotice(_) => kind::COMMIT_NOTICE,

@@ -182,8 +182,7 @@ fn any_message() -> impl Strategy<Value = Message> {
     let append =
         (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), prop::collection::vec(any_append_entry(), 0..5))
             .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
-                let kind = if arm % 4 == 0 { Message::FastAppend } else { Message::Append };
-                kind(Append {
+                Message::Append(Append {
                     prev,
                     prev_term,
                     commit,

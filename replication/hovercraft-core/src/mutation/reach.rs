@@ -90,11 +90,6 @@ impl Mutation {
                 | Self::ReplaysAnswered
                 | Self::NoticesOmitted
                 | Self::VotesInherited
-                | Self::FastAppendAcknowledged
-                | Self::FastPathToAnyFollower
-                | Self::FastPathNeverEnds
-                | Self::FastPathDelaysOthers
-                | Self::FastPathNeverPaused
                 | Self::DeadLeaderBelieved
                 | Self::LeaderRemovesItself
                 | Self::SilenceTolerated

@@ -74,8 +74,6 @@ r2p2::counters! {
     appends_shared,
     /// Appends sent to one follower: probes, bursts that let it catch up, and repetitions.
     appends_unicast,
-    /// Appends sent to the replier alone, for a client that sends one request after the other.
-    appends_fast,
     /// Appends repeated because an acknowledgement did not arrive in time.
     appends_retransmitted,
     /// Appends received.

@@ -396,11 +396,9 @@ impl Node {
     ///
     /// That is so if this node expects an Append soon, which is early enough to read the bodies
     /// that it names. The node then follows a leader that has sent entries within the last tick,
-    /// and neither a body nor a part of a request is missing. A think time (§5.13) prolongs that
-    /// tick.
+    /// and neither a body nor a part of a request is missing.
     pub fn can_bodies_wait(&self, now: Instant) -> bool {
-        let within = self.config.timing.tick + self.config.timing.think_time * leading::DELAY_GAPS;
-        let expects_append = self.following.appended_at.is_some_and(|at| now.since(at) < within);
+        let expects_append = self.following.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick);
         expects_append
             && self.consensus.leader().is_some_and(|leader| leader != self.config.me)
             && self.fetcher.is_empty()

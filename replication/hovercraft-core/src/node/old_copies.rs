@@ -70,7 +70,7 @@ impl Node {
         }
         let Some(outdated) = self.old_copies.outdated else { return true };
         match message {
-            Message::Append(_) | Message::FastAppend(_) | Message::Heartbeat(_) => {
+            Message::Append(_) | Message::Heartbeat(_) => {
                 self.stop_outdated(outdated.proof);
                 false
             }

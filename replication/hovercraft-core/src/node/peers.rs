@@ -142,7 +142,6 @@ impl Node {
         tracing::trace!(node = %self.config.me.node(), ?from, message = message.name(), term, "receive");
         match message {
             Message::Append(append) => self.handle_append(now, from, term, append),
-            Message::FastAppend(append) => self.handle_fast_append(now, from, term, append),
             Message::AppendAck(ack) => self.handle_ack(now, from, term, &ack),
             Message::Heartbeat(heartbeat) => self.handle_heartbeat(now, from, term, &heartbeat),
             Message::CommitNotice(notice) => self.handle_notice(from, term, notice.commit),

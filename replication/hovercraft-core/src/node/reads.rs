@@ -105,11 +105,6 @@ impl DirectReads {
         told < self.given && self.given <= commit
     }
 
-    /// On a leader: whether a read of any node has its place at `index` or later.
-    pub(super) fn has_place_from(&self, index: LogIndex) -> bool {
-        self.given >= index || self.placed.iter().any(|placed| placed.index >= index)
-    }
-
     /// The number of reads, and its maximum.
     pub(super) fn fill(&self) -> (usize, usize) {
         (self.counts.total(), READS_MAX)

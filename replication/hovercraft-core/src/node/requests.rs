@@ -211,7 +211,7 @@ impl Node {
                 return;
             }
         } else if let Some(index) = self.consensus.log().find(&head.identity)
-            && !self.take_retransmission(now, &head, index)
+            && !self.take_retransmission(&head, index)
         {
             return;
         }
@@ -251,8 +251,7 @@ impl Node {
 
     /// Handles a copy of a request whose entry is in the log. Returns whether it must be ordered
     /// again.
-    fn take_retransmission(&mut self, now: Instant, head: &RequestHead, index: LogIndex) -> bool {
-        self.note_retransmission(now, index);
+    fn take_retransmission(&mut self, head: &RequestHead, index: LogIndex) -> bool {
         self.counters.requests_duplicate += 1;
         // Only the leader reacts (§7.8). Until it has applied the entry, the replier's answer is
         // still to come.

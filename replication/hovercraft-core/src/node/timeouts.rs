@@ -102,7 +102,6 @@ impl Node {
             at(self.pending_appends.next_overdue(self.consensus.log().last()), "give up on a missing Append");
             at(self.following.report_at(), "report applied entries");
             at(self.leading.as_ref().and_then(Leading::next_repeat), "repeat an unacknowledged Append");
-            at(self.leading.as_ref().and_then(Leading::next_shared_append), "send entries of the fast path to all");
             at(self.aggregator_due(), "arm the aggregator, or continue without it");
             at(self.snapshots.receiver.as_ref().and_then(Receiver::next_due), "ask again for a snapshot");
         }

@@ -107,7 +107,6 @@ impl ClusterConfig {
             // timeouts of the default client.
             ("timing.order_age_max_ms", timing.order_age_max_ms, 1, 2000),
             ("timing.applied_report_us", timing.applied_report_us, 1, 1000 * HOUR_MS),
-            ("timing.think_time_us", timing.think_time_us, 0, 5000),
             // Clients replace a session after one idle minute, so it must live longer than that.
             ("timing.session_expiry_s", timing.session_expiry_s, 120, 1 << 32),
             ("timing.lease_wait_s", timing.lease_wait_s, 0, LEASE_WAIT_S_MAX),

@@ -193,9 +193,6 @@ pub struct TimingSection {
     /// Maximum delay before a follower without a pending acknowledgement reports what it has
     /// applied, in microseconds.
     pub applied_report_us: u64,
-    /// Time that a lone client may work between two requests and still take the fast path, in
-    /// microseconds (protocol.md §5.13).
-    pub think_time_us: u64,
     /// Time after which an unused session ends, in seconds of log time.
     pub session_expiry_s: u64,
     /// Shortest time for which services grant no lease after a restore, a recovery or an empty
@@ -217,7 +214,6 @@ impl Default for TimingSection {
             join_timeout_ms: 10_000,
             order_age_max_ms: millis(timing.order_age_max),
             applied_report_us: micros(timing.applied_report),
-            think_time_us: micros(timing.think_time),
             session_expiry_s: SessionLimits::default().session_expiry.as_secs(),
             lease_wait_s: 0,
         }
@@ -246,7 +242,6 @@ impl TimingSection {
             stuck_after: Duration::from_millis(self.hang_timeout_ms),
             order_age_max: Duration::from_millis(self.order_age_max_ms),
             applied_report: Duration::from_micros(self.applied_report_us),
-            think_time: Duration::from_micros(self.think_time_us),
             aggregate_min: Duration::from_micros(aggregator.deadline_min_us),
             arm_retry_min: Duration::from_millis(aggregator.arm_retry_min_ms),
             arm_retry_max: Duration::from_millis(aggregator.arm_retry_max_ms),

@@ -15,7 +15,6 @@ const RAW = run.processes.indexOf('raw');
 const KIND_COLOURS = {
   request: ['#2563eb', '#6ea8fe'], response: ['#05905f', '#3ddc97'], ack: ['#0891b2', '#3cc8e6'],
   drop: ['#c2410c', '#fb923c'], feedback: ['#64748b', '#94a3b8'],
-  fast_append: ['#7c3aed', '#a98bff'],
   append: ['#7c3aed', '#a98bff'], append_ack: ['#ab8fe0', '#7f68bd'], heartbeat: ['#a3adbd', '#5d6a80'],
   commit_notice: ['#0d9488', '#2dd4bf'],
   vote: ['#d97706', '#fbbf24'], vote_reply: ['#c9a227', '#c4aa55'], timeout_now: ['#b45309', '#f59e0b'],
@@ -25,7 +24,7 @@ const KIND_COLOURS = {
 };
 const FAMILIES = [
   ['Clients', ['request', 'response', 'ack', 'drop', 'feedback']],
-  ['Replication', ['append', 'fast_append', 'append_ack', 'heartbeat', 'commit_notice']],
+  ['Replication', ['append', 'append_ack', 'heartbeat', 'commit_notice']],
   ['Elections', ['vote', 'vote_reply', 'timeout_now', 'deaf', 'refused']],
   ['Missing bodies', ['fetch', 'bodies', 'hint']],
 ];

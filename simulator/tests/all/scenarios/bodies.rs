@@ -181,7 +181,7 @@ pub(crate) fn the_leader_fetches_a_copy_of_an_old_write_only_twice() {
     let mut s = setup.registers();
     let [leader, f, _] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let (entries, requests) = (s.lose("append|fast_append|behind").to(f), s.lose("request").to(f));
+    let (entries, requests) = (s.lose("append|behind").to(f), s.lose("request").to(f));
     s.client(0).begin_many(40, Add(1, 1));
     s.client(0).end(40);
     s.stop(&requests);

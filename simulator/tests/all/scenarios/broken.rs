@@ -6,9 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, fast_path, forgetful, keys,
-    leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings,
-    routers, upkeep,
+    aggregator, bodies, callers, changes, clients, clusters, divergence, elections, forgetful, keys, leaders, leases,
+    members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers, upkeep,
 };
 use crate::{durability, normal_path};
 
@@ -90,11 +89,6 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::NoticesOmitted, messages::an_answer_does_not_wait_for_a_heartbeat),
     (Mutation::VotesInherited, leaders::a_restarted_in_memory_node_inherits_no_votes),
     (Mutation::VotesInherited, old_copies::a_node_with_an_old_copy_inherits_no_votes),
-    (Mutation::FastAppendAcknowledged, fast_path::an_operation_takes_three_datagrams),
-    (Mutation::FastPathToAnyFollower, fast_path::a_follower_that_lags_is_avoided),
-    (Mutation::FastPathNeverEnds, fast_path::the_shared_append_makes_up_for_a_lost_one),
-    (Mutation::FastPathDelaysOthers, fast_path::another_client_does_not_wait),
-    (Mutation::FastPathNeverPaused, fast_path::a_path_that_fails_is_paused),
     (Mutation::VerifiedOutlivesTerm, messages::a_commit_notice_commits_nothing_in_a_divergent_log),
     (Mutation::DeadLeaderBelieved, elections::a_late_heartbeat_does_not_delay_the_election),
     (Mutation::SilenceTolerated, elections::a_dead_leader_is_replaced_after_silence_alone),

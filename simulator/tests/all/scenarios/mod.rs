@@ -37,7 +37,6 @@
 //!   `reads::no_read_uses_a_log_position_from_a_deposed_leader`
 //! - §5.8, a restarted node uses the answer to a question that it asked before:
 //!   `reads::a_restarted_node_ignores_positions_requested_before_the_restart`
-//! - §5.13, the fast path loses a message or a node, or delays another client: `fast_path`
 //! - §6.6, a commit notice or an AggCommit overtakes its Append on a follower with a divergent log:
 //!   `messages::a_commit_notice_commits_nothing_in_a_divergent_log`,
 //!   `aggregator::an_agg_commit_commits_nothing_in_a_divergent_log`
@@ -170,7 +169,6 @@ mod clusters;
 mod desk;
 mod divergence;
 mod elections;
-mod fast_path;
 mod following;
 mod forgers;
 mod forgetful;

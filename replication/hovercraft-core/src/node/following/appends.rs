@@ -25,17 +25,6 @@ impl Node {
         self.retry_pending_appends(now);
     }
 
-    /// Takes an entry that the shared Append will bring again (§5.13). If this node can commit it,
-    /// the acknowledgement and the report of earlier replies wait for that Append.
-    pub(in crate::node) fn handle_fast_append(&mut self, now: Instant, from: MemberId, term: Term, append: Append) {
-        let (index, was_due) = (append.last(), self.following.ack_due);
-        let is_next = self.consensus.term() == term && self.consensus.log().last() == append.prev;
-        self.handle_append(now, from, term, append);
-        if is_next && !was_due && self.consensus.commit() == index && !mutated!(FastAppendAcknowledged) {
-            self.following.forget_reports();
-        }
-    }
-
     /// Takes the pending Appends that can be taken now, because an earlier Append or a body has
     /// come.
     pub(in crate::node) fn retry_pending_appends(&mut self, now: Instant) {

@@ -56,14 +56,6 @@ impl Node {
         }
     }
 
-    /// Sends an entry to its replier, ahead of the shared Append (§5.13).
-    pub(super) fn send_fast_append(&mut self, replier: NodeId, index: LogIndex) {
-        for append in self.appends(index, index, 1, None) {
-            self.counters.appends_fast += 1;
-            self.send(replier, self.consensus.term(), &Message::FastAppend(append));
-        }
-    }
-
     /// Sends an Append without entries, which tells a follower that its log matches up to
     /// `matched`.
     pub(super) fn send_empty_append(&mut self, node: NodeId, matched: LogIndex) {
@@ -139,7 +131,7 @@ impl Node {
 }
 
 /// Number of bytes of entries that fit one datagram between nodes.
-pub(super) fn entries_budget(config: &NodeConfig) -> usize {
+fn entries_budget(config: &NodeConfig) -> usize {
     let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
     let header_len = Extensions { digest, ..Extensions::default() }.header_len();
     config.limits.packet_max.saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)

@@ -3,16 +3,14 @@
 //! A follower is *in step* while it has been sent every entry of the log. All followers in step
 //! receive new entries by one shared Append. Any other follower is brought into step by unicast:
 //! Raft first finds the last entry that both logs share, then bursts of entries follow its
-//! acknowledgements. Only the fast path delays the shared Append.
+//! acknowledgements.
 
 mod acknowledgements;
 mod appends;
-mod fast_path;
 mod follower;
 mod ordering;
 mod reach;
 mod replication;
-mod series;
 mod transfer;
 
 use std::collections::BTreeSet;
@@ -20,8 +18,6 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
-pub(super) use self::fast_path::DELAY_GAPS;
-use self::fast_path::FastPath;
 use self::follower::Follower;
 use self::ordering::ByteWindow;
 use self::transfer::Health;
@@ -51,7 +47,6 @@ pub(super) struct Leading {
     followers: Vec<Follower>,
     /// First index that has not been sent to the followers in step.
     next: LogIndex,
-    fast_path: FastPath,
     /// Highest commit index that the followers in step were told.
     commit_told: LogIndex,
     /// Highest persisted index of this node that the followers in step were told.
@@ -146,11 +141,6 @@ impl Leading {
     /// When to call [`Node::repeat_unacknowledged`].
     pub(super) fn next_repeat(&self) -> Option<Instant> {
         self.followers.iter().filter_map(|follower| follower.repeat_at).min()
-    }
-
-    /// When to send the shared Append that the fast path has delayed.
-    pub(super) fn next_shared_append(&self) -> Option<Instant> {
-        self.fast_path.due().filter(|_| !mutated!(FastPathNeverEnds))
     }
 
     /// Log time now. It never follows the wall clock and never goes back (§3.3).
@@ -292,7 +282,6 @@ impl Node {
             by_hint: BTreeSet::new(),
             followers: self.roster.peers().iter().map(probed).collect(),
             next: last + 1,
-            fast_path: FastPath::new(config.timing.think_time),
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,

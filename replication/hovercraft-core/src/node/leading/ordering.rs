@@ -107,7 +107,6 @@ impl Node {
         }
         let time = self.leading.as_ref()?.time(now);
         let count_max = waiting.min(limits.batch_entries_max);
-        let is_alone = waiting == 1;
         let mut entries = Vec::with_capacity(count_max);
         for at in 0..count_max {
             let (identity, stay) = *self.leading.as_mut()?.pending.get(at)?;
@@ -118,14 +117,12 @@ impl Node {
             }
             let mut entry = self.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
             let len = waiting.body.len();
-            let fast = is_alone.then(|| self.fast_replier(now, &entry.request, index + 1)).flatten();
             let leading = self.leading.as_mut()?;
             let is_window_full = index - applied >= limits.window_entries_max as u64
                 || leading.window.bytes() + len > limits.window_bytes_max;
             let replier = match mode {
                 _ if is_window_full && !mutated!(WindowUnbounded) => None,
                 Mode::Raft | Mode::Unreplicated => Some(me),
-                _ if fast.is_some() => fast,
                 Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                     let writer = (!entry.read_only).then_some(entry.request.client);
                     leading.choose_replier(now, me, writer, (index, applied), &timing, &limits)

@@ -16,10 +16,6 @@ impl Node {
         let fresh = self.config.timing.fresh;
         let in_step_max = self.config.limits.in_step_entries_max;
         self.send_probes();
-        let was_delayed = self.leading.as_ref().is_some_and(|leading| leading.fast_path.due().is_some());
-        if was_delayed && self.advance_fast_path(now) {
-            return self.catch_up(now);
-        }
         let Some(leading) = &mut self.leading else { return };
         for follower in &mut leading.followers {
             if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
@@ -34,7 +30,7 @@ impl Node {
                 follower.was_sent(now, last);
             }
             leading.persisted_told = persisted;
-            let is_single = (was_delayed || from == last && commit + 1 == from) && !leading.aggregation.awaits();
+            let is_single = from == last && commit + 1 == from && !leading.aggregation.awaits();
             let arm = leading.aggregation.arm().filter(|_| !is_single || self.config.fold_single);
             if arm.is_some() {
                 leading.aggregation.sent(now, last, persisted);
@@ -74,7 +70,7 @@ impl Node {
 
     /// Whether each follower commits the entries that it and the leader have persisted, without a
     /// notice (§5.6).
-    pub(super) fn all_commit_early(&self) -> bool {
+    fn all_commit_early(&self) -> bool {
         let membership = self.consensus.membership();
         self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()
     }
