@@ -44,7 +44,6 @@ pub mod message;
 pub mod mutation;
 pub mod node;
 pub mod pending_appends;
-pub mod redirects;
 pub mod repliers;
 mod request_index;
 pub mod service;

@@ -377,8 +377,6 @@ mutations! {
         "Followers never answer retransmissions, although the leader may not hear the clients";
     StuckLeaderStays "stuck-leader-stays" "§7.7" "A leader whose disk hangs goes on leading";
     SlowLeaderStays "slow-leader-stays" "§7.7" "A leader whose disk is always late goes on leading";
-    DeafLeaderKeepsPorts "deaf-leader-keeps-ports" "§7.16"
-        "A leader that does not hear the gateway answers at ports that clients have left";
     VerifiedOutlivesTerm "verified-outlives-term" "§6.6"
         "A follower commits what it has verified against the leader of an earlier term";
     InstalledBelieved "installed-believed" "§7.4"

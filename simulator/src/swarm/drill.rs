@@ -62,7 +62,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = drill.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
         if is_sent && options.nats && options.gateway.is_some() {
-            // Only after a timeout does a client show its new port to all nodes (protocol.md
+            // Only after a timeout does a client open its new NAT to all nodes (protocol.md
             // §7.16).
             let rule = world.lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;

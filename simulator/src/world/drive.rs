@@ -205,7 +205,6 @@ impl World {
                         Work::Answer { .. }
                         | Work::Epoch(_)
                         | Work::AnswerAt(..)
-                        | Work::Redirect(_)
                         | Work::Forwarders(_)
                         | Work::Checkpoint
                         | Work::Snapshot(_)

@@ -86,8 +86,6 @@ const KEPT: &[u64] = &[
     735101292931,
     // The swarm did not wait until a leader without a quorum had resigned.
     18442245892457014038,
-    // A deaf leader answered at a port that the client had left.
-    9645847467,
     // The drill expected an answer from a replier that needed a snapshot.
     361764953863,
     // The operator took a node for dead that it had just replaced.

@@ -30,7 +30,6 @@ pub use crate::checkpoints::Checkpoint;
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::membership::Membership;
-use crate::redirects::Redirects;
 use crate::service::{AgreedClock, Caller, Effects, Machine, QueryContext, Reply, Timers, UnixTime};
 use crate::session::{Admission, SessionTable, mix, mix_bytes};
 use crate::settings::Settings;
@@ -73,7 +72,6 @@ pub struct Applier {
     forwarders: Vec<Address>,
     /// The latest [`Work::AnswerAt`].
     answer_at: (LogIndex, Address),
-    redirects: Redirects,
     /// Reused for every reply, so that its memory is allocated once.
     reply: Reply,
     /// The pending timers, which are replicated, and the messages of the present entry.
@@ -134,7 +132,6 @@ impl Applier {
             me: config.me,
             packet_max: config.packet_max,
             answer_at: (0, Address::NONE),
-            redirects: Redirects::default(),
             epoch: config.epoch,
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders,
@@ -170,15 +167,6 @@ impl Applier {
     /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
-        // The node passes each redirect on only once, so even a halted applier must store it.
-        if let Work::Redirect(redirect) = work {
-            self.redirects.set(redirect);
-        } else if !self.redirects.is_empty() {
-            let redirects = std::mem::take(&mut self.redirects);
-            let effect = self.handle(work, &mut |to, packet| send(redirects.destination(to, &packet), packet));
-            self.redirects = redirects;
-            return effect;
-        }
         if matches!(work, Work::Reset) {
             return Ok(self.reset());
         }
@@ -197,7 +185,6 @@ impl Applier {
                 self.answer_at = (index, address);
                 Ok(Effect::Settings)
             }
-            Work::Redirect(_) => Ok(Effect::Settings),
             Work::Forwarders(forwarders) => {
                 self.forwarders = forwarders;
                 Ok(Effect::Settings)

@@ -74,9 +74,6 @@ impl Applier {
         let Some(mut next) = scheduler.next(&mut lender) else { return Ok(None) };
         if let Next::Run(job) | Next::Dispatch(job) = &mut next {
             job.context = self.context(job.context.index, job.context.now, job.context.caller);
-            if let Some(request) = &mut job.answer_to {
-                request.client = self.redirects.of_client(request.key, request.client);
-            }
         }
         Ok(Some(match next {
             Next::Retire => self.retire(send)?,

@@ -6,7 +6,6 @@ use r2p2::Instant;
 
 use crate::entry::{Entry, RequestHead};
 use crate::id::LogIndex;
-use crate::redirects::Redirect;
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
 /// A committed entry with its body.
@@ -59,8 +58,6 @@ pub enum Work {
     /// Answer the entry with this index at this address, and not at the one that the entry states
     /// (protocol.md §7.16).
     AnswerAt(LogIndex, Address),
-    /// Send everything for a client to another port from now on.
-    Redirect(Redirect),
     /// Send FEEDBACK to these gateways and routers from now on.
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_checkpoint`](super::Applier::take_checkpoint).

@@ -110,7 +110,6 @@ impl Mutation {
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays
-                | Self::DeafLeaderKeepsPorts
                 | Self::ChangeWithoutQuorum
                 | Self::LogTimeStops
                 | Self::IdleTimeForgotten

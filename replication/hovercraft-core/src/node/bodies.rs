@@ -61,12 +61,6 @@ impl Node {
             let head = forget_fence(head);
             let is_genuine = mutated!(FetchedBodyUnchecked)
                 || head.body_len as usize == body.len() && self.identity_of(&head, &body) == head.identity;
-            if is_genuine
-                && self.leading.is_some()
-                && let Some(redirect) = self.return_paths.doubt(now, self.config.timing.deaf_window, &head)
-            {
-                self.outbox.redirect(redirect, self.execution.applied);
-            }
             if is_genuine && head.session.is_some_and(|session| session.client != 0 && session.seq == 0) {
                 // A node that no longer leads must not pass the update on again.
                 match self.leading {

@@ -12,13 +12,9 @@ use r2p2::wire::{BASE_PACKET_MAX, ClientKey, Extensions, MessageType, Policy};
 use super::output::{AdminRequest, Destination, Output, StopReason};
 use crate::applier::Work;
 use crate::config::NodeConfig;
-use crate::id::{ClusterId, GroupId, LogIndex, MemberId, Term};
+use crate::id::{ClusterId, GroupId, MemberId, Term};
 use crate::message::{Envelope, Message};
-use crate::redirects::{Redirect, Redirects};
 use crate::snapshot::ArchiveWork;
-
-/// Maximum number of redirects for an applier that makes no progress. Clients repeat their probes.
-const REDIRECTS_WAITING_MAX: usize = 1024;
 
 /// Outputs of a node in the order in which the driver must carry them out.
 #[derive(Debug)]
@@ -40,9 +36,6 @@ pub(super) struct Outbox {
     rid: u16,
     /// Whether work for the applier is dropped.
     withholds_work: bool,
-    redirects: Redirects,
-    /// An applied index, and the number of redirects since the applier has reached it.
-    redirected: (LogIndex, usize),
 }
 
 impl Outbox {
@@ -59,8 +52,6 @@ impl Outbox {
             digest_key: config.has_keys().then_some(config.digest_key),
             rid: 0,
             withholds_work: false,
-            redirects: Redirects::default(),
-            redirected: (0, 0),
         }
     }
 
@@ -100,15 +91,6 @@ impl Outbox {
     /// get their answers from another node, after a retransmission.
     pub(super) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
-    }
-
-    /// Sends all later packets for a client to another port, also those of the applier.
-    pub(super) fn redirect(&mut self, redirect: Redirect, applied: LogIndex) {
-        let waiting = if self.redirected.0 == applied { self.redirected.1 } else { 0 };
-        if waiting < REDIRECTS_WAITING_MAX && self.redirects.set(redirect) {
-            self.redirected = (applied, waiting + 1);
-            self.push(Output::Apply(Work::Redirect(redirect)));
-        }
     }
 
     /// Gives work to the archive.
@@ -158,7 +140,7 @@ impl Outbox {
 
     /// Sends a datagram to a client, gateway or router.
     pub(super) fn send_to_client(&mut self, to: Address, packet: Bytes) {
-        self.push(Output::Client { to: self.redirects.destination(to, &packet), packet });
+        self.push(Output::Client { to, packet });
     }
 
     /// Answers the request `rid` of a client.
@@ -178,7 +160,7 @@ impl Outbox {
 
     fn write_response(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {
         let written = write_response(rid, extensions, body, packet_max, &mut |packet| {
-            self.outputs.push_back(Output::Client { to: self.redirects.destination(to, &packet), packet });
+            self.outputs.push_back(Output::Client { to, packet });
         });
         debug_assert!(written.is_ok(), "the node itself writes only short answers");
     }

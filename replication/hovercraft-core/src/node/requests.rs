@@ -81,13 +81,6 @@ impl Node {
 
     fn handle_request(&mut self, now: Instant, request: IncomingRequest) {
         let IncomingRequest { from, via, message } = request;
-        if !self.config.forwarders.is_empty()
-            && !message.extensions.key.is_some_and(|key| self.is_revoked(key.number))
-            && let Some(redirect) = self.return_paths.sight(now, from, &message.extensions)
-            && !mutated!(AnswerAtLoggedAddress)
-        {
-            self.outbox.redirect(redirect, self.execution.applied);
-        }
         if message.extensions.admin {
             let Extensions { key, entry_index: nonce, .. } = message.extensions;
             let admin = AdminRequest { from, rid: message.rid, key, nonce, body: message.body };

@@ -4,35 +4,18 @@
 //! another port, and passes only that node's answers to it. So a replier prefers the source of its
 //! own copy of the request. This never touches replicated state.
 //!
-//! A copy from a gateway states the port that the gateway has seen. To show the right port, the
-//! client also sends each node a probe that names the same operation. The node pairs probe and
-//! copy, and answers at the port of the probe.
+//! A copy from a gateway states the port that the gateway has seen, so this does not help there.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
-use r2p2::wire::Extensions;
-use r2p2::{Address, Digest, Instant};
+use r2p2::{Address, Digest};
 
 use crate::entry::RequestHead;
 use crate::id::LogIndex;
-use crate::redirects::Redirect;
 
 /// Number of the latest requests for a session that are remembered. An earlier one costs a client
 /// behind a symmetric NAT one retransmission.
 const OPENINGS_MAX: usize = 256;
-/// Number of slots in which probes and forwarded requests wait for each other. A client sends both
-/// at once.
-const SIGHTINGS: u64 = 1021;
-
-/// A probe, or a request from a gateway.
-#[derive(Clone, Copy, Debug)]
-struct Sighting {
-    /// Client key, session and seq.
-    operation: (u32, u64, u64),
-    from: Address,
-    is_probe: bool,
-}
 
 /// The addresses that differ from those in the log.
 #[derive(Debug, Default)]
@@ -40,47 +23,9 @@ pub(super) struct ReturnPaths {
     /// At most one for each entry that this node has yet to answer.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
     openings: VecDeque<RequestHead>,
-    /// Recent sightings, indexed by a hash of the operation. Empty without a gateway.
-    sightings: Vec<Option<Sighting>>,
-    /// Time of the last request from a gateway.
-    forwarded_at: Option<Instant>,
-    /// Whether a follower has passed on a request since then.
-    has_missed: bool,
 }
 
 impl ReturnPaths {
-    /// Notes a request or probe, on a node behind a gateway. Returns a redirect if it reveals the
-    /// port at which this node reaches the client.
-    pub(super) fn sight(&mut self, now: Instant, from: Address, extensions: &Extensions) -> Option<Redirect> {
-        let key = extensions.key.map_or(0, |key| key.number);
-        let is_direct = extensions.forwarded.is_none();
-        if !is_direct {
-            (self.forwarded_at, self.has_missed) = (Some(now), false);
-        }
-        let pair = extensions.session.filter(|_| extensions.admin == is_direct).and_then(|session| {
-            let new = Sighting { operation: (key, session.client, session.seq), from, is_probe: is_direct };
-            self.sightings.resize(SIGHTINGS as usize, None);
-            let slot = (session.client.rotate_left(32) ^ session.seq) % SIGHTINGS;
-            let old = self.sightings[slot as usize].replace(new)?;
-            // The client has proved only the IP address that the gateway names.
-            let is_pair = old.operation == new.operation && old.is_probe != new.is_probe && old.from.ip() == from.ip();
-            is_pair.then_some(if is_direct { (old.from, from) } else { (from, old.from) })
-        });
-        // An address from which this node hears the client needs no redirect.
-        let (named, heard) = pair.or(is_direct.then_some((from, from)))?;
-        Some(Redirect { key, named, port: heard.port() })
-    }
-
-    /// Notes a request that a follower has passed on. If this node has heard no gateway for
-    /// `silence`, it cannot notice that the client's port has changed. It then returns a redirect
-    /// back to the port that the gateway names.
-    pub(super) fn doubt(&mut self, now: Instant, silence: Duration, head: &RequestHead) -> Option<Redirect> {
-        // An idle leader that misses one datagram is not deaf.
-        let is_again = std::mem::replace(&mut self.has_missed, true);
-        let is_deaf = is_again && now.since(self.forwarded_at?) >= silence && !mutated!(DeafLeaderKeepsPorts);
-        is_deaf.then_some(Redirect { key: head.key, named: head.client, port: head.client.port() })
-    }
-
     /// Notes a request for a session. Its identity covers the port, so it may differ from the
     /// leader's.
     pub(super) fn note_opening(&mut self, head: RequestHead) {

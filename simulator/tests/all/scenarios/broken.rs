@@ -109,7 +109,6 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),
-    (Mutation::DeafLeaderKeepsPorts, paths::a_deaf_leader_forgets_the_port_of_a_client),
     (Mutation::ChangeWithoutQuorum, members::a_removal_that_would_leave_no_majority_is_refused),
     (Mutation::PlainHintIgnored, plain::the_same_bytes_are_a_new_request_later_at_every_node),
     (Mutation::SessionsOfOthersUsed, keys::a_client_cannot_use_the_session_of_another),

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
 use r2p2::client::{Kind, Outcome};
 use simulator::registers::Request::{Add, Get};
+use simulator::registers::decode_reply;
 use simulator::world::Nat;
 use simulator::{Party, Scenario};
 
@@ -12,7 +14,7 @@ use simulator::{Party, Scenario};
 /// answers.
 #[test]
 pub(crate) fn a_client_behind_nat_never_waits_for_a_timeout() {
-    for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true), (Nat::Symmetric, true)] {
+    for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true)] {
         let mut s = Scenario::cluster(3)
             .clients(4)
             .with(|config| {
@@ -47,7 +49,7 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
         .from(Party::Client(0))
         .not_to(Party::Gateway)
         .which(|flight| !flight.packet.ends_with(b"members"));
-    for (count, nat) in (1..).zip([Some(Nat::Symmetric), Some(Nat::Symmetric), Some(Nat::Cone), None]) {
+    for (count, nat) in (1..).zip([Some(Nat::Cone), Some(Nat::Cone), None]) {
         s.set_nat(0, nat);
         assert_eq!(s.client(0).value(Add(1, 1)), count);
     }
@@ -89,25 +91,25 @@ pub(crate) fn datagrams_shrink_and_grow_with_the_path() {
     }
 }
 
-/// §7.16 [a client has its earlier port again, and no answer of a deaf leader arrives]
+/// §7.16: no answer to a request through a gateway passes a symmetric NAT. The client is answered
+/// when it goes around the gateway.
 #[test]
-pub(crate) fn a_deaf_leader_forgets_the_port_of_a_client() {
+fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     let mut s = Scenario::cluster(3)
-        .with(|config| (config.client.remote, config.gateway) = (true, Some(GatewayConfig::default())))
+        .with(|config| {
+            (config.client.remote, config.client.unicast_after) = (true, AROUND_GATEWAY_AFTER);
+            config.gateway = Some(GatewayConfig::default());
+        })
         .registers();
-    let leader = s.elect();
+    s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    s.run_for(Duration::from_millis(500));
-    // The gateway names the first port for this operation, and its probe comes from the second one.
-    s.client(0).begin(Add(1, 1));
-    s.set_nat(0, Some(Nat::Cone));
-    assert_eq!(s.client(0).values(1), [2]);
-    s.run_for(Duration::from_millis(600));
-    s.lose("request").to(leader);
-    s.lose("response").which(move |flight| flight.from != Party::Node(leader));
-    assert_eq!(s.client(0).value(Add(1, 1)), 3);
-    s.set_nat(0, None);
-    assert_eq!(s.client(0).value(Add(1, 1)), 4);
+    s.set_nat(0, Some(Nat::Symmetric));
+    for count in 2..=4 {
+        s.client(0).begin(Add(1, 1));
+        let done = s.client(0).end(1).remove(0);
+        assert!(matches!(done.outcome, Outcome::Ok(reply) if decode_reply(&reply) == Some(count)));
+        assert!(done.attempts > AROUND_GATEWAY_AFTER, "{} attempts", done.attempts);
+    }
 }
 
 /// §5.2: followers have refused the copy for the group before they receive one of their own.

@@ -13,7 +13,7 @@ use super::Client;
 use super::config::ClientConfig;
 use super::outcome::Target;
 use crate::message::{MessageHead, write_packets};
-use crate::wire::{Extensions, Header, MessageType, Policy, Session};
+use crate::wire::{Extensions, Header, MessageType, Policy};
 use crate::{Address, Instant};
 
 /// Least time between two probes to the group, and the time that a node has to answer one.
@@ -95,13 +95,12 @@ impl Client {
         self.config.probing.as_ref().is_some_and(|probing| probing.multicast)
     }
 
-    /// Sends the probes that are due, after a request has gone to the group. They name its
-    /// `operation`, so that a node behind a gateway learns at which port it reaches this client.
-    pub(super) fn probe_paths(&mut self, now: Instant, operation: Option<Session>) {
+    /// Sends the probes that are due, after a request has gone to the group.
+    pub(super) fn probe_paths(&mut self, now: Instant) {
         if self.config.remote && now >= self.paths.open_at {
             (self.paths.opened, self.paths.open_at) = (now, now + OPEN_EVERY);
             for at in 0..self.config.nodes.len() {
-                self.send_probe(Target::Address(self.config.nodes[at]), operation);
+                self.send_probe(Target::Address(self.config.nodes[at]));
             }
         }
         self.paths.requests = self.paths.requests.saturating_add(self.config.remote.into());
@@ -115,16 +114,16 @@ impl Client {
         if !paths.unreached.is_empty() || paths.requests >= REQUESTS_MIN {
             paths.awaited.clone_from(&self.config.nodes);
             (paths.requests, paths.probe_at) = (0, now + INTERVAL);
-            self.paths.probe = self.send_probe(Target::Group, None);
+            self.paths.probe = self.send_probe(Target::Group);
         }
     }
 
-    fn send_probe(&mut self, target: Target, session: Option<Session>) -> Option<(u16, Option<u64>)> {
+    fn send_probe(&mut self, target: Target) -> Option<(u16, Option<u64>)> {
         let request = &self.config.probing.as_ref()?.request;
         // Nodes of other clusters may receive the same multicast address.
         let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
         let entry_index = self.config.nonce_seed.map(|_| self.nonces.take());
-        let extensions = Extensions { admin: true, cluster, session, entry_index, ..Extensions::default() };
+        let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
         let head =
             MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: self.rids.skip()?, extensions };
         write_packets(&head, request, self.config.packet_max, &mut |packet| self.transmits.push_back((target, packet)))

@@ -108,7 +108,7 @@ impl Client {
         let wait = operation.wait;
         self.wake_after(now, ticket, wait);
         if target == Target::Group && (self.config.remote || !self.unreached().is_empty()) {
-            self.probe_paths(now, session);
+            self.probe_paths(now);
         }
     }
 
