@@ -122,9 +122,6 @@ pub struct NodeConfig {
     /// Whether, with three voters, a follower commits entries that it and the leader have
     /// persisted, without waiting for a notice (§5.6).
     pub early_commit: bool,
-    /// Whether acknowledgements go through the aggregator even for a single request. That takes
-    /// longer, and relieves a leader that has little to do anyway (§8).
-    pub fold_single: bool,
     /// Addresses of gateways and routers. Their packets count as sent by the client that they name,
     /// and the node tells them which requests are answered or refused (protocol.md §9).
     pub forwarders: Vec<Address>,
@@ -352,7 +349,6 @@ impl NodeConfig {
             limits: Limits::default(),
             replier_choice: ReplierChoice::default(),
             early_commit: true,
-            fold_single: false,
             forwarders: Vec::new(),
             registers: false,
             feedback_epoch: me.raft(),

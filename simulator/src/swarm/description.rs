@@ -14,13 +14,12 @@ impl fmt::Display for Options {
         writeln!(f, "seed       {}", self.seed)?;
         writeln!(
             f,
-            "cluster    {} nodes, mode {}, replier choice {:?}, early commit {}, aggregator for single requests {}, \
+            "cluster    {} nodes, mode {}, replier choice {:?}, early commit {}, \
              direct reads {}, tick {:?}, leader transfer after a hang of {:?}",
             self.nodes,
             self.mode.name(),
             self.replier_choice,
             self.early_commit,
-            self.fold_single,
             self.direct_reads,
             self.tick,
             self.stuck_after

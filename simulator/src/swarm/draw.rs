@@ -70,7 +70,6 @@ impl Options {
             gateway_pauses: draw.chance("gateway pauses", 0.3),
             gateway_cuts: draw.chance("gateway cuts", 0.3),
             early_commit: draw.chance("early commit", 0.7),
-            fold_single: draw.chance("fold single", 0.7),
             direct_reads: draw.chance("direct reads", 0.5),
             unicast: draw.chance("unicast", 0.3),
             network: network(draw),

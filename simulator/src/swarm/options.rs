@@ -61,8 +61,6 @@ pub struct Options {
     pub imposters: f64,
     /// Whether followers in groups of three commit without a commit notice.
     pub early_commit: bool,
-    /// Whether acknowledgements of single requests go through the aggregator.
-    pub fold_single: bool,
     /// Whether clients first send a read to a single node.
     pub direct_reads: bool,
     /// Whether senders make one copy for each node, instead of the network.
@@ -333,7 +331,6 @@ impl Options {
         }
         node.replier_choice = self.replier_choice;
         node.early_commit = self.early_commit;
-        node.fold_single = self.fold_single;
         node.durable = self.disk.is_some();
         node.timing = Timing {
             tick: self.tick,

@@ -47,7 +47,6 @@ fn world(rng: &mut SmallRng, seed: u64) -> World {
     config.node.mode = [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::Raft][rng.random_range(0..3)];
     if config.node.mode == Mode::HovercraftPlusPlus {
         config.aggregators = 1;
-        config.node.fold_single = true;
     }
     if rng.random_bool(0.3) {
         config.gateway = Some(Default::default());

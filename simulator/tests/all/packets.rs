@@ -8,9 +8,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use r2p2::client::{Kind, Outcome, Route};
+use r2p2::client::Route;
 use simulator::registers::Request;
 use simulator::{Registers, World, WorldConfig};
+
+use crate::common::{call_pair, read_pairs_at_once};
 
 /// Number of writes that are counted.
 const OPERATIONS: u64 = 1_000;
@@ -34,8 +36,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let mut config = WorldConfig::new(1, nodes);
     config.unicast = unicast;
     config.node.mode = mode;
-    // Single entries go through the aggregator too, so that all group sizes are measured alike.
-    config.node.fold_single = true;
+    read_pairs_at_once(&mut config);
     config.aggregators = u16::from(mode == Mode::HovercraftPlusPlus);
     if mode == Mode::Raft {
         config.client.fan_out = Route::Sticky;
@@ -77,10 +78,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
 
 fn write(world: &mut World, count: u64) {
     for _ in 0..count {
-        world.submit(0, Kind::Write, Request::Add(1, 1).encode());
-        assert!(world.run_until(Duration::from_secs(1), |world| world.has_completions()));
-        let (_, completion) = world.completions(0).remove(0);
-        assert!(matches!(completion.outcome, Outcome::Ok(_)));
+        call_pair(world, 0, Request::Add(1, 1));
         // Leave time for the messages that follow the answer.
         world.run_for(Duration::from_micros(300));
     }

@@ -1,9 +1,10 @@
 //! Helpers shared by the tests of whole clusters.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_core::Timing;
-use r2p2::client::{Completion, Kind, Outcome};
+use r2p2::client::{Completion, Kind, Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
 use simulator::{Latency, Registers, World, WorldConfig};
 
@@ -40,6 +41,30 @@ pub(crate) fn kind_of(request: Request) -> Kind {
 pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 {
     world.submit(client, kind_of(request), request.encode());
     value(&drain(world, client, 1)[0])
+}
+
+/// Lets nodes read two requests that a client sends at once in one turn, so that one Append orders
+/// both. Only such an Append has an arm id when nothing else is uncommitted (protocol.md §8).
+pub(crate) fn read_pairs_at_once(config: &mut WorldConfig) {
+    config.network.latency = jitter(0);
+    (config.network.processing, config.read_at_once) = (Duration::from_micros(1), 64);
+}
+
+/// Submits `request` together with a write to a register that no test reads, and returns the ticket
+/// of `request`. With [`read_pairs_at_once`], their acknowledgements go through the aggregator.
+pub(crate) fn begin_pair(world: &mut Cluster, client: usize, request: Request) -> Ticket {
+    let ticket = world.submit(client, kind_of(request), request.encode());
+    world.submit(client, Kind::Write, Request::Add(u64::MAX, 1).encode());
+    ticket
+}
+
+/// Runs the operations of [`begin_pair`] to their end, and returns the value in the answer to
+/// `request`.
+pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) -> u64 {
+    let ticket = begin_pair(world, client, request);
+    let mut values: BTreeMap<Ticket, u64> =
+        drain(world, client, 2).iter().map(|completion| (completion.ticket, value(completion))).collect();
+    values.remove(&ticket).expect("both operations have ended")
 }
 
 /// Runs until `count` operations of a client have ended, and returns their completions.

@@ -12,6 +12,7 @@ use simulator::world::{DiskConfig, aggregator_address, peer_address};
 use simulator::{Party, Scenario};
 
 use super::operator::{admit, lead, settle};
+use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 
 /// A group with one aggregator, and an address for a second one.
 fn cluster(nodes: u16) -> Setup {
@@ -20,9 +21,7 @@ fn cluster(nodes: u16) -> Setup {
         config.aggregators = 2;
         // With early commit, followers in a group of three would commit without the aggregator.
         config.node.early_commit = false;
-        // The clients here send one operation at a time. So let single entries go through the
-        // aggregator too.
-        config.node.fold_single = true;
+        read_pairs_at_once(config);
     })
 }
 
@@ -37,11 +36,11 @@ fn until_armed(s: &mut Scenario, before: u64) {
     });
 }
 
-/// Waits until the aggregator of a new group is armed, and runs one operation.
+/// Waits until the aggregator of a new group is armed, and runs one pair of operations.
 #[track_caller]
 fn begin(s: &mut Scenario) {
     until_armed(s, 0);
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(call_pair(s, 0, Add(1, 1)), 1);
 }
 
 #[test]
@@ -53,7 +52,7 @@ fn the_leader_receives_acknowledgements_as_one_message() {
     let _ = folded.clone().to(Party::Aggregator(0));
     let (commits, notices) = (s.watch("agg_commit").to(leader), s.watch("commit_notice"));
     for expected in 2..=50 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     assert_eq!(direct.hits(), 0, "only answers to heartbeats go directly to the leader");
     // A few notices remain, for entries that an answer to a heartbeat commits before the AggCommit
@@ -83,7 +82,7 @@ pub(crate) fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     begin(&mut s);
     s.kill_aggregator(0);
     let began = s.now();
-    assert_eq!(s.client(0).value(Add(1, 1)), 2, "the write succeeds without a retransmission");
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2, "the write succeeds without a retransmission");
     let took = s.now().since(began);
     // The first Append is repeated without an arm id after at most 1 ms, because round trips are
     // short.
@@ -94,14 +93,14 @@ pub(crate) fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let without = s.now().since(began);
     assert!(without <= 3 * hovercraft_core::Timing::default().aggregate_min, "{without:?}");
     for expected in 3..=20 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     assert_eq!(s.counters(leader).agg_commits_missed, 1, "Appends without an arm id do not wait for the aggregator");
     let armings = s.counters(leader).aggregator_arms_confirmed;
     s.start_aggregator(0);
     until_armed(&mut s, armings);
     let before = s.counters(leader).agg_commits_received;
-    assert_eq!(s.client(0).value(Add(1, 1)), 21);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 21);
     assert!(s.counters(leader).agg_commits_received > before);
 }
 
@@ -150,13 +149,13 @@ fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
     begin(&mut s);
     s.kill_aggregator(0);
     s.start_aggregator(0);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
     let counters = *s.aggregator(0).expect("the process runs").totals();
     assert!(counters.appends_ignored_other_arm > 0 && counters.acks_ignored_other_arm > 0, "{counters:?}");
     assert_eq!(counters.acks_counted, 0);
     let armings = s.counters(leader).aggregator_arms_confirmed;
     until_armed(&mut s, armings);
-    assert_eq!(s.client(0).value(Add(1, 1)), 3);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 3);
     assert!(s.aggregator(0).expect("the process runs").totals().acks_counted > 0);
 }
 
@@ -174,7 +173,7 @@ pub(crate) fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     begin(&mut s);
     s.lose("append").from(old).not_to(f);
     let last = s.last(f);
-    s.client(0).begin(Set(1, 100));
+    begin_pair(&mut s, 0, Set(1, 100));
     s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
     s.heal();
     s.isolate(old, &[]);
@@ -193,8 +192,8 @@ pub(crate) fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     let heard = s.watch("agg_commit").to(f);
     let commit = s.commit(f);
     assert!(s.last(f) > commit);
-    s.client(1).value(Add(1, 10));
-    s.client(1).value(Add(1, 10));
+    call_pair(&mut s, 1, Add(1, 10));
+    call_pair(&mut s, 1, Add(1, 10));
     s.run_for(Duration::from_millis(2));
     assert!(heard.hits() > 0);
     assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
@@ -217,7 +216,7 @@ fn a_second_aggregator_at_the_same_address_does_no_harm() {
     begin(&mut s);
     s.start_aggregator(1);
     for expected in 2..=20 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     let second = *s.aggregator(1).expect("the process runs").totals();
     assert!(second.acks_ignored_other_arm > 0 && second.acks_counted == 0, "{second:?}");
@@ -226,7 +225,7 @@ fn a_second_aggregator_at_the_same_address_does_no_harm() {
     let next = s.until_another_leads(leader);
     until_armed(&mut s, 0);
     for expected in 21..=40 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     let counters = s.counters(next);
     assert!(counters.aggregator_arms_confirmed_late >= 1, "{counters:?}");
@@ -246,16 +245,16 @@ fn an_aggregator_armed_in_an_earlier_term_is_ignored() {
     begin(&mut s);
     // Acknowledgements sent from now on wait in its socket.
     s.pause_aggregator(0);
-    assert_eq!(s.client(0).value(Add(1, 1)), 2);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
     s.start_aggregator(1);
     s.kill(old);
     let new = s.until_another_leads(old);
     until_armed(&mut s, 0);
-    assert_eq!(s.client(1).value(Add(1, 1)), 3);
+    assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 3);
     let before = s.counters(new);
     s.resume_aggregator(0);
     s.run_for(Duration::from_millis(5));
-    assert_eq!(s.client(1).value(Add(1, 1)), 4);
+    assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 4);
     let counters = s.counters(new);
     let refused = |counters: &hovercraft_core::node::Counters| {
         counters.agg_commits_ignored_other_term
@@ -276,7 +275,7 @@ fn an_aggregator_cut_off_from_two_members_still_works() {
     s.block(Party::Node(a), Party::Aggregator(0));
     s.block(Party::Aggregator(0), Party::Node(b));
     for expected in 2..=20 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     assert_eq!(s.counters(leader).agg_commits_missed, 0);
     s.converge();
@@ -297,13 +296,13 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
             s.block(node, aggregator)
         }
         for expected in 2..=20 {
-            assert_eq!(s.client(0).value(Add(1, 1)), expected);
+            assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
         }
         assert!(s.counters(leader).agg_commits_missed > 0);
         let armings = s.counters(leader).aggregator_arms_confirmed;
         s.heal();
         until_armed(&mut s, armings);
-        assert_eq!(s.client(0).value(Add(1, 1)), 21);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 21);
     }
 }
 
@@ -322,12 +321,12 @@ pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
     s.isolate(other, &[]);
     s.set_disk(leader, DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
     let commit = s.commit(f);
-    s.client(0).begin(Set(1, 7));
+    begin_pair(&mut s, 0, Set(1, 7));
     let last = s.last(f);
     s.until("F has the entry on disk", |world| world.node(f).unwrap().consensus().persisted() > last);
     s.run_for(Duration::from_millis(5));
     assert_eq!(s.commit(f), commit, "only one of three nodes has synced the entry");
-    assert!(matches!(s.client(0).end(1)[0].outcome, r2p2::client::Outcome::Ok(_)));
+    s.client(0).values(2);
     s.heal();
     s.converge();
 }
@@ -346,7 +345,7 @@ fn the_aggregator_is_disarmed_while_the_membership_changes() {
     assert!(s.counters(leader).aggregator_disarmed_for_membership > 0);
     until_armed(&mut s, armings);
     for expected in 2..=20 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     assert!(s.counters(4).acks_sent_to_aggregator > 0, "the new member uses the aggregator too");
     s.converge();
@@ -363,7 +362,7 @@ fn lost_agg_commits_cause_no_client_retransmissions() {
         let lost = s.lose("agg_commit");
         let lost = if to_leader { lost.to(leader) } else { lost };
         for expected in 2..=10 {
-            assert_eq!(s.client(0).value(Add(1, 1)), expected);
+            assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
         }
         assert!(lost.hits() > 0);
         s.stop(&lost);
@@ -416,7 +415,7 @@ pub(crate) fn the_aggregator_does_not_count_learners() {
     // like a voter.
     let mut expected = 2;
     while s.counters(5).acks_sent_to_aggregator == 0 {
-        assert_eq!(s.client(0).value(Add(1, 1)), expected);
+        assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
         expected += 1;
         assert!(expected < 1_000, "the learner never acknowledges to the aggregator");
     }
@@ -425,14 +424,14 @@ pub(crate) fn the_aggregator_does_not_count_learners() {
     s.isolate(others[0], &[]);
     s.isolate(others[1], &[]);
     let (commit, last) = (s.commit(others[2]), s.last(5));
-    s.client(0).begin(Set(1, 7));
+    begin_pair(&mut s, 0, Set(1, 7));
     s.until("the learner has the entry", |world| {
         world.node(5).expect("the process runs").consensus().log().last() > last
     });
     s.run_for(Duration::from_millis(3));
     assert_eq!((s.commit(leader), s.commit(others[2]), s.commit(5)), (commit, commit, commit));
     s.heal();
-    s.client(0).end(1);
+    s.client(0).end(2);
     s.converge();
 }
 
@@ -451,7 +450,7 @@ pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let consensus = s.node(next).expect("the process runs").consensus();
     assert!(consensus.persisted() < consensus.log().last());
     let commits = s.watch("agg_commit");
-    assert_eq!(s.client(1).value(Add(1, 1)), 2);
+    assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 2);
     assert!(commits.hits() > 0);
     s.converge();
 }
@@ -488,7 +487,7 @@ pub(crate) fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     let term = s.term(f);
     let heard = s.watch("agg_commit").to(f);
     for _ in 0..3 {
-        s.client(1).value(Add(1, 10));
+        call_pair(&mut s, 1, Add(1, 10));
     }
     s.run_for(Duration::from_millis(2));
     assert!(heard.hits() > 0 && s.term(f) == term, "F receives AggCommits and does not know their term");

@@ -15,6 +15,8 @@ use simulator::registers::Request::{Add, Get};
 use simulator::world::{aggregator_address, peer_address};
 use simulator::{Party, Scenario};
 
+use crate::common::{begin_pair, call_pair, read_pairs_at_once};
+
 /// Sender, receiver and bytes of packets.
 type Heard = Rc<RefCell<Vec<(Party, Party, Bytes)>>>;
 
@@ -96,13 +98,14 @@ fn changed_fields_do_harm_only_without_keys() {
 /// A group of five with keys, whose aggregator is at work.
 fn aggregated(unicast: bool) -> Scenario {
     let with_keys = |config: &mut simulator::WorldConfig| {
-        (config.node.mode, config.aggregators, config.node.fold_single) = (Mode::HovercraftPlusPlus, 1, true);
+        (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+        read_pairs_at_once(config);
         (config.node.digest_key, config.unicast) = (DigestKey::new([7; 16]), unicast);
     };
     let mut s = Scenario::cluster(5).with(with_keys).registers();
     s.elect();
     s.run_for(Duration::from_millis(300));
-    s.client(0).value(Add(1, 1));
+    call_pair(&mut s, 0, Add(1, 1));
     s
 }
 
@@ -129,7 +132,7 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     let [leader, late, ..] = s.cast::<5>();
     let appends = listen(&mut s, "append");
     s.lose("append|heartbeat|commit_notice").from(leader).to(late);
-    s.client(0).begin(Add(1, 1));
+    begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(Duration::from_millis(1));
     assert!(s.commit(late) < s.commit(leader));
     s.lose("agg_commit");
@@ -138,20 +141,20 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     assert_eq!(s.commit(late), s.commit(leader));
 }
 
-/// Two of five nodes have an entry. The aggregator invents the third acknowledgement from all that
+/// Two of five nodes have two entries. The aggregator invents the third acknowledgement from all that
 /// it has seen, and changes the Append that it passes on.
 #[test]
 pub(crate) fn a_captured_aggregator_commits_nothing() {
     let mut s = aggregated(true);
     let [leader, reached, ..] = s.cast::<5>();
     let [commits, appends, acks] = ["agg_commit", "append", "append_ack"].map(|what| listen(&mut s, what));
-    s.client(0).value(Add(1, 1));
+    call_pair(&mut s, 0, Add(1, 1));
     s.run_for(Duration::from_millis(1));
     s.lose("append").not_to(reached).not_to(Party::Aggregator(0));
-    s.client(0).begin(Add(1, 1));
+    begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(Duration::from_micros(700));
     let last = s.last(leader);
-    assert_eq!((s.last(reached), s.commit(leader)), (last, last - 1));
+    assert_eq!((s.last(reached), s.commit(leader)), (last, last - 2));
 
     let newest = |heard: &Heard| heard.borrow().last().expect("the aggregator is at work").2.clone();
     let mut forged: Vec<_> = (0..4)
@@ -181,7 +184,7 @@ pub(crate) fn a_captured_aggregator_commits_nothing() {
         [leader, reached].into_iter().for_each(|to| s.send_raw(aggregator_address(), peer_address(to), packet.clone()));
     }
     s.run_for(Duration::from_millis(1));
-    assert_eq!([leader, reached].map(|node| s.commit(node)), [last - 1; 2]);
+    assert_eq!([leader, reached].map(|node| s.commit(node)), [last - 2; 2]);
     assert!([leader, reached].iter().all(|node| s.counters(*node).agg_commit_indexes_ignored_unproved >= 4));
 
     // The guard of a node refuses these under the aggregator's key.
@@ -189,7 +192,7 @@ pub(crate) fn a_captured_aggregator_commits_nothing() {
     assert!(is_for_aggregator(&without_digest) && !may_come_from_aggregator(&without_digest));
     assert!(!may_come_from_aggregator(&newest(&acks)));
     s.heal();
-    s.client(0).end(1);
+    s.client(0).end(2);
     assert_eq!(s.client(0).value(Get(1)), 3);
 }
 
@@ -197,7 +200,7 @@ pub(crate) fn a_captured_aggregator_commits_nothing() {
 fn tags_of_an_earlier_term_count_for_nothing() {
     let mut s = aggregated(false);
     let commits = listen(&mut s, "agg_commit");
-    s.client(0).value(Add(1, 1));
+    call_pair(&mut s, 0, Add(1, 1));
     let (old, recorded) = (s.elect(), commits.borrow().last().unwrap().2.clone());
     s.request_transfer(None).unwrap();
     let leader = s.until_another_leads(old);

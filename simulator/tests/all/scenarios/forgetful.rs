@@ -12,6 +12,7 @@ use simulator::world::peer_address;
 use simulator::{Flight, Party, Scenario};
 
 use super::moves::states_addresses;
+use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 
 /// §5.6 [a process without the state of its predecessor receives late Appends of a deposed leader]
 ///
@@ -67,11 +68,12 @@ pub(crate) fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
 pub(crate) fn an_old_copy_does_not_count_through_the_aggregator() {
     let setup = Scenario::cluster(3).with(|config| {
         (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
-        (config.node.durable, config.node.fold_single) = (true, true);
+        config.node.durable = true;
+        read_pairs_at_once(config);
     });
     let mut s = setup.registers();
     let [leader, forgets, other] = s.cast();
-    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 1);
     s.kill(forgets);
     s.start(forgets);
     s.run_for(Duration::from_millis(100));
@@ -86,7 +88,7 @@ pub(crate) fn an_old_copy_does_not_count_through_the_aggregator() {
     s.lose("append").to(other);
     s.start(forgets);
     let before = s.last(leader);
-    s.client(0).begin(Add(1, 1));
+    begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(Duration::from_millis(10));
     assert!(s.last(forgets) > before, "the old copy has the entry");
     assert_eq!((s.commit(leader), s.commit(forgets)), (before, before));

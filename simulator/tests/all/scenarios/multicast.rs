@@ -8,6 +8,8 @@ use r2p2::server::Via;
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Scenario};
 
+use crate::common::{call_pair, read_pairs_at_once};
+
 /// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
 /// operations take no longer than before, except for the first ones.
 #[test]
@@ -83,10 +85,17 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
 pub(crate) fn an_aggregator_works_without_multicast() {
     let mut s = Scenario::cluster(5)
         .with(|config| {
-            (config.node.mode, config.node.fold_single, config.aggregators) = (Mode::HovercraftPlusPlus, true, 1);
+            (config.node.mode, config.aggregators) = (Mode::HovercraftPlusPlus, 1);
+            read_pairs_at_once(config);
         })
         .registers();
     let [leader, ..] = s.cast::<5>();
+    let work = |s: &mut Scenario<Registers>, seconds: u32| {
+        for _ in 0..seconds * 100 {
+            call_pair(s, 0, Add(1, 1));
+            s.run_for(Duration::from_millis(10));
+        }
+    };
     let rule = s.lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
     work(&mut s, 1);
     let before = s.counters(leader).agg_commits_received;

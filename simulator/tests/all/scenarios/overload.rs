@@ -9,6 +9,8 @@ use rand::{Rng, SeedableRng};
 use simulator::Scenario;
 use simulator::registers::Request::Add;
 
+use crate::common::{begin_pair, read_pairs_at_once};
+
 const MS: Duration = Duration::from_millis(1);
 
 /// §7.1 [requests that were ordered long ago are ordered again]
@@ -109,7 +111,7 @@ pub(crate) fn a_leader_that_did_not_run_keeps_its_aggregator() {
         config.node.mode = Mode::HovercraftPlusPlus;
         config.aggregators = 1;
         config.node.early_commit = false;
-        config.node.fold_single = true;
+        read_pairs_at_once(config);
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<5>();
@@ -118,14 +120,14 @@ pub(crate) fn a_leader_that_did_not_run_keeps_its_aggregator() {
     });
     for _ in 0..20 {
         let sent = s.watch("append").from(leader);
-        s.client(0).begin(Add(1, 1));
+        begin_pair(&mut s, 0, Add(1, 1));
         let is_ordered = s.run_until(100 * MS, |_| sent.hits() > 0);
         assert!(is_ordered, "n{leader} leads no longer");
         s.stop(&sent);
         s.pause(leader);
         s.run_for(8 * MS);
         s.resume(leader);
-        s.client(0).end(1);
+        s.client(0).end(2);
     }
     // The simulator lets a timeout come between two datagrams that wait in a socket. After one miss
     // the leader is lenient enough.

@@ -31,7 +31,7 @@ impl Node {
             }
             leading.persisted_told = persisted;
             let is_single = from == last && commit + 1 == from && !leading.aggregation.awaits();
-            let arm = leading.aggregation.arm().filter(|_| !is_single || self.config.fold_single);
+            let arm = leading.aggregation.arm().filter(|_| !is_single);
             if arm.is_some() {
                 leading.aggregation.sent(now, last, persisted);
             }
