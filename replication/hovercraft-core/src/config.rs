@@ -99,10 +99,6 @@ pub struct NodeConfig {
     /// The proof that the storage is an old copy, if an earlier process has received it
     /// ([`Node::old_copy`](crate::Node::old_copy)).
     pub old_copy: Option<OldCopy>,
-    /// Whether the node has a snapshot archive ([`crate::snapshot`]). Without one it neither takes,
-    /// serves nor receives snapshots: its journal grows without limit, and it cannot catch up once
-    /// the leader has removed entries that it needs.
-    pub archive: bool,
     /// Seed for random choices, such as election timeouts and the peer asked first.
     pub seed: u64,
     /// Key of the request identities. It must be the same on all nodes and clients of a group.
@@ -340,7 +336,6 @@ impl NodeConfig {
             cluster_seed: me.raft(),
             durable: false,
             old_copy: None,
-            archive: false,
             seed: me.raft(),
             digest_key: DigestKey::default(),
             aggregator: None,

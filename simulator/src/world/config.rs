@@ -93,7 +93,7 @@ impl WorldConfig {
             disk: DiskConfig::default(),
             clocks: ClockConfig::default(),
             ends: ExitDetectionConfig::default(),
-            node: NodeConfig { archive: true, ..NodeConfig::new(member(1), Membership::default()) },
+            node: NodeConfig::new(member(1), Membership::default()),
             sessions: SessionLimits::default(),
             client,
             unicast: false,

@@ -182,10 +182,7 @@ fn a_restarted_in_memory_node_is_refused_and_says_why() {
 
 #[test]
 fn a_node_that_needs_a_snapshot_is_reported_and_gets_no_replies_to_send() {
-    let mut world = cluster(3, |config| {
-        config.node.limits.retention.entries_max = 50;
-        config.node.archive = false;
-    });
+    let mut world = cluster(3, |config| config.node.limits.retention.entries_max = 50);
     let leader = world.elect();
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
     world.isolate(lagging, &[]);
@@ -193,6 +190,8 @@ fn a_node_that_needs_a_snapshot_is_reported_and_gets_no_replies_to_send() {
         assert_eq!(call(&mut world, 0, Request::Add(1, 1)), round);
     }
     world.heal();
+    // The node never learns that it is behind, so it asks for no snapshot.
+    world.lose_when(|flight| flight.what == "behind");
     world.run_for(Duration::from_millis(500));
     let leader = world.leader().unwrap();
     let status = world.node(leader).unwrap().status(world.now());

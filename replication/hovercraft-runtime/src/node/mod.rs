@@ -202,7 +202,6 @@ fn start_machine(
     // Without a log, nothing else names the cluster.
     let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
     let mut node_config = NodeConfig {
-        archive: true,
         old_copy,
         service_version: service.version(),
         has_partitions: service.partitions().is_some(),

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use hovercraft_core::applier::{Applier, RestoreError};
-use hovercraft_core::config::{Mode, NodeConfig};
+use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::Node;
 use hovercraft_core::service::{Class, IntoStateMachine, Machine};
@@ -111,7 +111,7 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
     let stored = with_snapshot(stored, &mut snapshots)?;
     let membership = identity.membership.unwrap_or_else(|| config.first_membership());
-    let node_config = NodeConfig { archive: true, ..config.node_config(identity.member, identity.boot_id, membership) };
+    let node_config = config.node_config(identity.member, identity.boot_id, membership);
     // The core gets no request, so it classifies none.
     let core = Node::restart(Clock::new().now(), node_config, |_| Class::Write, stored)?;
     Ok(StoredState { snapshots: Some(snapshots), version: core.service_version() })

@@ -199,7 +199,7 @@ impl Node {
 
     /// Whether this node takes, gives and receives snapshots.
     pub(super) fn has_snapshots(&self) -> bool {
-        self.config.archive && self.config.mode != Mode::Unreplicated
+        self.config.mode != Mode::Unreplicated
     }
 
     /// Handles a report of the archive about work of [`Output::Archive`](super::Output::Archive),

@@ -364,7 +364,7 @@ fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, Memor
 }
 
 fn config(membership: Membership) -> NodeConfig {
-    NodeConfig { durable: true, archive: true, ..NodeConfig::new(member(1), membership) }
+    NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) }
 }
 
 fn group() -> Membership {
