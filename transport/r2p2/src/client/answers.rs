@@ -149,7 +149,7 @@ impl Client {
         }
         self.counters.drops += 1;
         self.heard = now;
-        if plain && operation.attempts == 1 {
+        if plain {
             return self.end(ticket, Outcome::NotExecuted(NotExecuted::Dropped), None, None);
         }
         operation.backing_off = true;

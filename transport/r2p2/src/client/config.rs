@@ -52,8 +52,7 @@ pub struct Probing {
 pub struct ClientConfig {
     /// Use sessions: operations are pipelined, retransmitted and executed at most once. This
     /// requires servers with the R2P2 extensions. With `false` the client sends no extensions and
-    /// works with any R2P2 server, but does not retransmit (see
-    /// [`plain_retransmit`](Self::plain_retransmit)).
+    /// works with any R2P2 server, but does not retransmit.
     pub sessions: bool,
     /// Only with sessions: hold operations until the caller has named the cluster
     /// ([`Client::set_cluster`]), and name it in all requests. Servers of other clusters then
@@ -76,9 +75,6 @@ pub struct ClientConfig {
     /// [`Kind`](super::Kind): `Replicated` or `ReplicatedNoSideEffects`. For a load-balancing
     /// router set `Some(Policy::LoadBalanced)`.
     pub policy: Option<Policy>,
-    /// Only without sessions: retransmit after timeouts. Servers cannot distinguish a copy from a
-    /// new request, so set this only for idempotent requests.
-    pub plain_retransmit: bool,
     /// Retransmission timeout before the first measured round trip.
     pub retransmit_initial: Duration,
     /// Lower bound on the retransmission timeout (1 µs to 1 h). Also the wait after a NOT LEADER
@@ -152,7 +148,6 @@ impl Default for ClientConfig {
             fan_out: Route::Group,
             direct_reads: false,
             policy: None,
-            plain_retransmit: false,
             retransmit_initial: Duration::from_millis(20),
             retransmit_min: Duration::from_millis(5),
             retransmit_max: Duration::from_millis(500),

@@ -82,9 +82,9 @@ use upkeep::Upkeep;
 ///
 /// In this mode the client works with any R2P2 server and sends no extensions, unless it has a
 /// [`nonce_seed`](ClientConfig::nonce_seed). Servers cannot recognise duplicates, so the client
-/// retransmits only if `plain_retransmit` is set. Of a multi-packet request it sends the first
-/// packet, and the others to the server that acknowledges it (protocol.md §3.2). After a DROP of
-/// the only copy, the operation ends as not executed.
+/// never retransmits. Of a multi-packet request it sends the first packet, and the others to the
+/// server that acknowledges it (protocol.md §3.2). After a DROP, the operation ends as not
+/// executed.
 ///
 /// # Example
 ///

@@ -138,8 +138,7 @@ impl Client {
             let Some(operation) = self.operations.find_mut(ticket) else { continue };
             let again = match operation.role {
                 Role::Open { .. } | Role::Update { .. } | Role::Session { .. } => !operation.backing_off,
-                Role::Plain { .. } => self.config.plain_retransmit && !operation.backing_off,
-                Role::Held | Role::Admin { .. } => false,
+                Role::Held | Role::Plain { .. } | Role::Admin { .. } => false,
             };
             if !again {
                 continue;
@@ -167,7 +166,7 @@ impl Client {
         let Some(operation) = self.operations.find(ticket) else { return };
         let wait = if matches!(operation.role, Role::Update { .. }) { wait.min(self.update_wait_max()) } else { wait };
         let jitter = wait / 4 * self.rng.random_range(0..1024) / 1024;
-        let retransmits = !matches!(operation.role, Role::Plain { .. }) || self.config.plain_retransmit;
+        let retransmits = !matches!(operation.role, Role::Plain { .. });
         let end = operation.give_up;
         self.arm(ticket, if retransmits { end.min(now + wait + jitter) } else { end });
     }

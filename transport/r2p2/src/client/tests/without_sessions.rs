@@ -29,21 +29,6 @@ fn an_answer_completes_the_operation() {
 }
 
 #[test]
-fn retransmission_needs_an_explicit_setting() {
-    let mut world = World::new(ClientConfig { plain_retransmit: true, ..plain() });
-    world.submit("hello");
-    let first = world.only_sent();
-    world.fire("retransmit request");
-    let second = world.only_sent();
-    assert_eq!(first.bytes, second.bytes);
-    // There are two copies, and a DROP of one does not concern the other.
-    world.drop_packet(&second);
-    assert_eq!(world.done().len(), 0);
-    world.fire("retry after refusal");
-    assert_eq!(world.sent().len(), 1);
-}
-
-#[test]
 fn a_drop_of_the_only_copy_ends_as_not_executed() {
     let mut world = World::new(plain());
     world.submit("hello");
