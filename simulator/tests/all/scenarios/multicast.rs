@@ -90,7 +90,7 @@ pub(crate) fn an_aggregator_works_without_multicast() {
         })
         .registers();
     let [leader, ..] = s.cast::<5>();
-    let work = |s: &mut Scenario<Registers>, seconds: u32| {
+    let work = |s: &mut Scenario, seconds: u32| {
         for _ in 0..seconds * 100 {
             call_pair(s, 0, Add(1, 1));
             s.run_for(Duration::from_millis(10));
