@@ -1,27 +1,84 @@
-//! The state of one client.
+//! [`Connection`]: the state of one client, and the execution of its commands.
+//!
+//! A connection answers the commands that concern only itself. It turns all others into parts for
+//! the cluster, one at a time, and keeps them in its queue until the replies arrive.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
+use mio::event::Event;
 use mio::net::TcpStream;
 use r2p2::Instant;
 
-use super::stream::Stream;
-use crate::request::{Mode, Route, Watched};
-use crate::resp::{Command, Parser, write};
+use super::probe::Probe;
+use super::scripts::Scripts;
+use super::stream::{Stream, Transferred};
+use super::transaction::Transaction;
+use super::users::Users;
+use crate::request::{BURST_MAX, DATABASES, Job, Mode, Part, Route, Watched, comes_alone};
+use crate::resp::{Command, Parser, Pipeline, read, write};
+use crate::table::{Kind, is_keyword};
 
 /// Bytes of unsent output at which commands wait, and at which a subscriber is closed.
-pub(super) const OUTPUT_MAX: usize = 32 << 20;
-/// Bounds on the number of commands in one part.
+const OUTPUT_MAX: usize = 32 << 20;
+/// Number of commands that the first part of a connection may have.
 const WINDOW_START: usize = 16;
+/// Maximum number of commands in one part.
 const WINDOW_MAX: usize = 256;
 /// Bytes of replies that one part should have. The server holds them all in memory at once.
 const WINDOW_BYTES: usize = 256 << 10;
 /// Maximum length of a command before `AUTH` in bytes.
 const UNAUTHENTICATED_LEN_MAX: usize = 16 << 10;
 
+const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+pub(super) const SYNTAX: &str = "ERR syntax error";
+
+/// The state outside of a connection that its commands depend on.
+#[derive(Debug)]
+pub(super) struct Context<'a> {
+    pub(super) now: Instant,
+    /// Maximum length of a command or a transaction in bytes.
+    pub(super) len_max: usize,
+    /// Number of nodes in the cluster.
+    pub(super) nodes: usize,
+    pub(super) users: &'a Users,
+    pub(super) probe: &'a Probe,
+    pub(super) scripts: &'a mut Scripts,
+}
+
+/// The reason why [`Connection::serve`] has returned.
+#[derive(Debug)]
+pub(super) enum Served {
+    /// The connection waits for its socket or for the cluster, or is closing.
+    Waiting,
+    /// The connection has more to do, and lets the others go first.
+    Yielded,
+    /// This part has to go to the cluster, through the link of this user.
+    Send(usize, Part),
+    /// `CLIENT INFO`, `LIST` or `KILL`. The caller has to [`answer`](Connection::answer) it.
+    AboutClients(Command),
+}
+
+/// The next step for the first command of a connection.
+enum Step {
+    Reply(Vec<u8>),
+    Send(Job),
+    AboutClients,
+    /// The command has been answered, or will be.
+    Nothing,
+}
+
+impl Step {
+    fn ok() -> Self {
+        Self::Reply(write::OK.into())
+    }
+}
+
+/// A step, or an error for the client.
+type Handled = Result<Step, String>;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Phase {
+enum Phase {
     Idle,
     /// The first commands of the queue wait for the cluster.
     InFlight,
@@ -31,14 +88,14 @@ pub(super) enum Phase {
 
 /// The setting of `CLIENT REPLY`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Replying {
+enum Replying {
     On,
     Off,
     SkipOne,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Input {
+enum Input {
     Command(Command),
     /// An unknown command or a wrong number of arguments, with the error.
     Invalid(String),
@@ -46,49 +103,39 @@ pub(super) enum Input {
     Fatal(String),
 }
 
-/// The state of `WATCH` and `MULTI`.
-#[derive(Debug, Default)]
-pub(super) struct Transaction {
-    /// The commands since `MULTI`.
-    pub(super) commands: Option<Vec<Command>>,
-    pub(super) has_failed: bool,
-    pub(super) watched: Vec<Watched>,
-    /// Upper bound on the length of the request in bytes.
-    pub(super) len: usize,
-}
-
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) id: u64,
-    pub(super) stream: Stream,
-    pub(super) peer: SocketAddr,
+    id: u64,
+    stream: Stream,
+    peer: SocketAddr,
     parser: Parser,
-    pub(super) queue: VecDeque<Input>,
+    queue: VecDeque<Input>,
     /// Bytes that have entered the queue since it was empty.
-    pub(super) queued: usize,
+    queued: usize,
     /// Number of commands that the next part may have.
-    pub(super) window: usize,
+    window: usize,
     /// Bytes of the replies to the last part.
-    pub(super) output_len: usize,
-    pub(super) phase: Phase,
+    output_len: usize,
+    phase: Phase,
     /// Whether the connection ends when its output is sent.
-    pub(super) is_closing: bool,
-    pub(super) is_ready: bool,
-    /// Its share of the front end's sum of memory.
-    pub(super) counted: usize,
-    /// Position of the user's link; `None` before `AUTH`.
-    pub(super) user: Option<usize>,
-    pub(super) mode: Mode,
-    pub(super) replying: Replying,
-    pub(super) transaction: Transaction,
-    pub(super) subscriptions: [usize; 3],
-    /// The names of the connection and of its library, and the version of that.
-    pub(super) labels: [String; 3],
-    pub(super) opened: Instant,
-    pub(super) last_command: (Instant, &'static str),
+    is_closing: bool,
+    /// Position of the user in [`Users`]; `None` before `AUTH`.
+    user: Option<usize>,
+    /// The user to which `RESET` returns.
+    initial_user: Option<usize>,
+    mode: Mode,
+    replying: Replying,
+    transaction: Transaction,
+    /// Number of subscribed channels, patterns and shard channels.
+    subscriptions: [usize; 3],
+    /// The name of the connection, the name of its library, and the library's version.
+    labels: [String; 3],
+    opened: Instant,
+    last_command: (Instant, &'static str),
 }
 
 impl Connection {
+    /// Creates a connection that acts as `user` until `AUTH`. With `None` it needs `AUTH` first.
     pub(super) fn new(id: u64, socket: TcpStream, peer: SocketAddr, user: Option<usize>, now: Instant) -> Self {
         Self {
             id,
@@ -101,9 +148,8 @@ impl Connection {
             output_len: 0,
             phase: Phase::Idle,
             is_closing: false,
-            is_ready: false,
-            counted: 0,
             user,
+            initial_user: user,
             mode: Mode::default(),
             replying: Replying::On,
             transaction: Transaction::default(),
@@ -114,10 +160,119 @@ impl Connection {
         }
     }
 
+    pub(super) fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn peer(&self) -> SocketAddr {
+        self.peer
+    }
+
+    /// Position of the connection's user in [`Users`]; `None` before `AUTH`.
+    pub(super) fn user(&self) -> Option<usize> {
+        self.user
+    }
+
+    pub(super) fn stream(&self) -> &Stream {
+        &self.stream
+    }
+
+    pub(super) fn is_resp3(&self) -> bool {
+        self.mode.resp3
+    }
+
+    /// Whether the first command waits for the cluster, or for the end of a script.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.phase != Phase::Idle
+    }
+
+    /// Whether the first command waits in the replicated queue, as `BLPOP` does.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.phase == Phase::Blocked
+    }
+
+    pub(super) fn is_subscribed(&self) -> bool {
+        self.subscriptions != [0; 3]
+    }
+
+    /// Whether only commands about subscriptions are allowed.
+    fn only_listens(&self) -> bool {
+        self.is_subscribed() && !self.mode.resp3
+    }
+
+    /// Whether every command that was parsed has been answered.
+    pub(super) fn needs_commands(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The oldest command that has not been answered.
+    pub(super) fn first_command(&self) -> Option<&Command> {
+        if let Some(Input::Command(command)) = self.queue.front() { Some(command) } else { None }
+    }
+
+    /// Whether the connection can be dropped.
+    pub(super) fn has_ended(&self) -> bool {
+        (self.is_closing && self.stream.output().is_empty()) || (self.is_blocked() && self.stream.has_hung_up())
+    }
+
+    /// Memory of the buffers in bytes.
+    pub(super) fn memory(&self) -> usize {
+        let labels: usize = self.labels.iter().map(String::len).sum();
+        let items = self.queue.len() + self.transaction.items();
+        self.stream.memory() + labels + self.queued + self.transaction.len() + items * size_of::<Input>()
+    }
+
+    /// Notes that the socket has become readable or writable.
+    pub(super) fn note(&mut self, event: &Event) {
+        self.stream.note(event);
+    }
+
+    /// Takes the result of a read or write that was made for many sockets at once.
+    pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
+        self.stream.transferred(transferred);
+    }
+
+    /// Writes as much output as the socket takes.
+    pub(super) fn flush(&mut self) {
+        self.stream.flush();
+    }
+
+    /// Executes commands until the connection has to wait. It reads its socket only once, into
+    /// `scratch`, to be fair to the other connections.
+    pub(super) fn serve(&mut self, context: &mut Context<'_>, scratch: &mut [u8]) -> Served {
+        let yield_if = |has_more| if has_more { Served::Yielded } else { Served::Waiting };
+        let mut has_read = false;
+        while self.phase == Phase::Idle && !self.is_closing {
+            if self.stream.output().len() >= OUTPUT_MAX {
+                self.stream.flush();
+                // Otherwise the socket is full, and an event follows when it has room.
+                return yield_if(self.stream.output().len() < OUTPUT_MAX);
+            }
+            self.parse(context.len_max);
+            match self.queue.front().cloned() {
+                Some(Input::Command(command)) => match self.dispatch(&command, context) {
+                    Ok(Step::Send(job)) => return self.send(job, context),
+                    Ok(Step::AboutClients) => return Served::AboutClients(command),
+                    Ok(Step::Reply(reply)) => self.answer(1, &reply),
+                    Ok(Step::Nothing) => {}
+                    Err(error) => self.answer(1, &write::error(error)),
+                },
+                Some(Input::Invalid(error)) => {
+                    self.transaction.fail();
+                    self.answer(1, &write::error(error));
+                }
+                Some(Input::Fatal(error)) => self.fail(&error),
+                None if has_read || !self.stream.is_readable() => return yield_if(self.stream.is_readable()),
+                None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
+            }
+        }
+        Served::Waiting
+    }
+
     /// Moves complete commands of at most `len_max` bytes from the input into the queue.
-    pub(super) fn parse(&mut self, len_max: usize) {
+    fn parse(&mut self, len_max: usize) {
         let (count, len_max) = if self.user.is_some() { (self.window, len_max) } else { (1, UNAUTHENTICATED_LEN_MAX) };
-        let input = &mut self.stream.input;
+        let input = self.stream.input_mut();
         let before = input.len();
         while self.queue.len() < count && !matches!(self.queue.back(), Some(Input::Fatal(_))) {
             self.queue.push_back(match self.parser.next(input, len_max) {
@@ -134,52 +289,487 @@ impl Connection {
         }
     }
 
+    fn dispatch(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
+        self.last_command = (context.now, command.name);
+        if let Err(error) = self.permit(command, context) {
+            // A web page can send commands in the body of a request. A monitor would wait for ever.
+            self.is_closing = matches!(command.name, "post" | "host:" | "monitor");
+            if command.name == "exec" {
+                self.transaction = Transaction::default();
+                return Err(format!("EXECABORT Transaction discarded because of: {error}"));
+            }
+            self.transaction.fail();
+            return Err(error);
+        }
+        match command.name {
+            "multi" | "exec" | "discard" | "watch" => {
+                Ok(self.transaction.control(command, context.len_max)?.map_or_else(Step::ok, Step::Send))
+            }
+            "quit" | "reset" => self.execute(command, context),
+            _ if self.transaction.is_open() => {
+                self.transaction.enqueue(command, context.len_max).map(|()| Step::Reply(b"+QUEUED\r\n".into()))
+            }
+            "ping" if self.only_listens() => Ok(Step::Reply(write::array(&[b"pong", command.argument(1)]))),
+            // A client that polls for `BUSY` must not wait behind the script.
+            "ping" if command.len() == 1 && context.scripts.may_become_busy() => Ok(Step::Reply(b"+PONG\r\n".into())),
+            // The client would wait for ever, with a stale cache.
+            "subscribe" if command.has(1, "__redis__:invalidate") => {
+                Err("ERR this channel needs CLIENT TRACKING, which is not supported".into())
+            }
+            "config|set" => configure(command, context),
+            _ if command.kind == Kind::Connection => self.execute(command, context),
+            _ => Ok(Step::Send(Job::Commands(self.gather(command, context)))),
+        }
+    }
+
+    fn send(&mut self, job: Job, context: &mut Context<'_>) -> Served {
+        context.scripts.begin(self.id, &job, context.now);
+        self.phase = Phase::InFlight;
+        let user = self.user.expect("a connection needs `AUTH` before it sends anything");
+        Served::Send(user, Part { connection: self.id, mode: self.mode, job, output_len: self.output_len })
+    }
+
+    /// Checks whether the connection may use the command now.
+    fn permit(&self, &Command { name, kind, .. }: &Command, context: &Context<'_>) -> Result<(), String> {
+        let grows = |name, kind| kind == Kind::Grow || (kind == Kind::Script && name != "eval_ro");
+        let mut queued = self.transaction.commands().iter();
+        if self.user.is_none() && !matches!(name, "auth" | "hello" | "quit" | "reset") {
+            Err("NOAUTH Authentication required.".into())
+        } else if self.transaction.is_open() && matches!(name, "save" | "shutdown") {
+            Err("ERR Command not allowed inside a transaction".into())
+        } else if let Kind::Refused(reason) = kind {
+            Err(format!("ERR '{name}' is not supported: {reason}"))
+        } else if self.only_listens() && kind != Kind::Subscription && !matches!(name, "ping" | "quit" | "reset") {
+            Err(format!(
+                "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed \
+                 in this context"
+            ))
+        } else if context.probe.is_out_of_memory()
+            && (grows(name, kind) || (name == "exec" && queued.any(|it| grows(it.name, it.kind))))
+        {
+            Err("OOM command not allowed when used memory > 'maxmemory'.".into())
+        } else {
+            context.scripts.permit(name, kind, context.now)
+        }
+    }
+
+    /// Returns the waiting commands that can share a part with the first.
+    fn gather(&self, first: &Command, context: &Context<'_>) -> Pipeline {
+        let is_alone =
+            |command: &Command| comes_alone(command) || command.kind == Kind::Connection || command.name == "info";
+        if self.queue.len() == 1
+            || is_alone(first)
+            || self.replying == Replying::SkipOne
+            || self.mode.route != Route::Undecided
+        {
+            return Pipeline::One(first.clone());
+        }
+        let (mut commands, mut len, mut writes, mut needs_read) = (Vec::new(), 0, false, false);
+        for input in self.queue.iter().take(self.window) {
+            let Input::Command(command) = input else { break };
+            len += command.bytes.len() + 4;
+            writes |= command.writes();
+            // Inside a write these would be sorted or refused.
+            needs_read |= matches!(command.kind, Kind::Unordered | Kind::Process);
+            let fits = || !(is_alone(command) || len > context.len_max || (writes && needs_read));
+            if !(commands.is_empty() || (fits() && self.permit(command, context).is_ok())) {
+                break;
+            }
+            commands.push(command.clone());
+        }
+        Pipeline::Many(commands)
+    }
+
+    /// Executes a command that concerns connections, and no data.
+    fn execute(&mut self, command: &Command, context: &mut Context<'_>) -> Handled {
+        let arguments: Vec<_> = command.arguments().skip(1 + usize::from(command.name.contains('|'))).collect();
+        match (command.name, &arguments[..]) {
+            ("select", [db]) => self.mode.db = database(db)?,
+            ("unwatch", _) => self.transaction = Transaction::default(),
+            ("quit", _) => self.is_closing = true,
+            ("auth", [_]) if self.initial_user.is_some() => {
+                return Err(
+                    "ERR AUTH <password> called without any password configured for the default user. Are you \
+                            sure your configuration is correct?"
+                        .into(),
+                );
+            }
+            ("auth", [password]) => self.authenticate(b"default", password, context.users)?,
+            ("auth", [user, password]) => self.authenticate(user, password, context.users)?,
+            ("client|setname", [name]) => self.labels[0] = label(name)?,
+            ("client|setinfo", [what, name]) if is_keyword(what, "lib-name") => self.labels[1] = label(name)?,
+            ("client|setinfo", [what, name]) if is_keyword(what, "lib-ver") => self.labels[2] = label(name)?,
+            ("client|reply", [how]) if is_keyword(how, "on") => self.replying = Replying::On,
+            ("client|reply", [how]) if is_keyword(how, "off") => self.replying = Replying::Off,
+            ("client|reply", [how]) if is_keyword(how, "skip") => {
+                self.answer(1, b"");
+                if self.replying == Replying::On {
+                    self.replying = Replying::SkipOne;
+                }
+                return Ok(Step::Nothing);
+            }
+            ("script|kill" | "function|kill", _) => {
+                context.scripts.await_end(self.id)?;
+                self.phase = Phase::InFlight;
+                return Ok(Step::Nothing);
+            }
+            ("reset", _) if self.is_subscribed() => return Ok(Step::Send(Job::Leave)),
+            ("client|unblock", _) => return unblock(&arguments),
+            ("client|info" | "client|list" | "client|kill", _) => return Ok(Step::AboutClients),
+            (name, _) => return self.reply_to(name, &arguments, context).map(Step::Reply),
+        }
+        Ok(Step::ok())
+    }
+
+    fn reply_to(&mut self, name: &str, arguments: &[&[u8]], context: &Context<'_>) -> Result<Vec<u8>, String> {
+        let resp3 = self.mode.resp3;
+        Ok(match name {
+            "reset" => {
+                self.reset();
+                b"+RESET\r\n".into()
+            }
+            "hello" => self.hello(arguments, context)?,
+            "acl|whoami" => write::bulk(context.users.name(self.user).as_bytes()),
+            "client|id" => write::integer(self.id),
+            "client|getname" if self.labels[0].is_empty() => write::null(resp3),
+            "client|getname" => write::bulk(self.labels[0].as_bytes()),
+            "wait" => {
+                arguments.iter().try_for_each(|number| read::number(number).map(drop)).ok_or(NOT_AN_INTEGER)?;
+                // A majority has every write that was answered.
+                write::integer(context.nodes / 2)
+            }
+            _ => return Err(SYNTAX.into()),
+        })
+    }
+
+    fn reset(&mut self) {
+        (self.user, self.mode, self.replying) = (self.initial_user, Mode::default(), Replying::On);
+        (self.transaction, self.subscriptions, self.labels[0]) = Default::default();
+    }
+
+    fn authenticate(&mut self, name: &[u8], password: &[u8], users: &Users) -> Result<(), &'static str> {
+        match users.authenticate(name, password) {
+            None => return Err("WRONGPASS invalid username-password pair or user is disabled."),
+            user if user != self.user && self.is_subscribed() => {
+                return Err("ERR unsubscribe before you change the user");
+            }
+            user => self.user = user,
+        }
+        Ok(())
+    }
+
+    fn hello(&mut self, arguments: &[&[u8]], context: &Context<'_>) -> Result<Vec<u8>, String> {
+        let resp3 = match arguments.first().map(|version| read::number(version)) {
+            None => self.mode.resp3,
+            Some(Some(version @ 2..=3)) => version == 3,
+            Some(Some(_)) => return Err("NOPROTO unsupported protocol version".into()),
+            Some(None) => return Err("ERR Protocol version is not an integer or out of range".into()),
+        };
+        let mut options = arguments.get(1..).unwrap_or_default();
+        while let [option, rest @ ..] = options {
+            options = match rest {
+                [user, password, rest @ ..] if is_keyword(option, "auth") => {
+                    self.authenticate(user, password, context.users).map(|()| rest)?
+                }
+                [name, rest @ ..] if is_keyword(option, "setname") => {
+                    self.labels[0] = label(name)?;
+                    rest
+                }
+                _ => return Err(format!("ERR Syntax error in HELLO option '{}'", String::from_utf8_lossy(option))),
+            };
+        }
+        self.user.ok_or("NOAUTH HELLO must be called with the client already authenticated, or with AUTH")?;
+        self.mode.resp3 = resp3;
+        let fields = [
+            ("server", write::bulk(b"redis")),
+            ("version", write::bulk(context.probe.version().unwrap_or_default().as_bytes())),
+            ("proto", write::integer(2 + u8::from(resp3))),
+            ("id", write::integer(self.id)),
+            ("mode", write::bulk(b"standalone")),
+            ("role", write::bulk(b"master")),
+            ("modules", write::array(&[])),
+        ];
+        let head = if resp3 { format!("%{}\r\n", fields.len()) } else { format!("*{}\r\n", 2 * fields.len()) };
+        Ok([head.into_bytes(), fields.map(|(name, value)| [write::bulk(name.as_bytes()), value].concat()).concat()]
+            .concat())
+    }
+
     /// Ends the first `count` commands of the queue with this output.
     pub(super) fn answer(&mut self, count: usize, output: &[u8]) {
         self.queue.drain(..count.min(self.queue.len()));
         self.mode.route = Route::Undecided;
         match self.replying {
-            Replying::On => self.stream.output.extend_from_slice(output),
+            Replying::On => self.stream.write(output),
             Replying::SkipOne => self.replying = Replying::On,
             Replying::Off => {}
         }
     }
 
+    /// Ends the part in flight. `output` answers its first `answered` commands, and the others are
+    /// sent again.
+    pub(super) fn complete(&mut self, answered: usize, output: &[u8]) {
+        self.phase = Phase::Idle;
+        // A part that found no room gets a request of its own.
+        self.output_len = if answered == 0 { BURST_MAX } else { output.len() };
+        let Some(first) = self.first_command() else { return };
+        match first.name {
+            _ if answered == 0 || self.is_closing => return,
+            _ if self.mode.route == Route::Messages && output.starts_with(b"-ERR not executed") => {
+                self.mode.route = Route::Reply;
+                return;
+            }
+            // `INFO` comes alone, so its length says nothing about the next replies.
+            "info" => {}
+            "reset" if output.starts_with(b"+") => self.reset(),
+            "exec" => {
+                let transaction = std::mem::take(&mut self.transaction);
+                let was_executed = !read::is_null(output) && output.starts_with(b"*");
+                let mut selects =
+                    transaction.commands().iter().rev().filter(|command| was_executed && command.name == "select");
+                let selected = selects.find_map(|command| database(command.argument(1)).ok());
+                self.mode.db = selected.unwrap_or(self.mode.db);
+            }
+            // Confirmations are messages, which `CLIENT REPLY` does not switch off.
+            _ if first.kind == Kind::Subscription => {
+                self.stream.write(output);
+                return self.answer(answered, b"");
+            }
+            _ => self.adapt(answered, output.len()),
+        }
+        self.answer(answered, output);
+    }
+
     /// Adapts the window to the length of the last replies.
-    pub(super) fn adapt(&mut self, answered: usize, output_len: usize) {
+    fn adapt(&mut self, answered: usize, output_len: usize) {
         self.window =
             (answered * WINDOW_BYTES / output_len.max(1)).clamp(1, (2 * answered).clamp(WINDOW_START, WINDOW_MAX));
+    }
+
+    /// Notes the answer to `WATCH`: its log index, and whether each of its keys exists.
+    pub(super) fn watch(&mut self, index: u64, exist: Vec<bool>) {
+        let Some(Input::Command(command)) = self.queue.front() else { return };
+        for (key, existed) in command.arguments().skip(1).zip(exist) {
+            self.transaction.watch(Watched { db: self.mode.db, key: key.into(), index, existed });
+        }
+    }
+
+    /// Notes that the reply to the first read is too long for one burst, and has to come in
+    /// messages.
+    pub(super) fn expect_long_reply(&mut self) {
+        self.mode.route = Route::Messages;
+    }
+
+    /// Notes that the command in flight waits in the replicated queue.
+    pub(super) fn block(&mut self) {
+        self.phase = Phase::Blocked;
+    }
+
+    /// Notes the numbers of subscribed channels, patterns and shard channels.
+    pub(super) fn set_subscriptions(&mut self, counts: [usize; 3]) {
+        self.subscriptions = counts;
+    }
+
+    /// Passes a published message, a RESP array, to the client. Returns false, and closes the
+    /// connection, if the client has left too much output unread.
+    pub(super) fn publish(&mut self, message: &[u8]) -> bool {
+        let has_room = self.stream.output().len() < OUTPUT_MAX;
+        if !has_room {
+            self.stream.discard_output();
+            self.is_closing = true;
+        } else if !self.is_closing {
+            self.stream.write(&[write::push_tag(self.mode.resp3)]);
+            self.stream.write(&message[1..]);
+        }
+        has_room
+    }
+
+    /// Makes the connection end when its output is sent.
+    pub(super) fn close(&mut self) {
+        self.is_closing = true;
     }
 
     /// Sends an error, and then closes the connection.
     pub(super) fn fail(&mut self, error: &str) {
         if !std::mem::replace(&mut self.is_closing, true) {
-            self.stream.output.extend_from_slice(&write::error(error));
+            self.stream.write(&write::error(error));
         }
     }
 
-    pub(super) fn is_subscribed(&self) -> bool {
-        self.subscriptions != [0; 3]
+    /// Returns the line of the connection in `CLIENT LIST`. `local` is the front end's address.
+    pub(super) fn describe(&self, local: SocketAddr, context: &Context<'_>) -> String {
+        let Self { id, peer, mode, stream, transaction, .. } = self;
+        let ([name, library, version], [sub, psub, ssub]) = (&self.labels, self.subscriptions);
+        let (used, command) = self.last_command;
+        let [age, idle] = [self.opened, used].map(|time| context.now.since(time).as_secs());
+        let multi = if transaction.is_open() { transaction.commands().len() as i64 } else { -1 };
+        let flags = [(self.is_blocked(), 'b'), (multi >= 0, 'x'), (self.is_subscribed(), 'P')];
+        let flag = flags.iter().find(|(is_set, _)| *is_set).map_or('N', |(_, flag)| *flag);
+        // Client libraries expect all fields, also those of buffers that a front end does not have.
+        format!(
+            "id={id} addr={peer} laddr={} fd={} name={name} age={age} idle={idle} flags={flag} db={} sub={sub} \
+             psub={psub} ssub={ssub} multi={multi} qbuf={} qbuf-free=0 argv-mem=0 multi-mem={} rbs=0 rbp=0 obl=0 \
+             oll=0 omem={} tot-mem={} events=r cmd={command} user={} redir=-1 resp={} lib-name={library} \
+             lib-ver={version}\n",
+            local,
+            stream.descriptor(),
+            mode.db,
+            self.queued + stream.input().len(),
+            transaction.len(),
+            stream.output().len(),
+            self.memory(),
+            context.users.name(self.user),
+            2 + u8::from(mode.resp3),
+        )
     }
 
-    /// Whether only commands about subscriptions are allowed.
-    pub(super) fn only_listens(&self) -> bool {
-        self.is_subscribed() && !self.mode.resp3
+    /// Panics if the connection waits without a command or a user, or has left its bounds.
+    pub(super) fn check(&self) {
+        assert!(!self.is_waiting() || (self.user.is_some() && self.first_command().is_some()));
+        assert!((1..=WINDOW_MAX).contains(&self.window) && self.queue.len() <= WINDOW_MAX);
+        assert!(self.mode.db < DATABASES);
+        self.transaction.check();
+    }
+}
+
+/// Answers a `CONFIG SET` that concerns no server, and passes any other on.
+fn configure(command: &Command, context: &mut Context<'_>) -> Handled {
+    let sets = |name| command.len() == 4 && is_keyword(command.argument(2), name);
+    if sets("busy-reply-threshold") || sets("lua-time-limit") {
+        context.scripts.set_threshold(read::number(command.argument(3)).ok_or(NOT_AN_INTEGER)?);
+        Ok(Step::ok())
+    } else if sets("appendonly") && command.has(3, "yes") {
+        // `OK` would promise a file. An error would end a whole run of Redis's tests, even with
+        // `--durable`.
+        Ok(Step::Reply(b"+IGNORED the nodes store the data; see `durability`\r\n".into()))
+    } else if context.probe.memory_max().is_some()
+        && command.has(2, "maxmemory-policy")
+        && !command.has(3, "noeviction")
+    {
+        Err("ERR 'config|set' is not supported for 'maxmemory-policy': the memory limit never evicts".into())
+    } else {
+        Ok(Step::Send(Job::Commands(Pipeline::One(command.clone()))))
+    }
+}
+
+/// Turns the arguments of `CLIENT UNBLOCK` into a job.
+fn unblock(arguments: &[&[u8]]) -> Handled {
+    let with_error = match arguments[1..] {
+        [] => false,
+        [reason] if is_keyword(reason, "error") || is_keyword(reason, "timeout") => is_keyword(reason, "error"),
+        _ => return Err("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR".into()),
+    };
+    Ok(Step::Send(Job::Unblock { connection: read::number(arguments[0]).ok_or(NOT_AN_INTEGER)? as u64, with_error }))
+}
+
+/// Parses the argument of `SELECT`.
+fn database(number: &[u8]) -> Result<u8, &'static str> {
+    let number = read::number(number).ok_or(NOT_AN_INTEGER)?;
+    u8::try_from(number).ok().filter(|db| *db < DATABASES).ok_or("ERR DB index is out of range")
+}
+
+fn label(name: &[u8]) -> Result<String, &'static str> {
+    let label = name.iter().all(u8::is_ascii_graphic).then(|| String::from_utf8_lossy(name).into_owned());
+    label.ok_or("ERR Client names cannot contain spaces, newlines or special characters.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::front_end::listener::tests::socket_pair;
+    use crate::front_end::users::tests::users;
+
+    /// A connection with its surroundings. Input and output bypass the socket.
+    struct Client {
+        connection: Connection,
+        users: Users,
+        probe: Probe,
+        scripts: Scripts,
+        _socket: std::net::TcpStream,
     }
 
-    pub(super) fn has_ended(&self) -> bool {
-        (self.is_closing && self.stream.output.is_empty()) || (self.phase == Phase::Blocked && self.stream.has_hung_up)
+    impl Client {
+        fn new(users: Users) -> Self {
+            let (socket, _socket, peer) = socket_pair();
+            let connection = Connection::new(1, socket, peer, users.initial(), Instant::ZERO);
+            Self { connection, users, probe: Probe::new(Some(10)), scripts: Scripts::default(), _socket }
+        }
+
+        fn open() -> Self {
+            Self::new(Users::read(&[]).unwrap())
+        }
+
+        /// Adds input and serves the connection. Returns the part that it sends.
+        fn send(&mut self, input: &str) -> Option<Part> {
+            self.connection.transferred(Transferred::Read { bytes: input.as_bytes(), is_short: true });
+            let (users, probe, scripts) = (&self.users, &self.probe, &mut self.scripts);
+            let mut context = Context { now: Instant::ZERO, len_max: 1000, nodes: 3, users, probe, scripts };
+            let served = self.connection.serve(&mut context, &mut []);
+            self.connection.check();
+            if let Served::Send(_, part) = served { Some(part) } else { None }
+        }
+
+        /// Returns the names of the commands that [`send`](Self::send) passes to the cluster.
+        fn names(&mut self, input: &str) -> Vec<&'static str> {
+            self.send(input).iter().flat_map(|part| part.job.commands()).map(|command| command.name).collect()
+        }
+
+        fn take_output(&mut self) -> String {
+            let output = String::from_utf8_lossy(self.connection.stream.output()).into_owned();
+            self.connection.stream.discard_output();
+            output
+        }
     }
 
-    /// Memory of the buffers in bytes.
-    pub(super) fn memory(&self) -> usize {
-        let commands = self.queue.len() + self.transaction.commands.as_ref().map_or(0, Vec::len);
-        let buffers = self.stream.input.capacity() + self.stream.output.capacity();
-        let labels: usize = self.labels.iter().map(String::len).sum();
-        buffers
-            + labels
-            + self.queued
-            + self.transaction.len
-            + (commands + self.transaction.watched.len()) * size_of::<Input>()
+    #[test]
+    fn a_pipeline_shares_a_part_up_to_a_local_command_and_keeps_the_order_of_replies() {
+        let mut client = Client::open();
+        assert_eq!(client.names("SET a 1\nGET a\nSELECT 2\nGET b\n"), ["set", "get"]);
+        assert!(client.send("").is_none(), "one part is in flight at a time");
+        client.connection.complete(1, b"+first\r\n");
+        assert_eq!(client.names(""), ["get"], "the unanswered command is sent again");
+        client.connection.complete(1, b"+second\r\n");
+        assert_eq!(client.send("").unwrap().mode.db, 2);
+        assert_eq!(client.take_output(), "+first\r\n+second\r\n+OK\r\n");
+    }
+
+    #[test]
+    fn a_read_that_needs_its_own_server_shares_no_part_with_a_write() {
+        assert_eq!(Client::open().names("GET a\nSMEMBERS s\nDEL a\n"), ["get", "smembers"]);
+    }
+
+    #[test]
+    fn no_command_leaves_before_auth_or_after_reset() {
+        let mut client = Client::new(users(&["shop"]));
+        assert!(client.send("GET a\nAUTH shop wrong\nAUTH shop SHOP\nRESET\nGET a\n").is_none());
+        let output = client.take_output();
+        let replies: Vec<_> = output.lines().filter_map(|line| line.split(' ').next()).collect();
+        assert_eq!(replies, ["-NOAUTH", "-WRONGPASS", "+OK", "+RESET", "-NOAUTH"]);
+        assert_eq!(client.names("AUTH shop SHOP\nGET a\n"), ["get"]);
+    }
+
+    #[test]
+    fn select_in_a_transaction_counts_only_if_it_was_executed() {
+        for (reply, db) in [("*-1\r\n", 0), ("*1\r\n+OK\r\n", 5)] {
+            let mut client = Client::open();
+            assert_eq!(client.names("MULTI\nSELECT 5\nEXEC\n"), ["select"]);
+            client.connection.complete(1, reply.as_bytes());
+            assert_eq!(client.send("GET a\n").unwrap().mode.db, db);
+        }
+    }
+
+    #[test]
+    fn the_memory_limit_refuses_only_commands_that_add_data() {
+        let mut client = Client::open();
+        client.probe.answered(b"redis_version:7\r\nused_memory:11\r\n", Instant::ZERO);
+        assert_eq!(client.names("SET a 1\nDEL a\nSET a 2\n"), ["del"]);
+        assert!(client.take_output().starts_with("-OOM"));
+    }
+
+    #[test]
+    fn a_subscriber_is_closed_when_its_output_is_full() {
+        let mut client = Client::open();
+        assert!(client.connection.publish(&vec![b'*'; OUTPUT_MAX - 1]));
+        assert!(client.connection.publish(b"*") && !client.connection.has_ended());
+        assert!(!client.connection.publish(b"*") && client.connection.has_ended());
     }
 }

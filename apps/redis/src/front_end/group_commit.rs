@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-/// Time after a request at which the next one leaves in any case: for each active connection, and
-/// at most.
+/// Longest wait for the request in flight, for each active connection.
 const INTERVAL_PER_PART: Duration = Duration::from_micros(80);
+/// Upper bound on each wait, however many connections are active.
 const INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// Time that clients get for each next command. One thread of a client may serve many connections.
 const TURNAROUND: Duration = Duration::from_micros(20);
@@ -26,10 +26,11 @@ const GAP: Duration = Duration::from_micros(100);
 const PAUSE_PER_PART: Duration = Duration::from_micros(5);
 const PAUSE_MIN: Duration = Duration::from_micros(25);
 const PAUSE_MAX: Duration = Duration::from_micros(250);
-/// So many connections gain more from running in parallel than from sharing an entry.
+/// Number of connections up to which running in parallel gains more than sharing an entry.
 const FEW_PARTS: usize = 4;
-/// So many commands or bytes are worth an entry.
+/// Number of waiting commands that are worth an entry of their own.
 const ENOUGH_COMMANDS: usize = 64;
+/// Bytes of waiting commands that are worth an entry of their own.
 const ENOUGH_BYTES: usize = 64 << 10;
 /// Share of the active connections that forms one of two groups. It is less than half, so that a
 /// group does not wait for its last clients.
@@ -38,7 +39,7 @@ const GROUP_PERCENT: usize = 45;
 const SAMPLE_PARTS: usize = 256;
 
 /// An amount of work.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Load {
     pub(super) parts: usize,
     /// Number of parts that only read.
@@ -69,7 +70,7 @@ impl std::ops::SubAssign for Load {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Hold {
     pub(super) until: Instant,
-    /// If they wait for clients: the time for which these should not wake the front end. As with
+    /// Time for which clients should not wake the front end, if the parts wait for clients. As with
     /// the interrupts of a network card, a wake-up for each command would cost more than the
     /// command.
     pub(super) pause: Option<Duration>,
@@ -88,13 +89,13 @@ struct Sample {
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
     interval_max: Duration,
-    pub(super) waiting: Load,
-    pub(super) in_flight: Load,
+    waiting: Load,
+    in_flight: Load,
     last_sent: Option<Instant>,
     /// Number of answered parts that no new part has followed.
     expected: usize,
-    /// Earliest and latest end of the wait for these. They are set when the replies have been
-    /// written.
+    /// Earliest and latest end of the wait for the `expected` parts. Both are set when the replies
+    /// have been written.
     expected_until: Option<(Instant, Instant)>,
     /// Whether a part has come in this turn.
     has_news: bool,
@@ -114,6 +115,19 @@ impl GroupCommit {
         self.has_news = true;
         self.sample.parts += load.parts;
         self.expected = self.expected.saturating_sub(load.parts);
+    }
+
+    /// Notes that a part has left the queue without being sent.
+    pub(super) fn withdrawn(&mut self, load: Load) {
+        self.waiting -= load;
+    }
+
+    pub(super) fn waiting(&self) -> Load {
+        self.waiting
+    }
+
+    pub(super) fn in_flight(&self) -> Load {
+        self.in_flight
     }
 
     pub(super) fn sent(&mut self, load: Load, now: Instant) {

@@ -1,82 +1,65 @@
-//! A session with the cluster, which all connections of one user share.
+//! [`Link`]: a session with the cluster, which all connections of one user share.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::fd::AsRawFd as _;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::encode;
-use hovercraft_runtime::client::{ClientOptions, Kind, Obstacle, Outcome, PipelinedClient, Ticket};
-use hovercraft_runtime::keys::{KeySource, KeyWatch};
-use hovercraft_runtime::trusted;
+use hovercraft_runtime::client::{ClientOptions, Event, Kind, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::keys::KeySource;
+use mio::unix::SourceFd;
+use mio::{Interest, Registry, Token};
 use network_roles::gateway::Pace;
 use r2p2::Instant;
-use r2p2_seal::{Secret, is_equal};
 
 use super::group_commit::{GroupCommit, Hold, Load};
-use crate::notice::{FIRST, LAST};
+use crate::notice::{FIRST, LAST, MAGIC};
 use crate::request::{BURST_MAX, Job, Mode, OVERHEAD_MAX, PARTS_MAX, PIECE, PIECE_LEN, Part, Piece, Request};
+use crate::resp::write;
 
 /// Time after which the nodes end the waits and subscriptions of a silent front end.
 pub(super) const SESSION_EXPIRY: Duration = Duration::from_secs(20);
 /// Time after which a request without an answer has an unknown outcome. A server may be silent for
 /// so long.
-pub(super) const GIVE_UP: Duration = Duration::from_secs(300);
-/// Least time between two looks at the key file of a user.
-const KEY_LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Limits on the commands and bytes in flight. The last part may exceed them.
+const GIVE_UP: Duration = Duration::from_secs(300);
+/// Limit on the commands in flight. The last part may exceed it.
 const COMMANDS_MAX: usize = 16_384;
+/// Limit on the bytes in flight. The last part may exceed it.
 const BYTES_MAX: usize = 1 << 20;
 /// Bytes up to which parts share a request.
 const SHARED_LEN_MAX: usize = 32 << 10;
 /// Number of parts that are worth a read of their own. One node executes all parts of a read.
 const READ_PARTS_MIN: usize = 16;
 
-/// Returns the password for `AUTH` that belongs to a key file. It reveals nothing about the key.
-///
-/// # Errors
-/// The file cannot be read.
-pub fn password(key_file: &Path) -> io::Result<String> {
-    let explain = |error| io::Error::other(format!("cannot read the key file {}: {error}", key_file.display()));
-    let text = trusted::read_to_string(key_file).map_err(explain)?;
-    let tag = Secret::new([0; Secret::LEN]).tag(&[b"redis password", text.as_bytes()]);
-    Ok(tag[..16].iter().map(|byte| format!("{byte:02x}")).collect())
-}
+const UNKNOWN: &str =
+    "ERR the outcome is unknown: an answer of the cluster is missing; read the state before you repeat a write";
 
-/// The password of a user, which follows the user's key file.
-#[derive(Debug)]
-struct Password {
-    text: String,
-    file: PathBuf,
-    watch: Option<KeyWatch>,
-    next_look: Instant,
-}
+/// The parts of a request: the id of each connection, and the number of replies that it expects.
+pub(super) type Parts = Vec<(u64, usize)>;
 
-impl Password {
-    fn read(file: &Path) -> io::Result<Self> {
-        let watch = KeyWatch::load(&KeySource::File(file.into())).map_err(io::Error::other)?.map(|(watch, _)| watch);
-        Ok(Self { text: password(file)?, file: file.into(), watch, next_look: Instant::ZERO })
-    }
-
-    fn follow(&mut self, now: Instant) {
-        if now >= self.next_look {
-            self.next_look = now + KEY_LOOK_EVERY;
-            if self.watch.as_mut().and_then(|watch| watch.replaced(|keys| keys.client(None))).is_some()
-                && let Ok(text) = password(&self.file)
-            {
-                self.text = text;
-            }
-        }
-    }
+/// Something that a [`Link`] has learned, and that concerns connections.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum News {
+    /// Encoded notices of the service, from a reply or from the messages of one entry.
+    Notices(Bytes),
+    /// The parts had no effect. Each of their commands gets this error as its reply.
+    Refused { parts: Parts, reply: Vec<u8> },
+    /// The parts had no effect, and are to be sent again.
+    Repeat(Parts),
+    /// The parts may or may not have been executed. Their connections end with this error.
+    Unknown { parts: Parts, error: String },
+    /// Messages of the service are missing. The connections that await any end with this error.
+    MessagesLost { error: String },
 }
 
 /// A request in flight.
 #[derive(Debug, Default)]
-pub(super) struct Sent {
-    pub(super) is_write: bool,
-    /// The connections, each with the number of replies that it expects.
-    pub(super) parts: Vec<(u64, usize)>,
+struct Sent {
+    is_write: bool,
+    parts: Parts,
     /// Whether a part tells the service that a connection has ended.
     has_leave: bool,
     load: Load,
@@ -88,9 +71,9 @@ pub(super) struct Sent {
 
 #[derive(Debug)]
 pub(super) struct Link {
-    pub(super) user: String,
-    password: Option<Password>,
-    pub(super) client: PipelinedClient,
+    /// Name of the user, for the log.
+    user: String,
+    client: PipelinedClient,
     options: ClientOptions,
     /// Parts that wait for room; at most one for each connection.
     waiting: VecDeque<Part>,
@@ -99,12 +82,14 @@ pub(super) struct Link {
     stalled_since: Option<Instant>,
     group: GroupCommit,
     pace: Pace,
-    pub(super) hold: Option<Hold>,
+    /// Why the last [`flush`](Self::flush) has left the waiting parts unsent.
+    hold: Option<Hold>,
     /// The pieces of an entry's notices so far. `None` if the first one was missed.
-    pub(super) pieces: Option<Vec<u8>>,
+    pieces: Option<Vec<u8>>,
 }
 
 impl Link {
+    /// Opens a session with the key in `key_file`, or else with that of `options`.
     pub(super) fn open(
         user: &str,
         key_file: Option<&Path>,
@@ -124,7 +109,6 @@ impl Link {
         };
         Ok(Self {
             user: user.to_owned(),
-            password: key_file.map(Password::read).transpose()?,
             client: PipelinedClient::connect(&options).map_err(io::Error::other)?,
             options,
             waiting: VecDeque::new(),
@@ -137,20 +121,46 @@ impl Link {
         })
     }
 
-    pub(super) fn admits(&self, user: &[u8], password: &[u8]) -> bool {
-        self.user.as_bytes() == user && self.password.as_ref().is_none_or(|own| is_equal(own.text.as_bytes(), password))
+    pub(super) fn register(&self, registry: &Registry, token: Token) -> io::Result<()> {
+        registry.register(&mut SourceFd(&self.client.socket().as_raw_fd()), token, Interest::READABLE)
     }
 
-    /// Adopts the password of a key file that was replaced.
-    pub(super) fn follow_password(&mut self, now: Instant) {
-        self.password.iter_mut().for_each(|password| password.follow(now));
+    /// Ends the session, and waits up to a second for the cluster to confirm that.
+    pub(super) fn close(&mut self) -> io::Result<()> {
+        self.client.close(Duration::from_secs(1))
+    }
+
+    /// Number of nodes in the cluster.
+    pub(super) fn nodes(&self) -> usize {
+        self.client.nodes().len()
+    }
+
+    /// Time after which [`receive`](Self::receive) is due even if no packet arrives.
+    pub(super) fn poll_after(&self) -> Duration {
+        self.client.poll_after()
+    }
+
+    /// When [`flush`](Self::flush) is due, if it holds parts back for a group commit.
+    pub(super) fn held_until(&self) -> Option<Instant> {
+        self.hold.map(|hold| hold.until)
+    }
+
+    /// Sleeps for at most `patience`, if parts are held back for the next commands of clients. Only
+    /// the cluster ends that sleep early. Returns whether it has slept.
+    pub(super) fn pause(&self, patience: Duration) -> bool {
+        let Some(pause) = self.hold.and_then(|hold| hold.pause) else { return false };
+        let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.min(patience).subsec_nanos() as _ };
+        let mut cluster = libc::pollfd { fd: self.client.socket().as_raw_fd(), events: libc::POLLIN, revents: 0 };
+        // SAFETY: the call accesses only these two structures.
+        unsafe { libc::ppoll(&raw mut cluster, 1, &raw const timeout, std::ptr::null()) };
+        true
     }
 
     /// Gives up all parts if none was answered for `patience`, and no leader is within reach. Returns
-    /// the parts that were not sent, each with its number of replies. The others complete soon.
+    /// the refusal of the parts that were not sent. The next [`receive`](Self::receive) ends the others.
     ///
     /// If there is a leader, its server only pauses, and parts wait for [`GIVE_UP`].
-    pub(super) fn give_up_if_lost(&mut self, now: Instant, patience: Duration) -> Option<Sent> {
+    pub(super) fn give_up_if_lost(&mut self, now: Instant, patience: Duration) -> Option<News> {
         let is_needed = |part: &Part| !matches!(part.job, Job::Leave);
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
             self.stalled_since = None;
@@ -165,13 +175,13 @@ impl Link {
         for (ticket, _) in self.in_flight.iter().filter(|(_, sent)| !sent.has_leave) {
             self.client.cancel(*ticket);
         }
-        let mut unsent = Sent::default();
+        let mut parts = Parts::new();
         for part in self.waiting.iter().filter(|part| is_needed(part)) {
-            self.group.waiting -= load(part);
-            unsent.parts.push((part.connection, load(part).commands));
+            self.group.withdrawn(load(part));
+            parts.push((part.connection, load(part).commands));
         }
         self.waiting.retain(|part| !is_needed(part));
-        Some(unsent)
+        Some(News::Refused { parts, reply: write::error(format!("ERR not executed: {}", self.client.obstacle())) })
     }
 
     pub(super) fn queue(&mut self, part: Part) {
@@ -187,7 +197,7 @@ impl Link {
     /// Drops the part of a connection if it has not been sent. Returns whether it has done so.
     pub(super) fn withdraw(&mut self, connection: u64) -> bool {
         let at = self.waiting.iter().position(|part| part.connection == connection);
-        at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.waiting -= load(part)).is_some()
+        at.and_then(|at| self.waiting.remove(at)).inspect(|part| self.group.withdrawn(load(part))).is_some()
     }
 
     /// The connections whose part cannot have caused a message: it is a read, or has not been sent.
@@ -203,14 +213,14 @@ impl Link {
             return self.client.flush();
         }
         // Every node gets an equal share of the reads.
-        let nodes = self.client.nodes().len().max(1);
+        let nodes = self.nodes().max(1);
         let reads = self.waiting.iter().take(nodes * PARTS_MAX).filter(|part| !part.writes()).count();
         let shares = (reads / READ_PARTS_MIN).clamp(1, nodes);
         let read_parts_max = reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX);
         let shared_len_max = SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
         let mut open: [(Vec<Part>, Sent); 2] = Default::default();
-        while self.group.in_flight.commands < self.pace.limit()
-            && self.group.in_flight.bytes < BYTES_MAX
+        while self.group.in_flight().commands < self.pace.limit()
+            && self.group.in_flight().bytes < BYTES_MAX
             && self.in_flight.len() + open.iter().filter(|(parts, _)| !parts.is_empty()).count()
                 < self.options.outstanding_max
             && let Some(part) = self.waiting.pop_front()
@@ -272,8 +282,60 @@ impl Link {
         Ok(())
     }
 
+    /// Reads the socket, and returns the replies and messages that have arrived, in this order.
+    pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<News>> {
+        let mut news = Vec::new();
+        for completion in self.client.poll()? {
+            if let Some(sent) = self.complete(completion.ticket, &completion.outcome, now)? {
+                news.push(self.conclude(sent, completion.outcome));
+            }
+        }
+        while let Some(event) = self.client.poll_event() {
+            let error = match (event, self.client.obstacle()) {
+                (Event::Message { body, .. }, _) => {
+                    news.extend(self.assemble(&body).map(|notices| News::Notices(notices.into())));
+                    continue;
+                }
+                // The servers pause. They publish nothing meanwhile, and the session outlives that.
+                (Event::ContactLost { silence }, Obstacle::NoReply) if silence < GIVE_UP => continue,
+                (Event::ContactLost { .. }, obstacle) | (Event::SessionEnded, obstacle @ Obstacle::Key(_)) => {
+                    tracing::warn!(user = self.user, "this front end has lost the cluster: {obstacle}");
+                    format!("{UNKNOWN} ({obstacle})")
+                }
+                (Event::Missed { .. } | Event::SessionEnded, _) => UNKNOWN.to_owned(),
+            };
+            tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
+            self.pieces = None;
+            news.push(News::MessagesLost { error });
+        }
+        Ok(news)
+    }
+
+    /// Translates the outcome of a request for the connections that have parts in it.
+    fn conclude(&self, Sent { is_write, parts, .. }: Sent, outcome: Outcome) -> News {
+        let error = match outcome {
+            Outcome::Ok(reply) if reply.starts_with(MAGIC) => return News::Notices(reply.slice(MAGIC.len()..)),
+            Outcome::Ok(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
+            Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
+            Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
+            // A long partition ends the session. The next one repeats these reads.
+            Outcome::Expired if !is_write => return News::Repeat(parts),
+            outcome if !is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
+                format!("not executed: {}", self.client.obstacle())
+            }
+            _ => {
+                let error = match self.client.obstacle() {
+                    Obstacle::NoReply => UNKNOWN.to_owned(),
+                    obstacle => format!("{UNKNOWN} ({obstacle})"),
+                };
+                return News::Unknown { parts, error };
+            }
+        };
+        News::Refused { parts, reply: write::error(format!("ERR {error}")) }
+    }
+
     /// Returns the request that has ended, or sends its next piece.
-    pub(super) fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
+    fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;
         if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
@@ -285,7 +347,7 @@ impl Link {
     }
 
     /// Adds a message. Returns the notices of an entry when they are complete.
-    pub(super) fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
+    fn assemble(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (flags, piece) = message.split_first()?;
         if flags & FIRST != 0 {
             self.pieces = Some(Vec::new());
@@ -293,9 +355,86 @@ impl Link {
         self.pieces.as_mut()?.extend_from_slice(piece);
         self.pieces.take_if(|_| flags & LAST != 0)
     }
+
+    /// Panics if a connection has two parts waiting, or the group commit has miscounted the load.
+    pub(super) fn check(&self) {
+        let mut connections = BTreeSet::new();
+        assert!(self.waiting.iter().all(|part| matches!(part.job, Job::Leave) || connections.insert(part.connection)));
+        let (mut waiting, mut in_flight) = <(Load, Load)>::default();
+        self.waiting.iter().for_each(|part| waiting += load(part));
+        self.in_flight.values().for_each(|sent| in_flight += sent.load);
+        assert_eq!((waiting, in_flight), (self.group.waiting(), self.group.in_flight()));
+    }
 }
 
 fn load(part: &Part) -> Load {
     let commands = if let Job::Commands(commands) = &part.job { commands.len() } else { 1 };
     Load { parts: 1, reads: usize::from(!part.writes()), commands, bytes: part.job.len() }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+
+    use super::*;
+    use crate::resp::{Command, Pipeline};
+
+    const START: Instant = Instant::ZERO;
+
+    /// Returns a link to a node that never answers, and the socket of that node.
+    fn link() -> (Link, std::net::UdpSocket) {
+        let node = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let mut config = ClusterConfig::local(1, &LocalPorts::default());
+        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.nodes[0].requests = node.local_addr().unwrap().into();
+        let options = config.client_options();
+        (Link::open("default", None, &options, Duration::from_secs(1)).unwrap(), node)
+    }
+
+    fn part(connection: u64, name: &str) -> Part {
+        let job = Job::Commands(Pipeline::One(Command::of(&[name.as_bytes(), b"key"])));
+        Part { connection, mode: Mode::default(), job, output_len: 0 }
+    }
+
+    #[test]
+    fn writes_share_a_request_apart_from_reads_and_only_unsent_parts_can_be_withdrawn() {
+        let (mut link, _node) = link();
+        [(1, "incr"), (2, "get"), (3, "del"), (4, "del")].into_iter().for_each(|(id, name)| link.queue(part(id, name)));
+        assert!(link.withdraw(4));
+        link.flush(START).unwrap();
+        link.queue(part(5, "incr"));
+        link.check();
+        let requests: Vec<_> = link.in_flight.values().map(|sent| (sent.is_write, &sent.parts[..])).collect();
+        assert_eq!(requests, [(true, &[(1, 1), (3, 1)][..]), (false, &[(2, 1)])]);
+        assert!(!link.withdraw(1));
+        assert_eq!(link.without_messages(), [2, 5].into());
+    }
+
+    #[test]
+    fn without_a_cluster_unsent_commands_are_refused_but_the_end_of_a_connection_is_kept() {
+        let (mut link, _node) = link();
+        link.queue(part(1, "incr"));
+        link.leave(2);
+        assert_eq!(link.give_up_if_lost(START, SESSION_EXPIRY), None);
+        let news = link.give_up_if_lost(START + SESSION_EXPIRY, SESSION_EXPIRY);
+        assert!(matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]), "{news:?}");
+        link.check();
+        assert_eq!(link.without_messages(), [2].into());
+    }
+
+    #[test]
+    fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
+        let (link, _node) = link();
+        let conclude = |is_write, outcome| link.conclude(Sent { is_write, ..Sent::default() }, outcome);
+        assert!(matches!(conclude(false, Outcome::Expired), News::Repeat(_)));
+        assert!(matches!(conclude(true, Outcome::Expired), News::Unknown { .. }));
+        assert!(matches!(conclude(true, Outcome::Ok("no notices".into())), News::Refused { .. }));
+    }
+
+    #[test]
+    fn notices_whose_first_message_is_missing_are_dropped() {
+        let (mut link, _node) = link();
+        let notices = [[LAST, 1], [FIRST, 2], [0, 3], [LAST, 4]].map(|message| link.assemble(&message));
+        assert_eq!(notices, [None, None, None, Some(vec![2, 3, 4])]);
+    }
 }

@@ -4,56 +4,57 @@
 //! or waiting, so overload becomes TCP backpressure. Its commands stay in its queue until they are
 //! answered. The front end executes those that concern only the connection, and sends all others to
 //! the cluster through the link of the connection's user.
+//!
+//! [`FrontEnd`] is the event loop. It passes results between its parts, which hold all state:
+//!
+//! | part | holds |
+//! |---|---|
+//! | [`Listener`] | the TCP port |
+//! | [`Connections`] | each client's connection, and the limits on their number and memory |
+//! | [`Users`] | the names and passwords for `AUTH` |
+//! | [`Link`], one for each user | a session with the cluster, and the commands on their way |
+//! | [`Scripts`] | the scripts in flight |
+//! | [`Probe`] | the version and the memory use of the Redis servers |
 
-mod clients;
 mod connection;
 mod connections;
-mod dispatch;
 mod group_commit;
 mod link;
-mod notices;
+mod listener;
+mod probe;
 mod scripts;
-mod session;
 mod stream;
 mod transaction;
 mod transfers;
+mod users;
 
-use std::collections::VecDeque;
-use std::io::{self, Write as _};
+use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::local_user::is_own_connection;
-use mio::net::TcpListener;
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Poll, Token, Waker};
+use mio::{Events, Poll, Token, Waker};
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use socket2::{SockRef, TcpKeepalive};
 
-use crate::request::{Job, Mode, OVERHEAD_MAX, Part};
-use crate::resp::{Command, Pipeline, write};
-use connection::{Connection, Phase};
-use connections::Connections;
-use link::Link;
-pub use link::password;
+use crate::notice::Notice;
+use crate::request::OVERHEAD_MAX;
+use connection::{Connection, Context};
+use connections::{CONNECTIONS_MAX, Connections};
+use link::{Link, News, SESSION_EXPIRY};
+use listener::Listener;
+use probe::{PROBE, Probe};
 use scripts::Scripts;
-use transfers::{SOCKETS_MAX, Transfers};
+use stream::KEPT_MAX;
+use transfers::SOCKETS_MAX;
+use users::Users;
+pub use users::password;
 
-/// Maximum number of connections, as in Redis.
-const CONNECTIONS_MAX: usize = 10_000;
 /// Maximum number of connections accepted in one turn, so that a flood of them starves no client.
 const ACCEPTS_MAX: usize = 256;
-/// Memory for the buffers of all connections in bytes. Beyond it the largest connection is closed,
-/// and those without `AUTH` come first.
-const MEMORY_MAX: usize = 256 << 20;
-/// Interval at which a front end with a memory limit asks a server for its memory.
-const PROBE_EVERY: Duration = Duration::from_millis(50);
-/// The number that such a question has in place of a connection.
-const PROBE: u64 = 0;
+/// Time for which the first connections wait until the cluster has answered.
+const START_PATIENCE: Duration = Duration::from_secs(5);
 
 const LISTENER: Token = Token(usize::MAX);
 const LINKS: Token = Token(usize::MAX - 1);
@@ -77,41 +78,22 @@ pub struct Options {
     pub memory_max: Option<u64>,
 }
 
-/// Counters that `INFO` reports.
-#[derive(Debug, Default)]
-struct Counters {
-    accepted: u64,
-    rejected: u64,
-    evicted: u64,
-}
-
 /// A server for Redis clients in front of a cluster of the service [`Redis`](crate::Redis).
 #[derive(Debug)]
 pub struct FrontEnd {
-    options: Options,
     poll: Poll,
     clock: Clock,
     /// When the present turn of the event loop began.
     now: Instant,
-    listener: TcpListener,
-    may_accept: bool,
-    connections_max: usize,
+    /// Maximum length of a command or a transaction in bytes.
+    len_max: usize,
+    listener: Listener,
     connections: Connections,
-    /// Connections that may have work.
-    ready: VecDeque<u64>,
-    /// Sum of the memory of all connections in bytes.
-    memory: usize,
-    scratch: Vec<u8>,
-    transfers: Option<Transfers>,
+    users: Users,
+    /// The link of each user, at that user's position in `users`.
     links: Vec<Link>,
     scripts: Scripts,
-    /// Version of the servers. Connections are accepted once it is known.
-    version: Option<String>,
-    /// The error for new connections, if the attempt to learn the version has failed.
-    refusal: Option<String>,
-    is_out_of_memory: bool,
-    next_probe: Instant,
-    counters: Counters,
+    probe: Probe,
 }
 
 impl FrontEnd {
@@ -119,60 +101,31 @@ impl FrontEnd {
     ///
     /// # Errors
     /// The address or a key file cannot be used.
-    pub fn bind(mut options: Options) -> io::Result<Self> {
-        let (poll, clock) = (Poll::new()?, Clock::new());
-        let mut users: Vec<_> =
-            options.users.iter().map(|(name, file)| (name.as_str(), Some(file.as_path()))).collect();
-        if users.is_empty() {
-            users.push(("default", None));
-        }
-        let open = |(name, file)| Link::open(name, file, &options.client, options.delay_target);
-        let links = users.into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
-        for link in &links {
-            poll.registry().register(&mut SourceFd(&link.client.socket().as_raw_fd()), LINKS, Interest::READABLE)?;
-        }
-        let mut listener = TcpListener::bind(options.listen).map_err(|error| {
-            io::Error::other(format!("cannot listen on {}: {error}; choose another address", options.listen))
-        })?;
-        // Connections inherit these. Keep-alives end the waits of clients whose machines are gone.
-        let socket = SockRef::from(&listener);
-        socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(300)))?;
-        // Loopback has no congestion. BBR would still model and pace each reply.
-        if options.listen.ip().is_loopback() {
-            _ = socket.set_tcp_congestion(b"reno");
-        }
-        socket.listen(CONNECTIONS_MAX as i32)?;
-        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-        options.listen = listener.local_addr()?;
+    pub fn bind(options: Options) -> io::Result<Self> {
+        let (poll, clock, users) = (Poll::new()?, Clock::new(), Users::read(&options.users)?);
+        let open = |(name, key_file)| Link::open(name, key_file, &options.client, options.delay_target);
+        let links = users.key_files().map(open).collect::<io::Result<Vec<_>>>()?;
+        links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
+        let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;
+        listener.register(poll.registry(), LISTENER)?;
+        let files = hovercraft_runtime::open_files::raise_limit().saturating_sub(32 + 8 * links.len());
         Ok(Self {
-            options,
             poll,
             clock,
             now: clock.now(),
+            len_max: options.client.request_max.saturating_sub(OVERHEAD_MAX),
+            connections: Connections::new(files.min(CONNECTIONS_MAX), listener.address()),
             listener,
-            may_accept: false,
-            connections_max: hovercraft_runtime::open_files::raise_limit()
-                .saturating_sub(32 + 8 * links.len())
-                .min(CONNECTIONS_MAX),
-            connections: Connections::default(),
-            ready: VecDeque::new(),
-            memory: 0,
-            scratch: vec![0; 64 << 10],
-            transfers: Transfers::new(),
+            users,
             links,
             scripts: Scripts::default(),
-            version: None,
-            refusal: None,
-            is_out_of_memory: false,
-            next_probe: Instant::ZERO,
-            counters: Counters::default(),
+            probe: Probe::new(options.memory_max),
         })
     }
 
-    /// The address on which it listens.
+    /// The TCP address on which the front end listens.
     pub fn address(&self) -> SocketAddr {
-        self.options.listen
+        self.listener.address()
     }
 
     /// Returns a function that ends [`run`](Self::run) from any thread. Call this only once.
@@ -194,14 +147,14 @@ impl FrontEnd {
         unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1000 as libc::c_ulong) };
         let mut events = Events::with_capacity(1024);
         loop {
-            let links_due = self.links.iter().map(|link| link.client.poll_after()).min().unwrap_or_default();
-            let due = self.links.iter().filter_map(|link| Some(link.hold?.until)).fold(self.next_probe, Instant::min);
-            let patience = if self.ready.is_empty() && !self.has_to_accept() {
-                links_due.min(due.since(self.clock.now()))
-            } else {
-                Duration::ZERO
-            };
-            match self.wait(&mut events, patience) {
+            let links_due = self.links.iter().map(Link::poll_after).min().unwrap_or_default();
+            let due = self.links.iter().filter_map(Link::held_until).fold(self.probe.due(), Instant::min);
+            let has_work = self.connections.ready() > 0 || self.has_to_accept();
+            let mut patience = if has_work { Duration::ZERO } else { links_due.min(due.since(self.clock.now())) };
+            if !patience.is_zero() && self.links.iter().any(|link| link.pause(patience)) {
+                patience = Duration::ZERO;
+            }
+            match self.poll.poll(&mut events, Some(patience)) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 result => result?,
             }
@@ -210,147 +163,181 @@ impl FrontEnd {
             for event in &events {
                 match event.token() {
                     // Blocked clients of an open session would still be given elements.
-                    STOP => {
-                        return self.links.iter_mut().try_for_each(|link| link.client.close(Duration::from_secs(1)));
-                    }
-                    LISTENER => self.may_accept = true,
+                    STOP => return self.links.iter_mut().try_for_each(Link::close),
+                    LISTENER => self.listener.note_readable(),
                     LINKS => has_news = true,
-                    Token(id) => _ = self.with(id as u64, |_, connection| connection.stream.note(event)),
+                    Token(id) => _ = self.change(id as u64, |connection| connection.note(event)),
                 }
             }
             self.turn(has_news)?;
+            if cfg!(debug_assertions) {
+                self.check();
+            }
         }
     }
 
-    fn wait(&mut self, events: &mut Events, mut patience: Duration) -> io::Result<()> {
-        if !patience.is_zero()
-            && let Some((link, pause)) = self.links.iter().find_map(|link| Some((link, link.hold?.pause?)))
-        {
-            let pause = std::mem::take(&mut patience).min(pause);
-            let timeout = libc::timespec { tv_sec: 0, tv_nsec: pause.subsec_nanos() as _ };
-            let mut cluster = libc::pollfd { fd: link.client.socket().as_raw_fd(), events: libc::POLLIN, revents: 0 };
-            // SAFETY: the call accesses only these two structures.
-            unsafe { libc::ppoll(&raw mut cluster, 1, &raw const timeout, std::ptr::null()) };
-        }
-        self.poll.poll(events, Some(patience))
-    }
-
+    /// Passes on the answers of the cluster, accepts and serves connections, and sends their
+    /// commands.
     fn turn(&mut self, has_news: bool) -> io::Result<()> {
+        self.users.follow_key_files(self.now);
         for link in 0..self.links.len() {
-            self.links[link].follow_password(self.now);
             if has_news {
                 self.receive(link)?;
             }
-            if self.notice_loss(link) {
+            let patience = if self.probe.version().is_some() { SESSION_EXPIRY } else { START_PATIENCE };
+            if let Some(unsent) = self.links[link].give_up_if_lost(self.now, patience) {
+                self.handle_news(link, unsent);
                 self.receive(link)?;
             }
         }
-        if self.now >= self.next_probe {
-            self.next_probe = Instant::FAR_FUTURE;
-            let job = Job::Commands(Pipeline::One(Command::of(&[b"info", b"server", b"memory"])));
-            self.links[0].queue(Part { connection: PROBE, mode: Mode::default(), job, output_len: 0 });
+        if let Some(question) = self.probe.ask(self.now) {
+            self.links[0].queue(question);
         }
         for _ in 0..ACCEPTS_MAX {
             if self.has_to_accept() {
                 self.accept();
             }
         }
-        for at in 0..self.ready.len() {
-            if let Some(transfers) = self.transfers.as_mut().filter(|_| at % SOCKETS_MAX == 0) {
-                transfers.run(self.ready.iter().copied(), &mut self.connections);
+        for at in 0..self.connections.ready() {
+            if at % SOCKETS_MAX == 0 {
+                self.connections.transfer();
             }
-            let Some(id) = self.ready.pop_front() else { break };
-            let Some(mut connection) = self.connections.take(id) else { continue };
-            connection.is_ready = self.serve(&mut connection);
-            self.ready.extend(connection.is_ready.then_some(id));
-            connection.stream.flush();
-            self.put_back(connection);
+            self.serve_next();
         }
         self.links.iter_mut().try_for_each(|link| link.flush(self.clock.now()))
     }
 
     fn has_to_accept(&self) -> bool {
-        self.may_accept && (self.version.is_some() || self.refusal.is_some())
+        self.listener.is_readable() && self.probe.has_result()
     }
 
     fn accept(&mut self) {
-        let Ok((mut socket, peer)) = self.listener.accept().inspect_err(|error| {
-            self.may_accept = matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted);
-        }) else {
-            return;
+        let Some((socket, peer)) = self.listener.accept() else { return };
+        let refusal = self.listener.refusal(&socket, peer).or(self.probe.refusal());
+        self.connections.admit(socket, peer, refusal, self.users.initial(), self.poll.registry(), self.now);
+        self.release_closed();
+    }
+
+    fn serve_next(&mut self) {
+        let mut context = Context {
+            now: self.now,
+            len_max: self.len_max,
+            nodes: self.links[0].nodes(),
+            users: &self.users,
+            probe: &self.probe,
+            scripts: &mut self.scripts,
         };
-        if self.connections.len() >= self.connections_max {
-            let stranger = self.connections.iter().find(|it| it.user.is_none()).map(|it| it.id);
-            stranger.into_iter().for_each(|id| self.evict(id));
+        if let Some((user, part)) = self.connections.serve_next(&mut context) {
+            self.links[user].queue(part);
         }
-        let id = self.counters.accepted + 1;
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        let error = if self.options.is_private && !socket.local_addr().is_ok_and(|local| is_own_connection(local, peer))
-        {
-            "DENIED this front end acts with the key of its user; to serve others, start it with --user or --any-user"
-        } else if let Some(refusal) = &self.refusal {
-            refusal
-        } else if self.connections.len() < self.connections_max
-            && self.poll.registry().register(&mut socket, Token(id as usize), interest).is_ok()
-        {
-            self.counters.accepted = id;
-            self.connections.put(Box::new(Connection::new(id, socket, peer, self.initial_user(), self.now)));
-            return;
-        } else {
-            "ERR max number of clients reached"
+        self.release_closed();
+    }
+
+    fn receive(&mut self, link: usize) -> io::Result<()> {
+        self.links[link].receive(self.now)?.into_iter().for_each(|news| self.handle_news(link, news));
+        Ok(())
+    }
+
+    fn handle_news(&mut self, link: usize, news: News) {
+        match news {
+            News::Notices(notices) => {
+                Notice::parse_all(&notices).for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
+            }
+            News::Refused { parts, reply } => {
+                parts.into_iter().for_each(|(id, replies)| self.complete(id, replies, &reply.repeat(replies)));
+            }
+            News::Repeat(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
+            News::Unknown { parts, error } => parts.into_iter().for_each(|(id, _)| self.abandon(id, &error)),
+            // The clients of the closed connections connect and subscribe again.
+            News::MessagesLost { error } => {
+                let affected = self.connections.awaiting_messages(link, &self.links[link].without_messages());
+                affected.into_iter().for_each(|id| self.abandon(id, &error));
+            }
+        }
+    }
+
+    fn handle_notice(&mut self, link: usize, notice: Notice, payload: &[u8]) {
+        let (id, exists) = match notice {
+            Notice::Done { connection, answered } => return self.complete(connection, answered, payload),
+            Notice::Digest => return,
+            Notice::Published(ids) => {
+                ids.into_iter().for_each(|id| self.connections.publish(id, payload));
+                return self.release_closed();
+            }
+            Notice::Missed(id) => {
+                self.connections.evict(id);
+                return self.release_closed();
+            }
+            Notice::Watching(id, index, exist) => {
+                self.change(id, |connection| connection.watch(index, exist));
+                return;
+            }
+            Notice::Long(id) => (id, self.change(id, Connection::expect_long_reply)),
+            Notice::Blocked(id) => (id, self.change(id, Connection::block)),
+            Notice::Subscribed(id, counts) => (id, self.change(id, |connection| connection.set_subscriptions(counts))),
         };
-        self.counters.rejected += 1;
-        _ = socket.write(&write::error(error));
+        // The end of the connection may have overtaken its last command.
+        if !exists {
+            self.links[link].leave(id);
+        }
     }
 
-    /// The link of a connection that has not authenticated.
-    fn initial_user(&self) -> Option<usize> {
-        self.options.users.is_empty().then_some(0)
+    /// Ends the part in flight of a connection: `output` answers its first `answered` commands.
+    fn complete(&mut self, id: u64, answered: usize, output: &[u8]) {
+        if id == PROBE {
+            return self.probe.answered(output, self.now);
+        }
+        self.end_script(id, output);
+        let amended = self.connections.amend_info(id, output, self.probe.memory_max());
+        let output = amended.as_deref().unwrap_or(output);
+        self.change(id, |connection| {
+            connection.complete(answered, output);
+            // The next connection then gets the same memory, which is still in the cache.
+            if output.len() > KEPT_MAX {
+                connection.flush();
+            }
+        });
     }
 
-    /// Maximum length of a command or a transaction in bytes.
-    fn len_max(&self) -> usize {
-        self.options.client.request_max.saturating_sub(OVERHEAD_MAX)
+    /// Closes a connection with an error, because its commands have an unknown outcome.
+    fn abandon(&mut self, id: u64, error: &str) {
+        self.end_script(id, b"");
+        self.change(id, |connection| connection.fail(error));
+    }
+
+    /// Answers each `SCRIPT KILL` that waits for the part of this connection.
+    fn end_script(&mut self, id: u64, output: &[u8]) {
+        if let Some((killers, reply)) = self.scripts.end(id, output) {
+            killers.into_iter().for_each(|killer| self.complete(killer, 1, &reply));
+        }
     }
 
     /// Changes a connection, which is then served in this turn. Returns whether it exists.
-    fn with(&mut self, id: u64, change: impl FnOnce(&mut Self, &mut Connection)) -> bool {
-        let Some(mut connection) = self.connections.take(id) else { return false };
-        change(self, &mut connection);
-        if !std::mem::replace(&mut connection.is_ready, true) {
-            self.ready.push_back(id);
-        }
-        self.put_back(connection);
-        true
+    fn change(&mut self, id: u64, change: impl FnOnce(&mut Connection)) -> bool {
+        let exists = self.connections.change(id, change).is_some();
+        self.release_closed();
+        exists
     }
 
-    fn put_back(&mut self, mut connection: Box<Connection>) {
-        let (id, memory, has_ended) = (connection.id, connection.memory(), connection.has_ended());
-        self.memory = self.memory + memory - std::mem::replace(&mut connection.counted, memory);
-        self.connections.put(connection);
-        if has_ended {
-            self.close(id);
-        }
-        while self.memory > MEMORY_MAX {
-            let Some(largest) = self.connections.iter().max_by_key(|it| (it.user.is_none(), it.counted)) else { break };
-            self.evict(largest.id);
+    /// Withdraws the commands of closed connections, and ends their waits and subscriptions.
+    fn release_closed(&mut self) {
+        while let Some(closed) = self.connections.take_closed() {
+            let Some(link) = closed.user() else { continue };
+            if closed.is_waiting() && self.links[link].withdraw(closed.id()) {
+                self.end_script(closed.id(), b"");
+            }
+            if closed.is_waiting() || closed.is_subscribed() {
+                self.links[link].leave(closed.id());
+            }
         }
     }
 
-    fn evict(&mut self, id: u64) {
-        self.counters.evicted += 1;
-        self.close(id);
-    }
-
-    fn close(&mut self, id: u64) {
-        let Some(connection) = self.connections.remove(id) else { return };
-        self.memory -= connection.counted;
-        let Some(link) = connection.user else { return };
-        if connection.phase != Phase::Idle && self.links[link].withdraw(id) {
-            self.end_script(id, b"");
-        }
-        if connection.phase != Phase::Idle || connection.is_subscribed() {
-            self.links[link].leave(id);
-        }
+    /// Panics if a part violates one of its invariants.
+    fn check(&self) {
+        self.connections.check();
+        self.users.check();
+        self.links.iter().for_each(Link::check);
+        self.scripts.check();
+        self.probe.check();
     }
 }

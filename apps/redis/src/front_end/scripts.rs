@@ -4,15 +4,13 @@
 //! themselves after a fixed amount of work. `SCRIPT KILL` waits for the end, and reports how it
 //! came.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::FrontEnd;
-use super::dispatch::{Handled, NOT_AN_INTEGER, Step};
 use crate::request::Job;
-use crate::resp::{Command, read, write};
+use crate::resp::{Command, write};
 use crate::table::Kind;
 
 const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
@@ -28,19 +26,19 @@ pub(super) struct Scripts {
 #[derive(Debug)]
 struct Script {
     began: Instant,
-    /// Name of the command that concerns this kind of script.
+    /// Name of the command that kills this kind of script.
     kill: &'static str,
-    /// Connections that have sent that command.
+    /// Connections whose `SCRIPT KILL` or `FUNCTION KILL` waits for the end of this script.
     killers: Vec<u64>,
 }
 
 impl Scripts {
-    pub(super) fn set_threshold(&mut self, millis: &[u8]) -> Handled {
-        let millis = read::number(millis).ok_or(NOT_AN_INTEGER)?;
+    /// Sets the time after which a script makes other commands fail with `BUSY`. 0 turns that off.
+    pub(super) fn set_threshold(&mut self, millis: i64) {
         self.threshold = (millis > 0).then(|| Duration::from_millis(millis as u64));
-        Ok(Step::ok())
     }
 
+    /// Notes that a connection sends a job, which may contain a script.
     pub(super) fn begin(&mut self, connection: u64, job: &Job, began: Instant) {
         let kill = |command: &Command| match command.name {
             "eval" | "evalsha" | "eval_ro" | "evalsha_ro" => Some("script|kill"),
@@ -52,6 +50,7 @@ impl Scripts {
         }
     }
 
+    /// Returns the error `BUSY` if a script has run too long for this command to wait behind it.
     pub(super) fn permit(&self, name: &str, kind: Kind, now: Instant) -> Result<(), String> {
         let is_local = kind == Kind::Connection && !matches!(name, "exec" | "script|kill" | "function|kill");
         let Some(threshold) = self.threshold.filter(|_| !is_local && name != "function|stats") else { return Ok(()) };
@@ -65,19 +64,61 @@ impl Scripts {
         self.threshold.is_some() && !self.by_connection.is_empty()
     }
 
+    /// Makes the connection `killer` wait for the oldest script. Fails if no script is in flight.
     pub(super) fn await_end(&mut self, killer: u64) -> Result<(), &'static str> {
         let oldest = self.by_connection.values_mut().min_by_key(|script| script.began);
         oldest.map(|script| script.killers.push(killer)).ok_or(NOT_BUSY)
     }
+
+    /// Notes that the part of a connection has ended with this output. If it had a script, returns
+    /// the connections that wait for its end, and their reply.
+    pub(super) fn end(&mut self, connection: u64, output: &[u8]) -> Option<(Vec<u64>, Vec<u8>)> {
+        let killers = self.by_connection.remove(&connection).filter(|script| !script.killers.is_empty())?.killers;
+        let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);
+        Some((killers, if was_killed { write::OK.into() } else { write::error(NOT_BUSY) }))
+    }
+
+    /// Panics if a connection waits for two things at once: for two scripts, or also for its own.
+    pub(super) fn check(&self) {
+        let mut waiting: BTreeSet<_> = self.by_connection.keys().collect();
+        assert!(self.by_connection.values().flat_map(|script| &script.killers).all(|killer| waiting.insert(killer)));
+    }
 }
 
-impl FrontEnd {
-    /// Notes that the part of a connection has ended with this output.
-    pub(super) fn end_script(&mut self, connection: u64, output: &[u8]) {
-        for killer in self.scripts.by_connection.remove(&connection).into_iter().flat_map(|script| script.killers) {
-            let was_killed = output.windows(KILLED.len()).any(|text| text == KILLED);
-            let reply = if was_killed { write::OK.into() } else { write::error(NOT_BUSY) };
-            self.with(killer, |front_end, killer| front_end.complete(killer, 1, &reply));
-        }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::Pipeline;
+
+    const START: Instant = Instant::ZERO;
+    const MILLI: Duration = Duration::from_millis(1);
+
+    fn job(name: &str) -> Job {
+        Job::Commands(Pipeline::One(Command::of(&[name.as_bytes(), b"x", b"0"])))
+    }
+
+    #[test]
+    fn busy_needs_a_threshold_and_spares_the_command_that_kills() {
+        let mut scripts = Scripts::default();
+        scripts.begin(1, &job("eval"), START);
+        assert!(scripts.permit("get", Kind::Read, START + 1000 * MILLI).is_ok());
+        scripts.set_threshold(10);
+        assert!(scripts.permit("get", Kind::Read, START + 9 * MILLI).is_ok());
+        let permit = |name| scripts.permit(name, Kind::Connection, START + 10 * MILLI).is_ok();
+        assert_eq!(["select", "script|kill", "function|kill", "exec"].map(permit), [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_kill_waits_for_the_oldest_script_and_reports_how_it_ended() {
+        let mut scripts = Scripts::default();
+        scripts.begin(1, &job("set"), START);
+        assert_eq!(scripts.await_end(8), Err(NOT_BUSY));
+        scripts.begin(3, &job("eval"), START);
+        scripts.begin(2, &job("fcall"), START + MILLI);
+        scripts.await_end(8).unwrap();
+        scripts.check();
+        assert_eq!(scripts.end(3, b"-ERR Script killed by user\r\n"), Some((vec![8], write::OK.into())));
+        scripts.await_end(9).unwrap();
+        assert_eq!(scripts.end(2, b":1\r\n"), Some((vec![9], write::error(NOT_BUSY))));
     }
 }

@@ -1,6 +1,7 @@
-//! A TCP socket with its buffers.
+//! [`Stream`]: a TCP socket with its buffers.
 
 use std::io::{ErrorKind, Read as _, Write as _};
+use std::os::fd::{AsRawFd as _, RawFd};
 
 use bytes::{Buf as _, BytesMut};
 use mio::event::Event;
@@ -10,18 +11,29 @@ use mio::net::TcpStream;
 /// are empty.
 pub(super) const KEPT_MAX: usize = 2048;
 
+/// The result of a read or write that was made on behalf of a [`Stream`].
+#[derive(Debug)]
+pub(super) enum Transferred<'a> {
+    /// These bytes were read. `is_short` if they did not fill the buffer.
+    Read { bytes: &'a [u8], is_short: bool },
+    /// So many bytes of the output were written.
+    Written(usize),
+}
+
 #[derive(Debug)]
 pub(super) struct Stream {
-    pub(super) socket: TcpStream,
-    pub(super) input: BytesMut,
-    pub(super) output: BytesMut,
-    /// Whether each of these has exceeded [`KEPT_MAX`]. Its capacity omits the bytes that were
-    /// consumed.
+    socket: TcpStream,
+    input: BytesMut,
+    output: BytesMut,
+    /// Whether `input` has exceeded [`KEPT_MAX`]. Its capacity cannot tell, because that omits the
+    /// bytes that were consumed.
     is_input_large: bool,
+    /// Whether `output` has exceeded [`KEPT_MAX`].
     is_output_large: bool,
-    pub(super) is_readable: bool,
+    /// Whether the socket may have input. The kernel reports that only once.
+    is_readable: bool,
     /// Whether the client has closed its side. Input may still wait in the socket.
-    pub(super) has_hung_up: bool,
+    has_hung_up: bool,
 }
 
 impl Stream {
@@ -45,7 +57,9 @@ impl Stream {
     /// Reads once. Returns false at the end of the input.
     pub(super) fn fill(&mut self, scratch: &mut [u8]) -> bool {
         match self.socket.read(scratch) {
-            Ok(len @ 1..) => self.receive(scratch, len),
+            Ok(len @ 1..) => {
+                self.transferred(Transferred::Read { bytes: &scratch[..len], is_short: len < scratch.len() })
+            }
             Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             _ => return false,
@@ -53,12 +67,60 @@ impl Stream {
         true
     }
 
-    /// Takes the `len` bytes that a read has put into `buffer`.
-    pub(super) fn receive(&mut self, buffer: &[u8], len: usize) {
-        self.input.extend_from_slice(&buffer[..len]);
-        self.is_input_large |= self.input.len() > KEPT_MAX;
-        // After a short read the socket is empty, and new input causes a new event.
-        self.is_readable = len == buffer.len() || self.has_hung_up;
+    /// Updates the buffers after a read or a write on the socket.
+    pub(super) fn transferred(&mut self, transferred: Transferred<'_>) {
+        match transferred {
+            Transferred::Read { bytes, is_short } => {
+                self.input.extend_from_slice(bytes);
+                self.is_input_large |= self.input.len() > KEPT_MAX;
+                // After a short read the socket is empty, and new input causes a new event.
+                self.is_readable = !is_short || self.has_hung_up;
+            }
+            Transferred::Written(len) => self.output.advance(len),
+        }
+    }
+
+    pub(super) fn descriptor(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+
+    /// Whether [`fill`](Self::fill) may find input, or its end.
+    pub(super) fn is_readable(&self) -> bool {
+        self.is_readable
+    }
+
+    /// Whether the client has closed its side. Input may still wait in the socket.
+    pub(super) fn has_hung_up(&self) -> bool {
+        self.has_hung_up
+    }
+
+    /// The bytes that were read and not yet parsed.
+    pub(super) fn input(&self) -> &[u8] {
+        &self.input
+    }
+
+    /// The input, for a parser to take commands from its front.
+    pub(super) fn input_mut(&mut self) -> &mut BytesMut {
+        &mut self.input
+    }
+
+    /// The bytes that the socket has yet to take.
+    pub(super) fn output(&self) -> &[u8] {
+        &self.output
+    }
+
+    /// Appends to the output. [`flush`](Self::flush) sends it.
+    pub(super) fn write(&mut self, bytes: &[u8]) {
+        self.output.extend_from_slice(bytes);
+    }
+
+    pub(super) fn discard_output(&mut self) {
+        self.output.clear();
+    }
+
+    /// Memory of both buffers in bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.input.capacity() + self.output.capacity()
     }
 
     /// Frees the memory of long commands that have left the input.
@@ -84,6 +146,26 @@ impl Stream {
         self.output.clear();
         if std::mem::take(&mut self.is_output_large) {
             self.output = BytesMut::new();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::front_end::listener::tests::socket_pair;
+
+    #[test]
+    fn only_small_buffers_are_kept() {
+        for (len, is_kept) in [(KEPT_MAX, true), (KEPT_MAX + 1, false)] {
+            let (socket, _client, _) = socket_pair();
+            let mut stream = Stream::new(socket);
+            stream.transferred(Transferred::Read { bytes: &vec![0; len], is_short: true });
+            stream.input_mut().clear();
+            stream.shrink_input();
+            stream.write(&vec![0; len]);
+            stream.flush();
+            assert_eq!(stream.memory(), if is_kept { 2 * len } else { 0 });
         }
     }
 }

@@ -1,54 +1,116 @@
-//! `MULTI` and `WATCH`. The front end collects a transaction, and `EXEC` sends it as one part.
+//! [`Transaction`]: the state of `WATCH` and `MULTI`. `EXEC` sends all of it as one part.
 
-use super::FrontEnd;
-use super::connection::{Connection, Transaction};
-use super::dispatch::{Handled, Step};
-use crate::request::Job;
+use crate::request::{Job, Watched};
 use crate::resp::{Blob, Command};
 use crate::table::Kind;
 
-impl FrontEnd {
-    pub(super) fn control_transaction(&self, connection: &mut Connection, command: &Command) -> Handled {
-        let transaction = &mut connection.transaction;
-        match (command.name, &transaction.commands) {
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    /// The commands since `MULTI`. `None` outside of `MULTI`.
+    commands: Option<Vec<Command>>,
+    /// Whether a command since `MULTI` was refused, so that `EXEC` has to abort.
+    has_failed: bool,
+    watched: Vec<Watched>,
+    /// Upper bound on the length of the request in bytes.
+    len: usize,
+}
+
+impl Transaction {
+    /// Executes `MULTI`, `WATCH`, `EXEC` or `DISCARD`. Returns the job for the cluster, or `None`
+    /// if the reply is `OK`. The whole transaction may have `len_max` bytes.
+    pub(super) fn control(&mut self, command: &Command, len_max: usize) -> Result<Option<Job>, String> {
+        match (command.name, &self.commands) {
             ("multi", Some(_)) => return Err("ERR MULTI calls can not be nested".into()),
             ("watch", Some(_)) => return Err("ERR WATCH inside MULTI is not allowed".into()),
-            ("multi", None) => transaction.commands = Some(Vec::new()),
+            ("multi", None) => self.commands = Some(Vec::new()),
             ("watch", None) => {
-                self.reserve(transaction, command.bytes.len() + 16 * command.len())?;
-                return Ok(Step::Send(Job::Watch(command.arguments().skip(1).map(Blob::from).collect())));
+                self.reserve(command.bytes.len() + 16 * command.len(), len_max)?;
+                return Ok(Some(Job::Watch(command.arguments().skip(1).map(Blob::from).collect())));
             }
             (name, None) => return Err(format!("ERR {} without MULTI", name.to_uppercase())),
-            ("exec", _) if transaction.has_failed => {
-                *transaction = Transaction::default();
+            ("exec", _) if self.has_failed => {
+                *self = Self::default();
                 return Err("EXECABORT Transaction discarded because of previous errors.".into());
             }
-            ("exec", Some(commands)) => {
-                return Ok(Step::Send(Job::Transaction(commands.clone(), transaction.watched.clone())));
-            }
-            _ => *transaction = Transaction::default(),
+            ("exec", Some(commands)) => return Ok(Some(Job::Transaction(commands.clone(), self.watched.clone()))),
+            _ => *self = Self::default(),
         }
-        Ok(Step::ok())
+        Ok(None)
     }
 
-    pub(super) fn enqueue(&self, connection: &mut Connection, command: &Command) -> Handled {
-        let transaction = &mut connection.transaction;
+    /// Adds a command behind `MULTI`. An error also makes `EXEC` abort.
+    pub(super) fn enqueue(&mut self, command: &Command, len_max: usize) -> Result<(), String> {
         let reserved = if command.is_transactional() {
-            self.reserve(transaction, command.bytes.len() + 4)
+            self.reserve(command.bytes.len() + 4, len_max)
         } else {
             let subject = if command.kind == Kind::Setting { "the configuration" } else { "connections" };
             Err(format!("ERR '{}' is not allowed inside a transaction: it concerns {subject}", command.name))
         };
-        reserved.inspect_err(|_| transaction.has_failed = true)?;
-        transaction.commands.get_or_insert_default().push(command.detached());
-        Ok(Step::Reply(b"+QUEUED\r\n".into()))
+        reserved.inspect_err(|_| self.fail())?;
+        self.commands.get_or_insert_default().push(command.detached());
+        Ok(())
     }
 
-    fn reserve(&self, transaction: &mut Transaction, len: usize) -> Result<(), String> {
-        if transaction.len + len > self.len_max() {
-            return Err(format!("ERR the transaction is longer than {} bytes; split it", self.len_max()));
+    fn reserve(&mut self, len: usize, len_max: usize) -> Result<(), String> {
+        if self.len + len > len_max {
+            return Err(format!("ERR the transaction is longer than {len_max} bytes; split it"));
         }
-        transaction.len += len;
+        self.len += len;
         Ok(())
+    }
+
+    /// Makes `EXEC` abort, if `MULTI` has come.
+    pub(super) fn fail(&mut self) {
+        self.has_failed = self.is_open();
+    }
+
+    /// Adds a key as the cluster has found it for `WATCH`.
+    pub(super) fn watch(&mut self, key: Watched) {
+        self.watched.push(key);
+    }
+
+    /// Whether `MULTI` has come, and no `EXEC` or `DISCARD` has ended it.
+    pub(super) fn is_open(&self) -> bool {
+        self.commands.is_some()
+    }
+
+    /// The commands since `MULTI`.
+    pub(super) fn commands(&self) -> &[Command] {
+        self.commands.as_deref().unwrap_or_default()
+    }
+
+    /// Number of commands and watched keys.
+    pub(super) fn items(&self) -> usize {
+        self.commands().len() + self.watched.len()
+    }
+
+    /// Upper bound on the length of the request for `EXEC` in bytes.
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Panics if the transaction has failed without `MULTI`, or is longer than it has reserved.
+    pub(super) fn check(&self) {
+        assert!(self.is_open() || !self.has_failed);
+        assert!(self.commands().iter().map(|command| command.bytes.len()).sum::<usize>() <= self.len);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_fills_its_limit_and_a_further_command_aborts_it() {
+        let [multi, exec, ping] = ["multi", "exec", "ping"].map(|name| Command::of(&[name.as_bytes()]));
+        let len_max = 2 * (ping.bytes.len() + 4);
+        let mut transaction = Transaction::default();
+        assert!(transaction.control(&multi, len_max).unwrap().is_none());
+        (0..2).for_each(|_| transaction.enqueue(&ping, len_max).unwrap());
+        assert_eq!(transaction.control(&exec, len_max).unwrap().unwrap().len(), len_max);
+        assert!(transaction.enqueue(&ping, len_max).unwrap_err().contains("longer than"));
+        transaction.check();
+        assert!(transaction.control(&exec, len_max).unwrap_err().starts_with("EXECABORT"));
+        assert_eq!(transaction.control(&exec, len_max).unwrap_err(), "ERR EXEC without MULTI");
     }
 }

@@ -6,12 +6,8 @@
 //! was left out.
 
 use std::io::{Error, ErrorKind};
-use std::os::fd::AsRawFd as _;
 
-use bytes::Buf as _;
-
-use super::connections::Connections;
-use super::stream::KEPT_MAX;
+use super::stream::{KEPT_MAX, Stream, Transferred};
 
 /// Bounds on the number of sockets in one call. Fewer are not worth the second call for the
 /// results.
@@ -39,7 +35,7 @@ struct Operation {
 
 /// The kernel's `io_event`.
 #[repr(C)]
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Completion {
     slot: u64,
     operation: u64,
@@ -53,6 +49,7 @@ pub(super) struct Transfers {
     slots: Vec<u8>,
     /// The connection and the operation for each slot in use.
     operations: Vec<(u64, Operation)>,
+    completions: Vec<Completion>,
 }
 
 impl Transfers {
@@ -61,8 +58,12 @@ impl Transfers {
         let mut context: libc::c_ulong = 0;
         // SAFETY: the call writes only this number.
         let is_offered = unsafe { libc::syscall(libc::SYS_io_setup, SOCKETS_MAX, &raw mut context) } == 0;
-        let transfers =
-            is_offered.then(|| Self { context, slots: vec![0; SOCKETS_MAX * SLOT_LEN], operations: Vec::new() });
+        let transfers = is_offered.then(|| Self {
+            context,
+            slots: vec![0; SOCKETS_MAX * SLOT_LEN],
+            operations: Vec::new(),
+            completions: Vec::new(),
+        });
         // A sandbox may refuse this call alone.
         // SAFETY: without room for completions, the call accesses no memory.
         transfers.filter(
@@ -70,39 +71,46 @@ impl Transfers {
         )
     }
 
-    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct connections, or reads their
-    /// next commands.
-    pub(super) fn run(&mut self, ids: impl Iterator<Item = u64>, connections: &mut Connections) {
+    /// Sends the output of the first [`SOCKETS_MAX`] of these distinct streams, or reads their next
+    /// commands. Each comes with the id of its connection, and with whether that has executed all
+    /// commands so far. The caller has to pass the [`results`](Self::results) to the streams.
+    pub(super) fn run<'a>(&mut self, streams: impl Iterator<Item = (u64, &'a Stream, bool)>) {
         self.operations.clear();
-        for id in ids.take(SOCKETS_MAX) {
-            let Some(connection) = connections.get_mut(id) else { continue };
-            let (stream, slot) = (&connection.stream, self.operations.len());
-            let (code, len) = match stream.output.len() {
-                0 if stream.is_readable && connection.queue.is_empty() && stream.input.is_empty() => (READ, SLOT_LEN),
+        self.completions.clear();
+        for (id, stream, needs_commands) in streams.take(SOCKETS_MAX) {
+            let slot = self.operations.len();
+            let (code, len) = match stream.output().len() {
+                0 if stream.is_readable() && needs_commands && stream.input().is_empty() => (READ, SLOT_LEN),
                 len @ 1..=KEPT_MAX => (WRITE, len),
                 _ => continue,
             };
             let buffer = match code {
                 READ => self.slots.as_mut_ptr().wrapping_add(slot * SLOT_LEN) as u64,
-                _ => stream.output.as_ptr() as u64,
+                _ => stream.output().as_ptr() as u64,
             };
-            let (slot, socket, len) = (slot as u64, stream.socket.as_raw_fd(), len as u64);
+            let (slot, socket, len) = (slot as u64, stream.descriptor(), len as u64);
             self.operations.push((id, Operation { slot, code, socket, buffer, len, ..Operation::default() }));
         }
-        if self.operations.len() < SOCKETS_MIN {
-            return;
+        if self.operations.len() >= SOCKETS_MIN {
+            // SAFETY: each buffer is a slot of its own, or the output of a stream that is borrowed.
+            self.completions = unsafe { self.submit() };
         }
-        // SAFETY: each buffer is a slot of its own, or output that has not changed since.
-        for Completion { slot, result, .. } in unsafe { self.submit() } {
+    }
+
+    /// The reads and writes of the last [`run`](Self::run) that have succeeded, by connection.
+    pub(super) fn results(&self) -> impl Iterator<Item = (u64, Transferred<'_>)> {
+        self.completions.iter().filter_map(|&Completion { slot, result, .. }| {
             let (id, operation) = &self.operations[slot as usize];
-            let (Ok(len @ 1..), Some(connection)) = (usize::try_from(result), connections.get_mut(*id)) else {
-                continue;
+            let len = usize::try_from(result).ok().filter(|len| *len > 0)?;
+            let transferred = match operation.code {
+                READ => Transferred::Read {
+                    bytes: &self.slots[slot as usize * SLOT_LEN..][..len],
+                    is_short: len < SLOT_LEN,
+                },
+                _ => Transferred::Written(len),
             };
-            match operation.code {
-                READ => connection.stream.receive(&self.slots[slot as usize * SLOT_LEN..][..SLOT_LEN], len),
-                _ => connection.stream.output.advance(len),
-            }
-        }
+            Some((*id, transferred))
+        })
     }
 
     /// Executes the operations, as far as the kernel accepts them.

@@ -81,3 +81,132 @@ fn find(input: &[u8], end: u8, name: &str, len_max: usize) -> Result<Option<usiz
         found => Ok(found),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::resp::Command;
+
+    /// The commands of a stream, and the error that ends it.
+    type Parsed = (Vec<Bytes>, Option<String>);
+
+    /// Feeds a parser with pieces of these lengths, repeated until the stream or the parser ends.
+    /// Asserts that the input left over after each piece is bounded.
+    fn parse(mut stream: &[u8], piece_lens: &[usize], len_max: usize) -> Parsed {
+        let (mut parser, mut input, mut commands) = (Parser::default(), BytesMut::new(), Vec::new());
+        for len in piece_lens.iter().cycle() {
+            let Some(piece @ [_, ..]) = stream.split_off(..stream.len().min(*len)) else { break };
+            input.extend_from_slice(piece);
+            let capacity = input.capacity();
+            loop {
+                match parser.next(&mut input, len_max) {
+                    Ok(Some(command)) => commands.push(command),
+                    Ok(None) => break,
+                    Err(error) => return (commands, Some(error)),
+                }
+            }
+            assert!(input.len() <= len_max + LINE_MAX, "{} bytes wait", input.len());
+            assert!(input.capacity() <= capacity, "an announced length reserves no memory");
+        }
+        (commands, None)
+    }
+
+    fn encode(words: &[Vec<u8>]) -> Vec<u8> {
+        write::array(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    }
+
+    /// The arguments of a command. Their lengths have one to three digits.
+    fn words() -> impl Strategy<Value = Vec<Vec<u8>>> {
+        vec(prop_oneof![vec(any::<u8>(), 0..12), vec(any::<u8>(), 90..110)], 1..12)
+    }
+
+    /// Bytes that get far into the parser: commands, fragments of the syntax, and noise.
+    fn hostile() -> impl Strategy<Value = Vec<u8>> {
+        let fragments = [
+            "*",
+            "$",
+            "\r\n",
+            "\r",
+            "\n",
+            " ",
+            "\"",
+            "'",
+            "\\",
+            "\\x4",
+            "-",
+            "0",
+            "1",
+            "12",
+            "get",
+            "*0\r\n",
+            "*-1\r\n",
+            "*1\r\n",
+            "*2147483647\r\n",
+            "$0\r\n\r\n",
+            "$3\r\nset\r\n",
+            "$-1\r\n",
+            "$9223372036854775807\r\n",
+        ];
+        let piece = prop_oneof![
+            8 => proptest::sample::select(fragments.to_vec()).prop_map(Vec::from),
+            2 => words().prop_map(|words| encode(&words)),
+            1 => vec(any::<u8>(), 1..5),
+        ];
+        vec(piece, 0..24).prop_map(|pieces| pieces.concat())
+    }
+
+    fn piece_lens() -> impl Strategy<Value = Vec<usize>> {
+        vec(prop_oneof![1..4_usize, 1..300_usize], 1..8)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        #[test]
+        fn any_bytes_give_only_well_formed_commands(stream in prop_oneof![hostile(), vec(any::<u8>(), 0..200)]) {
+            for bytes in parse(&stream, &[usize::MAX], 1 << 20).0 {
+                // The nodes check each command in this way, and would refuse the whole request.
+                prop_assert_eq!(Parser::default().array(&bytes, usize::MAX), Ok(Some(bytes.len())));
+                if let Ok(command) = Command::new(bytes) {
+                    prop_assert_eq!(command.arguments().count(), command.len());
+                }
+            }
+        }
+
+        #[test]
+        fn any_split_of_a_stream_gives_the_same_result(stream in hostile(), lens in piece_lens(), len_max in 1..2000_usize) {
+            prop_assert_eq!(parse(&stream, &lens, len_max), parse(&stream, &[usize::MAX], len_max));
+        }
+
+        #[test]
+        fn encoded_and_inline_commands_come_back_unchanged(commands in vec((words(), any::<bool>()), 0..5), lens in piece_lens()) {
+            let quote = |word: &Vec<u8>| format!("\"{}\" ", word.iter().map(|byte| format!("\\x{byte:02x}")).collect::<String>());
+            let inline = |words: &[Vec<u8>]| (words.iter().map(quote).collect::<String>() + "\r\n").into_bytes();
+            let stream = commands.iter().flat_map(|(words, is_inline)| if *is_inline { inline(words) } else { encode(words) });
+            let expected = commands.iter().map(|(words, _)| encode(words).into()).collect();
+            prop_assert_eq!(parse(&stream.collect::<Vec<_>>(), &lens, 1 << 20), (expected, None));
+        }
+
+        #[test]
+        fn a_command_may_fill_the_limit_but_not_exceed_it(words in words(), lens in piece_lens()) {
+            let command = encode(&words);
+            prop_assert_eq!(parse(&command, &lens, command.len()), (vec![command.clone().into()], None));
+            prop_assert_eq!(parse(&command, &lens, command.len() - 1), (vec![], Some("invalid bulk length".into())));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn an_endless_stream_does_not_pile_up(start in hostile(), again in hostile(), filler: u8, len_max in 1..2000_usize) {
+            // `parse` asserts the bound. The short starts end inside each kind of line.
+            for start in [&start[..], b"", b"*", b"*1\r\n$", b"*2147483647\r\n"] {
+                for again in [&again[..], &[filler], b"$0\r\n\r\n"].into_iter().filter(|again| !again.is_empty()) {
+                    parse(&[start, &again.repeat(2 * LINE_MAX / again.len())].concat(), &[8000], len_max);
+                }
+            }
+        }
+    }
+}

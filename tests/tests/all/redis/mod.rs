@@ -3,8 +3,5 @@
 
 mod clients;
 mod faults;
-// Its unit tests run here, which saves a test program.
-#[path = "../../../../apps/redis/src/front_end/group_commit.rs"]
-mod group_commit;
 mod harness;
 mod limits;

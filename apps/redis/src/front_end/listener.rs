@@ -1,0 +1,107 @@
+//! [`Listener`]: the TCP port of a front end.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hovercraft_runtime::local_user::is_own_connection;
+use mio::net::{TcpListener, TcpStream};
+use mio::{Interest, Registry, Token};
+use socket2::{SockRef, TcpKeepalive};
+
+const DENIED: &str =
+    "DENIED this front end acts with the key of its user; to serve others, start it with --user or --any-user";
+
+#[derive(Debug)]
+pub(super) struct Listener {
+    socket: TcpListener,
+    address: SocketAddr,
+    /// Whether only this user and root on this machine are served.
+    is_private: bool,
+    /// Whether a connection may be waiting. The kernel reports that only once.
+    is_readable: bool,
+}
+
+impl Listener {
+    /// Listens on `address`, with room for `backlog` connections that are not yet accepted.
+    pub(super) fn bind(address: SocketAddr, is_private: bool, backlog: usize) -> io::Result<Self> {
+        let socket = TcpListener::bind(address).map_err(|error| {
+            io::Error::other(format!("cannot listen on {address}: {error}; choose another address"))
+        })?;
+        // Connections inherit these. Keep-alives end the waits of clients whose machines are gone.
+        let options = SockRef::from(&socket);
+        options.set_tcp_nodelay(true)?;
+        options.set_tcp_keepalive(&TcpKeepalive::new().with_time(Duration::from_secs(300)))?;
+        // Loopback has no congestion. BBR would still model and pace each reply.
+        if address.ip().is_loopback() {
+            _ = options.set_tcp_congestion(b"reno");
+        }
+        options.listen(backlog as i32)?;
+        Ok(Self { address: socket.local_addr()?, socket, is_private, is_readable: false })
+    }
+
+    pub(super) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+        registry.register(&mut self.socket, token, Interest::READABLE)
+    }
+
+    pub(super) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    pub(super) fn note_readable(&mut self) {
+        self.is_readable = true;
+    }
+
+    /// Whether [`accept`](Self::accept) may return a connection.
+    pub(super) fn is_readable(&self) -> bool {
+        self.is_readable
+    }
+
+    /// Returns the next connection that waits, with the address of its client.
+    pub(super) fn accept(&mut self) -> Option<(TcpStream, SocketAddr)> {
+        let accepted = self.socket.accept().inspect_err(|error| {
+            self.is_readable = matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted);
+        });
+        accepted.ok()
+    }
+
+    /// Returns the error for a client that a private front end must not serve.
+    pub(super) fn refusal(&self, socket: &TcpStream, peer: SocketAddr) -> Option<&'static str> {
+        (self.is_private && !socket.local_addr().is_ok_and(|local| is_own_connection(local, peer))).then_some(DENIED)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Returns both ends of a connection on loopback, and the address of the client's end.
+    pub(in crate::front_end) fn socket_pair() -> (TcpStream, std::net::TcpStream, SocketAddr) {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (server, peer) = listener.accept().unwrap();
+        server.set_nonblocking(true).unwrap();
+        (TcpStream::from_std(server), client, peer)
+    }
+
+    fn bind(is_private: bool) -> Listener {
+        Listener::bind(([127, 0, 0, 1], 0).into(), is_private, 8).unwrap()
+    }
+
+    #[test]
+    fn a_listener_is_readable_until_no_connection_waits() {
+        let mut listener = bind(false);
+        listener.note_readable();
+        assert!(listener.is_readable());
+        assert!(listener.accept().is_none());
+        assert!(!listener.is_readable());
+    }
+
+    #[test]
+    fn only_a_private_listener_refuses_other_machines() {
+        let (socket, _client, own) = socket_pair();
+        let other = ([192, 0, 2, 1], 1000).into();
+        assert_eq!([own, other].map(|peer| bind(true).refusal(&socket, peer)), [None, Some(DENIED)]);
+        assert_eq!(bind(false).refusal(&socket, other), None);
+    }
+}
