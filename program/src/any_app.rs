@@ -1,27 +1,35 @@
 //! The type-erased interface through which the commands use a service.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use hovercraft_core::NodeId;
-use hovercraft_http::Codec;
+use hovercraft_core::{Class, NodeId, StateMachine};
+use hovercraft_runtime::client::Kind;
 use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::node::{RunningNode, StartError, StoredState, TrialService};
+use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use simulator::Simulation;
+use subject::Subject;
 
 use crate::checked::CheckedLoad;
-use crate::workload::{Draw, Workload};
+use crate::checked::recorded::{NewCopy, Recorded, Replica};
+use crate::checked::replay::Replay;
+use crate::runnable::Runnable;
+
+/// Draws a random request for the client with the given number.
+pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
 
 /// A command of the program that serves clients on a TCP port.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FrontEnd {
-    pub(crate) command: &'static str,
+pub struct FrontEnd {
+    /// Name of the command.
+    pub command: &'static str,
     /// Returns the command line of a client for this port.
-    pub(crate) client: fn(u16) -> String,
+    pub client: fn(u16) -> String,
 }
 
 /// Creates the load of `demo` for clients that together keep this many operations in flight.
-pub(crate) type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
+pub type NewCheckedLoad = Box<dyn Fn(usize) -> Box<dyn CheckedLoad> + Send + Sync>;
 
 /// Requests to a counter that the service has under some name. `bench failover` counts with them
 /// whether a write was lost or executed twice.
@@ -41,28 +49,137 @@ pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode
 /// Creates a copy of the service with its resources, as the start of a node does.
 pub(crate) type NewTrial = Box<dyn Fn(&ClusterConfig) -> Result<TrialService, String> + Send + Sync>;
 
-/// A type-erased [`App`](crate::App).
-pub(crate) struct AnyApp {
-    pub(crate) name: String,
-    pub(crate) about: String,
-    pub(crate) suggestion: Option<String>,
-    /// Draws a request to suggest.
-    pub(crate) sample: Option<Draw>,
-    pub(crate) show_request: fn(&[u8]) -> Option<String>,
-    pub(crate) workloads: Vec<Box<dyn Workload>>,
-    pub(crate) checked: Option<NewCheckedLoad>,
-    pub(crate) counter: Option<fn(&str) -> CounterRequests>,
-    pub(crate) simulation: Option<Box<dyn Simulation>>,
-    pub(crate) configure: fn(&mut ClusterConfig),
-    pub(crate) front_end: Option<FrontEnd>,
+/// Converts between the text that clients use and the bytes that nodes exchange. An error is a
+/// sentence that says what is wrong with the input.
+#[derive(Debug)]
+pub struct Codec {
+    /// Media type of the text.
+    pub media_type: &'static str,
+    /// Encodes a request.
+    pub parse: fn(&[u8]) -> Result<Bytes, String>,
+    /// Tells whether an encoded request reads or writes.
+    pub kind: fn(&Bytes) -> Kind,
+    /// Adds an idempotency key to an encoded request. Returns `None` if the service has no such
+    /// keys.
+    pub with_key: fn(&[u8], &str) -> Option<Bytes>,
+    /// Returns a reply as text.
+    pub show_reply: fn(&Bytes) -> Result<Bytes, String>,
+    /// Returns a message of the service as text.
+    pub show_event: fn(&Bytes) -> Result<Bytes, String>,
+    /// Returns the JSON schemas of requests, replies and messages.
+    pub schemas: fn() -> [serde_json::Value; 3],
+}
+
+/// Random requests for a service, and the check that `demo` can run with them.
+pub struct RandomRequests {
+    draw: Draw,
+    /// The load of `demo` that compares every reply with the log of the nodes.
+    replay: NewCheckedLoad,
+    /// Starts a node that records its log for that comparison.
+    start_recording: Start,
+}
+
+impl RandomRequests {
+    /// Describes the requests that `draw` returns. `name` and `new` are those of the service.
+    pub fn new<K: 'static, S: Runnable<K> + 'static>(
+        name: String,
+        new: Arc<dyn Fn() -> S + Send + Sync>,
+        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+    ) -> Self {
+        let draw: Draw = Arc::new(move |rng, client| {
+            let request = S::encode(draw(rng, client));
+            (kind::<K, S>(&request), request)
+        });
+        let (new_copy, load) = (Arc::clone(&new), Arc::clone(&draw));
+        let replay = move |_| -> Box<dyn CheckedLoad> {
+            let new = Arc::clone(&new_copy);
+            let replica = move || -> Box<dyn Replica> { Box::new(NewCopy::new(new().into_state_machine())) };
+            Box::new(Replay::new(Arc::clone(&load), replica, S::request_text))
+        };
+        let start = move |config: &ClusterConfig, node| {
+            node::start(config, node, &name, Recorded::new(new().into_state_machine()))
+        };
+        Self { draw, replay: Box::new(replay), start_recording: Box::new(start) }
+    }
+
+    /// Returns the function that draws the requests.
+    pub fn draw(&self) -> Draw {
+        Arc::clone(&self.draw)
+    }
+}
+
+/// A service that a program runs, without its type.
+pub struct AnyApp {
+    /// Name in `--app` and in status reports.
+    pub name: String,
+    /// Description in the help of `--app`.
+    pub about: String,
+    /// Arguments of the command that `up` suggests when the cluster is ready.
+    pub suggestion: Option<String>,
+    /// The load of `demo`.
+    pub checked: Option<NewCheckedLoad>,
+    /// Returns the requests to the counter with the given name, for `bench failover`.
+    pub counter: Option<fn(&str) -> CounterRequests>,
+    /// Adapts the configuration to the service, in `up` and in every node.
+    pub configure: fn(&mut ClusterConfig),
+    /// The front end that `up` starts beside the nodes.
+    pub front_end: Option<FrontEnd>,
+    /// The text form of requests and replies.
+    pub codec: Codec,
+    /// Draws the request that `up` suggests if there is no `suggestion`.
+    sample: Option<Draw>,
+    show_request: fn(&[u8]) -> Option<String>,
     pub(crate) start: Start,
-    pub(crate) new_trial: NewTrial,
+    new_trial: NewTrial,
     /// Starts a node that records all writes, if `demo` needs such nodes.
     pub(crate) start_recording: Option<Start>,
-    pub(crate) codec: Codec,
 }
 
 impl AnyApp {
+    /// Erases the type of a service. `create` returns its initial state, with all resources that it
+    /// needs, or the reason why the node cannot start.
+    pub fn new<K: 'static, S: Runnable<K> + 'static>(
+        name: &str,
+        create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
+    ) -> Self {
+        let create = Arc::new(create);
+        let (create_trial, node_name) = (Arc::clone(&create), name.to_owned());
+        Self {
+            name: name.to_owned(),
+            about: String::new(),
+            suggestion: None,
+            checked: None,
+            counter: None,
+            configure: |_| {},
+            front_end: None,
+            codec: Codec {
+                kind: kind::<K, S>,
+                parse: S::parse,
+                show_reply: S::show_reply,
+                show_event: S::show_event,
+                with_key: S::with_key,
+                schemas: S::schemas,
+                media_type: S::MEDIA_TYPE,
+            },
+            sample: None,
+            show_request: S::show_request,
+            start: Box::new(move |config, node| {
+                node::start(config, node, &node_name, create(config).map_err(StartError::Service)?)
+            }),
+            new_trial: Box::new(move |config| create_trial(config).map(TrialService::new)),
+            start_recording: None,
+        }
+    }
+
+    /// Lets `up` suggest one of these requests. Unless the service has a [`checked`](Self::checked)
+    /// load, `demo` sends them, and compares the replies with the log of the nodes.
+    pub fn set_requests(&mut self, requests: RandomRequests) {
+        self.sample = Some(requests.draw);
+        if self.checked.is_none() {
+            (self.checked, self.start_recording) = (Some(requests.replay), Some(requests.start_recording));
+        }
+    }
+
     /// Returns the first of `apps` with which `node` can start from `state`.
     ///
     /// # Errors
@@ -97,5 +214,13 @@ impl AnyApp {
             Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
         };
         self.suggestion.clone().or_else(sample).unwrap_or_else(|| "status".to_owned())
+    }
+}
+
+/// Whether the service reads or writes when it executes the request.
+fn kind<K, S: Runnable<K>>(request: &Bytes) -> Kind {
+    match <S::Machine as StateMachine>::classify(request) {
+        Class::Read => Kind::Read,
+        Class::Write => Kind::Write,
     }
 }

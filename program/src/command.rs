@@ -1,6 +1,6 @@
 //! Parts for commands of your own: output, failures, and a client of the running cluster.
 //!
-//! [`Program::command`](crate::Program::command) adds such a command to a program.
+//! `hovercraft::Program::command` adds such a command to a program.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl ClusterArgs {
 
 impl ClientArgs {
     /// Options of a client of the cluster.
-    pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
+    pub fn options(&self) -> Result<ClientOptions, Failure> {
         Ok(ClientOptions { give_up: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
     }
 
@@ -182,7 +182,7 @@ pub(crate) fn within<T>(
 }
 
 /// Reads the configuration of a command that acts as a client, and warns if its key expires soon.
-pub(crate) fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
+pub fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
     let config = ClusterConfig::load(path).map_err(Failure::usage)?;
     // A pipe can be read only once. The client reports all errors, including an expired key.
     let source = config.key_source();
@@ -194,7 +194,7 @@ pub(crate) fn load_config(path: &Path) -> Result<ClusterConfig, Failure> {
 }
 
 /// Parses a timeout in seconds.
-pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     let seconds: f64 = text.parse().map_err(|_| "expected seconds, such as 3 or 0.5")?;
     if seconds > 0.0 && seconds <= 3600.0 {
         Ok(Duration::from_secs_f64(seconds))
@@ -204,7 +204,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a share, such as `1%` or `0.01`.
-pub(crate) fn parse_share(text: &str) -> Result<f64, String> {
+pub fn parse_share(text: &str) -> Result<f64, String> {
     let (number, unit) = match text.strip_suffix('%') {
         Some(percent) => (percent, 0.01),
         None => (text, 1.0),

@@ -1,113 +1,133 @@
 //! The list of all commands: parses the arguments of this process, and runs the one that they name.
 
+use std::ffi::OsString;
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::ArgMatches;
 
-use crate::catalog::catalog;
+use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::output::{self, Failure};
 use crate::words::{self, program_name};
-use crate::workload::WorkloadOptions;
-use crate::{bench, call, cluster, demo, doctor, http, key, node, processes, roles, sim, status, top, up};
+use crate::{call, cluster, demo, doctor, key, node, processes, roles, status, up};
 
-#[derive(Parser, Debug)]
-struct Cli {
-    #[command(subcommand)]
-    command: Command,
+/// Name and version of this library, as `--version` prints them.
+const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
+
+type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
+
+/// A command of a program, such as `status`.
+pub struct Command {
+    name: &'static str,
+    add_arguments: fn(clap::Command) -> clap::Command,
+    adapt: fn(clap::Command) -> clap::Command,
+    run: Run,
 }
 
-#[derive(Subcommand, Debug)]
-enum Command {
-    Demo(demo::Args),
-    Up(up::Args),
-    Node(node::Args),
-    Aggregator(roles::AggregatorArgs),
-    Gateway(roles::GatewayArgs),
-    Router(roles::RouterArgs),
-    Call(call::Args),
-    Http(http::Args),
-    Status(status::Args),
-    Top(top::Args),
-    Doctor(doctor::Args),
-    Cluster(cluster::Args),
-    Key(key::Args),
-    Sim(sim::Args),
-    Bench(Box<bench::Args>),
+impl Command {
+    /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
+    pub fn new<A: clap::Args + 'static>(name: &'static str, run: fn(A) -> Result<ExitCode, Failure>) -> Self {
+        let run = move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
+        Self { name, add_arguments: A::augment_args, adapt: |command| command, run: Box::new(run) }
+    }
+
+    /// Sets a function that adapts the definition to the program, for example to hide options. It
+    /// is called when the [`catalog`] is complete.
+    #[must_use]
+    pub fn adapted(self, adapt: fn(clap::Command) -> clap::Command) -> Self {
+        Self { adapt, ..self }
+    }
+
+    /// Creates the placeholder for a command that the feature of the same name brings. The help
+    /// does not list it. With any arguments it fails, and names the feature.
+    fn left_out(name: &'static str) -> Self {
+        let fail = move |_: &ArgMatches| {
+            Err(Failure::usage(format!("this program was built without the command `{name}`"))
+                .todo(format!("Build it with the feature `{name}` of the crate `hovercraft`.")))
+        };
+        let accept_all = |command: clap::Command| {
+            let all = clap::Arg::new("arguments").num_args(0..).allow_hyphen_values(true).hide(true);
+            let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
+            command.about(about).arg(all).disable_help_flag(true).hide(true)
+        };
+        Self { name, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
+    }
+
+    fn definition(&self) -> clap::Command {
+        (self.adapt)((self.add_arguments)(clap::Command::new(self.name)))
+    }
 }
 
-/// Runs the command that the arguments of this process name.
-pub(crate) fn run() -> ExitCode {
+/// Returns the basic commands and the program's `additional` ones, in the order of the help.
+fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
+    let mut optional = |name| match additional.iter().position(|command| command.name == name) {
+        Some(position) => additional.remove(position),
+        None => Command::left_out(name),
+    };
+    let mut all = vec![
+        // Without a checked load, `demo` explains that if it is used, but is not advertised.
+        Command::new("demo", |args| demo::run(&args))
+            .adapted(|demo| demo.hide(catalog().apps.iter().all(|app| app.checked.is_none()))),
+        Command::new("up", |args| up::run(&args)),
+        Command::new("node", |args| node::run(&args)),
+        Command::new("aggregator", |args| roles::aggregator(&args)),
+        Command::new("gateway", |args| roles::gateway(&args)),
+        Command::new("router", |args| roles::router(&args)),
+        Command::new("call", call::run),
+        optional("http"),
+        Command::new("status", |args| status::run(&args)),
+        optional("top"),
+        Command::new("doctor", |args| doctor::run(&args)),
+        Command::new("cluster", |args| cluster::run(&args)),
+        Command::new("key", |args| key::run(&args)),
+        optional("sim"),
+        optional("bench"),
+    ];
+    all.append(&mut additional);
+    all
+}
+
+/// Runs the command that `arguments` name, and returns its exit code. `name` is the name of the
+/// program in all texts. The first argument is the path of the executable file, as in
+/// [`std::env::args_os`].
+///
+/// # Panics
+/// If a program already runs in this process.
+pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
+    let commands = all_commands(std::mem::take(&mut catalog.commands));
+    assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
+    words::set_program_name(name);
     processes::die_with_parent();
-    let parsed = definition().try_get_matches().and_then(|matches| {
-        // The commands of the program come first: `Cli` does not know them.
-        let own = matches.subcommand().and_then(|(name, matches)| {
-            let command = catalog().commands.iter().find(|command| (command.definition)().get_name() == name)?;
-            Some((command, matches.clone()))
-        });
-        if own.is_some() { Ok((None, own)) } else { Cli::from_arg_matches(&matches).map(|cli| (Some(cli), None)) }
-    });
-    let result = match parsed {
+    let result = match definition(&commands).try_get_matches_from(arguments) {
+        Ok(matches) => dispatch(&commands, &matches),
         Err(message) => Ok(explain_usage(&message)),
-        Ok((_, Some((command, matches)))) => (command.run)(&matches),
-        Ok((Some(cli), None)) => cli.command.run(),
-        Ok((None, None)) => unreachable!("the arguments name a command"),
     };
     #[cfg(feature = "opentelemetry")]
     crate::otlp::flush();
     output::finish(result.unwrap_or_else(|failure: Failure| failure.report()))
 }
 
-impl Command {
-    fn run(self) -> Result<ExitCode, Failure> {
-        match self {
-            Self::Demo(args) => demo::run(&args),
-            Self::Up(args) => up::run(&args),
-            Self::Node(args) => node::run(&args),
-            Self::Aggregator(args) => roles::aggregator(&args),
-            Self::Gateway(args) => roles::gateway(&args),
-            Self::Router(args) => roles::router(&args),
-            Self::Call(args) => call::run(args),
-            Self::Http(args) => http::run(&args),
-            Self::Status(args) => status::run(&args),
-            Self::Top(args) => top::run(&args),
-            Self::Doctor(args) => doctor::run(&args),
-            Self::Cluster(args) => cluster::run(&args),
-            Self::Key(args) => key::run(&args),
-            Self::Sim(args) => sim::run(&args),
-            Self::Bench(args) => bench::run(&args),
-        }
-    }
+/// Runs the command that the parsed arguments name.
+fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
+    let (name, matches) = matches.subcommand().expect("the definition requires a command");
+    let command = commands.iter().find(|command| command.name == name).expect("the definition has only these commands");
+    (command.run)(matches)
 }
 
-/// The command line of this program.
-fn definition() -> clap::Command {
+/// Returns the command line of this program.
+fn definition(commands: &[Command]) -> clap::Command {
     let catalog = catalog();
-    let mut command = Cli::command().name(program_name()).version(catalog.version.as_str());
+    let version = catalog.version.as_ref().map_or_else(String::new, |version| format!("{version} "));
+    let mut command = clap::Command::new(program_name())
+        // clap wants a text that lives as long as the process.
+        .version(&*format!("{version}({LIBRARY})").leak())
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommands(commands.iter().map(Command::definition));
     if let Some(about) = &catalog.about {
         command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
     }
-    for own in &catalog.commands {
-        command = command.subcommand((own.definition)());
-    }
-    // A command that cannot work in this program explains that if it is used, but is not
-    // advertised.
-    let has_requests = catalog.workloads().next().is_some();
-    let can_demo = catalog.apps.iter().any(|app| app.checked.is_some());
-    for (name, works) in [("bench", has_requests), ("demo", can_demo)] {
-        command = command.mut_subcommand(name, |command| command.hide(!works));
-    }
-    command = command.mut_subcommand("bench", |bench| bench.mut_subcommands(hide_unread));
     words::own_help(command.after_help(examples()))
-}
-
-/// Hides the options that no workload of this program reads.
-fn hide_unread(command: clap::Command) -> clap::Command {
-    let options = <WorkloadOptions as clap::Args>::augment_args(clap::Command::new(""));
-    command.mut_args(|arg| {
-        let is_option = options.get_arguments().any(|option| option.get_id() == arg.get_id());
-        if is_option && !catalog().has_option(arg.get_id().as_str()) { arg.hide(true) } else { arg }
-    })
 }
 
 /// The end of the help.
@@ -149,6 +169,19 @@ mod tests {
 
     #[test]
     fn the_command_line_definition_is_valid() {
-        definition().debug_assert();
+        definition(&all_commands(Vec::new())).debug_assert();
+    }
+
+    #[test]
+    fn a_command_that_was_left_out_names_its_feature() {
+        let commands = all_commands(Vec::new());
+        let help = definition(&commands).render_help().to_string();
+        for arguments in [&["top"][..], &["http", "--help"], &["sim", "run", "--seed", "7"], &["bench", "-x"]] {
+            let name = arguments[0];
+            let matches = definition(&commands).try_get_matches_from([&["book"], arguments].concat()).expect(name);
+            let failure = dispatch(&commands, &matches).expect_err(name);
+            assert!(format!("{failure:?}").contains(&format!("the feature `{name}`")), "{failure:?}");
+            assert!(!help.contains(&format!("\n  {name} ")), "{help}");
+        }
     }
 }

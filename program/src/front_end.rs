@@ -1,4 +1,4 @@
-//! The front end that `up` starts beside the nodes: see [`App::front_end`](crate::App::front_end).
+//! The front end that `up` starts beside the nodes: see [`FrontEnd`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};

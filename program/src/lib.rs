@@ -1,21 +1,20 @@
-//! The command line of a program that runs a replicated service.
+//! The basic commands of every program that runs a replicated service: `demo`, `up`, `node`, the
+//! network roles, `call`, `status`, `doctor`, `cluster` and `key`.
 //!
-//! [`main`] makes a whole program of a service: it runs nodes and clusters, operates and measures
-//! them, and sends requests. [`App`] and [`Program`] add what the commands cannot know: random
-//! requests, checks, further services, and commands of your own. The program `hovercraft` is built
-//! in the same way.
+//! Authors of services use the crate `hovercraft`, whose `App` and `Program` fill a [`Catalog`] and
+//! [`run`] it. The commands know a service only as a type-erased [`AnyApp`], so a program compiles
+//! little more than its service.
 //!
-//! Each command has a file of its own. They know a service only as a type-erased [`App`], so a
-//! program compiles little more than its service.
+//! The commands `http`, `top`, `sim` and `bench` have heavy dependencies. Each is a crate of its
+//! own, which uses the public modules of this crate and offers one [`Command`]. This crate is the
+//! same with and without them, so adding one does not rebuild it.
 //!
-//! All texts call the program `hovercraft`. Module `words` replaces that by the name of the program
-//! before a user reads them.
+//! All texts call the program `hovercraft`. Module [`words`] replaces that by the name of the
+//! program before a user reads them.
 
-mod any_app;
-mod app;
-mod bench;
+pub mod any_app;
 mod call;
-mod catalog;
+pub mod catalog;
 pub mod checked;
 mod cluster;
 pub mod command;
@@ -23,49 +22,26 @@ mod command_line;
 mod demo;
 mod doctor;
 mod front_end;
-mod health;
-mod http;
+pub mod health;
 mod key;
-mod local;
-mod logging;
-mod node;
+pub mod local;
+pub mod logging;
+pub mod node;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
-mod output;
-mod place;
-mod processes;
-mod program;
+pub mod output;
+pub mod place;
+pub mod processes;
 mod roles;
 mod runnable;
 mod schema;
-mod signals;
-mod sim;
-mod status;
-mod top;
-mod up;
+pub mod signals;
+pub mod status;
+pub mod up;
 mod watchdog;
-mod words;
-pub mod workload;
+pub mod words;
 
-use std::process::ExitCode;
-
-pub use self::any_app::CounterRequests;
-pub use self::app::App;
-pub use self::program::Program;
+pub use self::any_app::AnyApp;
+pub use self::catalog::Catalog;
+pub use self::command_line::{Command, run};
 pub use self::runnable::Runnable;
-
-/// Runs a program for one service: the `main` function of most programs.
-///
-/// `name` is the name of the executable file. `new` creates the initial state of the service, which
-/// must be the same on every node. The returned exit code is 0 for success, 1 if the command or a
-/// check failed, and 2 for invalid arguments or configuration.
-///
-/// ```no_run
-/// # use simulator::Registers;
-/// fn main() -> std::process::ExitCode {
-///     hovercraft_program::main("registers", Registers::default)
-/// }
-/// ```
-pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> S + Send + Sync + 'static) -> ExitCode {
-    App::new(name, new).run()
-}

@@ -26,22 +26,24 @@ const PACE: Duration = Duration::from_millis(5);
 
 /// A running cluster. Dropping it kills all processes and removes all files.
 #[derive(Debug)]
-pub(crate) struct LocalCluster {
+pub struct LocalCluster {
     // Fields are dropped in this order: the processes before the directory.
-    pub(crate) nodes: Vec<NodeProcess>,
+    /// The processes of the nodes, including those that have ended.
+    pub nodes: Vec<NodeProcess>,
     /// Present in mode `hovercraft++`.
-    pub(crate) aggregator: Option<NodeProcess>,
+    pub aggregator: Option<NodeProcess>,
     /// Present if the configuration has a gateway.
     pub(crate) gateway: Option<NodeProcess>,
     pub(crate) files: ClusterFiles,
-    pub(crate) config: ClusterConfig,
+    /// The configuration that all processes have read.
+    pub config: ClusterConfig,
     node: NodeCommand,
     _ports: Option<PortBlock>,
 }
 
 impl LocalCluster {
     /// Starts all processes of `config`. `node` starts each node.
-    pub(crate) fn start(
+    pub fn start(
         mut config: ClusterConfig,
         ports: Option<PortBlock>,
         files: ClusterFiles,
@@ -67,7 +69,7 @@ impl LocalCluster {
 
     /// Starts a process for every node without a running one. With durability `memory` the node
     /// rejoins as its next incarnation.
-    pub(crate) fn start_missing(&mut self) -> Result<(), Failure> {
+    pub fn start_missing(&mut self) -> Result<(), Failure> {
         self.nodes.retain(NodeProcess::alive);
         for entry in &self.config.nodes {
             if self.nodes.iter().any(|node| node.id() == entry.id) {
@@ -86,7 +88,7 @@ impl LocalCluster {
 
     /// Starts the aggregator and the gateway, if the configuration has them and they are not
     /// running. They keep no durable state, so a new process can replace an old one.
-    pub(crate) fn start_roles(&mut self) -> Result<(), Failure> {
+    pub fn start_roles(&mut self) -> Result<(), Failure> {
         let runs = |role: &Option<NodeProcess>| role.as_ref().is_some_and(NodeProcess::alive);
         let config = self.files.config();
         if self.config.aggregator().is_some() && !runs(&self.aggregator) {
@@ -100,7 +102,7 @@ impl LocalCluster {
 
     /// Waits until every node is ready and there is a leader. Returns the leader, or `None` if this
     /// program is asked to end.
-    pub(crate) fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
+    pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_PATIENCE;
         let ids: Vec<u16> = self.nodes.iter().map(NodeProcess::id).collect();
@@ -150,7 +152,7 @@ impl LocalCluster {
 
     /// Fails if a node or the aggregator has ended since the last call. `when` completes the
     /// sentence of the error.
-    pub(crate) fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
+    pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
         for node in self.nodes.iter_mut().chain(&mut self.aggregator) {
             if let Some(status) = node.just_ended() {
                 let name = processes::name(node.id());
@@ -163,7 +165,7 @@ impl LocalCluster {
     }
 
     /// Status reports of those nodes of `ids` that answer in time.
-    pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
+    pub fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
         let options = self.status_options();
         ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
     }
@@ -173,17 +175,18 @@ impl LocalCluster {
     }
 
     /// The current leader. `None` if no running node reports itself as the leader.
-    pub(crate) fn leader(&self) -> Option<u16> {
+    pub fn leader(&self) -> Option<u16> {
         let alive: Vec<u16> = self.nodes.iter().filter(|node| node.alive()).map(NodeProcess::id).collect();
         leader_of(&self.ask(&alive))
     }
 
-    pub(crate) fn node_mut(&mut self, id: u16) -> Option<&mut NodeProcess> {
+    /// Returns the process of the node with this id.
+    pub fn node_mut(&mut self, id: u16) -> Option<&mut NodeProcess> {
         self.nodes.iter_mut().find(|node| node.id() == id)
     }
 
     /// Stops all processes gracefully. Returns the ids of those that had to be killed.
-    pub(crate) fn stop(&mut self, events: &Events) -> Vec<u16> {
+    pub fn stop(&mut self, events: &Events) -> Vec<u16> {
         let mut all: Vec<&mut NodeProcess> =
             self.nodes.iter_mut().chain(&mut self.aggregator).chain(&mut self.gateway).collect();
         processes::stop_all(&mut all, events)
@@ -196,7 +199,7 @@ fn start_role(id: u16, config: &Path, log: PathBuf) -> Result<NodeProcess, Failu
 }
 
 /// Requests the status of several nodes in parallel.
-pub(crate) fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, client::StatusError>> {
+pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, client::StatusError>> {
     std::thread::scope(|scope| {
         let ask = |id: &u16| {
             let node = NodeId(*id);
@@ -208,7 +211,7 @@ pub(crate) fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<Status
 }
 
 /// The leader with the highest term, or the node of an unreplicated service.
-pub(crate) fn leader_of(reports: &[StatusReport]) -> Option<u16> {
+pub fn leader_of(reports: &[StatusReport]) -> Option<u16> {
     let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
     let leader = reports.iter().filter(leads).max_by_key(|report| report.term)?;
     u16::try_from(leader.node).ok()
@@ -216,7 +219,7 @@ pub(crate) fn leader_of(reports: &[StatusReport]) -> Option<u16> {
 
 /// A configuration for a new cluster. The ports stay reserved as long as the second value lives.
 /// Without `fan_out`, multicast is used if it works here; else the third value says why not.
-pub(crate) fn new_config(
+pub fn new_config(
     nodes: usize,
     fan_out: Option<FanOut>,
 ) -> Result<(ClusterConfig, PortBlock, Option<String>), Failure> {
@@ -244,7 +247,7 @@ pub(crate) fn new_config(
 /// A block of ports for one cluster, reserved against other clusters on this machine, and multicast
 /// addresses of its own.
 #[derive(Debug)]
-pub(crate) struct PortBlock {
+pub struct PortBlock {
     ports: LocalPorts,
     /// Listener on the TCP port with the first number of the block. It accepts no connections: it
     /// is a lock, because only one process can bind the port.

@@ -57,7 +57,7 @@ pub(crate) struct Args {
 
 /// The service that the nodes run.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct ServiceArgs {
+pub struct ServiceArgs {
     /// Service to run; must be the same on every node.
     #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), default_value = catalog().default_app(), hide = catalog().apps.len() < 2)]
     app: Option<String>,
@@ -65,7 +65,7 @@ pub(crate) struct ServiceArgs {
 
 impl ServiceArgs {
     /// The selected service.
-    pub(crate) fn app(&self) -> Result<&'static AnyApp, Failure> {
+    pub fn app(&self) -> Result<&'static AnyApp, Failure> {
         let name = self.app.as_deref().unwrap_or_default();
         catalog().find_app(name).ok_or_else(|| Failure::usage("this program has no service to run"))
     }

@@ -55,7 +55,7 @@ impl Failure {
     }
 
     /// Prints the failure, and returns the exit code.
-    pub(crate) fn report(&self) -> ExitCode {
+    pub fn report(&self) -> ExitCode {
         tell(self);
         ExitCode::from(self.code)
     }
@@ -116,7 +116,7 @@ pub fn tell(line: impl fmt::Display) {
 }
 
 /// Prints text to stderr without a newline, to show progress on a terminal.
-pub(crate) fn tell_progress(text: impl fmt::Display) {
+pub fn tell_progress(text: impl fmt::Display) {
     _ = write!(io::stderr().lock(), "{text}");
 }
 
@@ -137,7 +137,7 @@ pub(crate) fn finish(code: ExitCode) -> ExitCode {
 }
 
 /// Number of columns of the terminal, or 100 without one.
-pub(crate) fn terminal_width() -> usize {
+pub fn terminal_width() -> usize {
     let size = [libc::STDOUT_FILENO, libc::STDERR_FILENO].into_iter().find_map(|stream| {
         // SAFETY: an all-zero `winsize` is valid, and the kernel writes only into this one.
         unsafe {
@@ -268,12 +268,12 @@ pub fn from_hex(text: &str) -> Result<Vec<u8>, Failure> {
 }
 
 /// A duration with two or three digits: 96 µs, 1.3 ms, 12 s.
-pub(crate) fn short_time(time: Duration) -> String {
+pub fn short_time(time: Duration) -> String {
     scaled(time.as_micros() as f64, 1000.0, &["µs", "ms", "s"])
 }
 
 /// A size with two to four digits: 1.5 GiB, 120 MiB.
-pub(crate) fn short_bytes(bytes: u64) -> String {
+pub fn short_bytes(bytes: u64) -> String {
     scaled(bytes as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB"])
 }
 
@@ -286,12 +286,12 @@ fn scaled(mut number: f64, step: f64, units: &[&str]) -> String {
 }
 
 /// A number with its noun: 1 thread, 2 threads.
-pub(crate) fn counted(number: u64, noun: &str) -> String {
+pub fn counted(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Groups digits by thousands: 12345678 becomes 12 345 678.
-pub(crate) fn grouped(number: u64) -> String {
+pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
     for (i, digit) in digits.chars().enumerate() {

@@ -17,7 +17,7 @@ const CONFIG_NAME: &str = "default.toml";
 
 /// A directory that belongs to one running cluster.
 #[derive(Debug)]
-pub(crate) struct ClusterFiles {
+pub struct ClusterFiles {
     path: PathBuf,
     /// The directory, locked while the cluster runs. The lock disappears with the process, so no
     /// lock file can be left behind.
@@ -29,7 +29,7 @@ pub(crate) struct ClusterFiles {
 impl ClusterFiles {
     /// Creates the directory if needed, and locks it. Removes the files of an earlier cluster that
     /// was killed.
-    pub(crate) fn take(path: &Path) -> Result<Self, Failure> {
+    pub fn take(path: &Path) -> Result<Self, Failure> {
         let cannot = |what: &str, error: io::Error| {
             Failure::new(format!("cannot {what} the directory {}: {error}", path.display()))
                 .means("The cluster keeps its configuration and logs there.")
@@ -53,17 +53,19 @@ impl ClusterFiles {
     }
 
     /// A new directory in the system's temporary directory.
-    pub(crate) fn temporary() -> Result<Self, Failure> {
+    pub fn temporary() -> Result<Self, Failure> {
         let prefix = format!("{}-{}-", program_name(), own_uid());
         remove_orphans(&prefix);
         Self::take(&std::env::temp_dir().join(format!("{prefix}{}", std::process::id())))
     }
 
-    pub(crate) fn config(&self) -> PathBuf {
+    /// Path of the cluster's configuration file.
+    pub fn config(&self) -> PathBuf {
         self.path.join(CONFIG_NAME)
     }
 
-    pub(crate) fn log(&self, node: u16) -> PathBuf {
+    /// Path of the log file of a node.
+    pub fn log(&self, node: u16) -> PathBuf {
         self.path.join(format!("node-{node}.log"))
     }
 
@@ -80,7 +82,7 @@ impl ClusterFiles {
     }
 
     /// Directory for the boot markers of the nodes.
-    pub(crate) fn runtime_dir(&self) -> PathBuf {
+    pub fn runtime_dir(&self) -> PathBuf {
         self.path.join("run")
     }
 

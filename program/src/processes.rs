@@ -42,7 +42,7 @@ pub(crate) fn name(id: u16) -> String {
 
 /// A process of a cluster: a node, the aggregator or the gateway. Killed when dropped.
 #[derive(Debug)]
-pub(crate) struct NodeProcess {
+pub struct NodeProcess {
     id: u16,
     child: Child,
     log: PathBuf,
@@ -54,7 +54,7 @@ impl NodeProcess {
     ///
     /// Must be called from a thread that lives as long as the program. The kernel kills the node
     /// when that thread ends, so that no process remains even after `kill -9` of this program.
-    pub(crate) fn spawn(id: u16, config: &Path, node: &NodeCommand, log: PathBuf) -> io::Result<Self> {
+    pub fn spawn(id: u16, config: &Path, node: &NodeCommand, log: PathBuf) -> io::Result<Self> {
         Self::spawn_with(id, node.command(id, config), log)
     }
 
@@ -94,11 +94,13 @@ impl NodeProcess {
         Ok(Self { id, child: command.spawn()?, log, ended: None })
     }
 
-    pub(crate) fn id(&self) -> u16 {
+    /// The node's id in the configuration.
+    pub fn id(&self) -> u16 {
         self.id
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    /// The process id.
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -107,7 +109,7 @@ impl NodeProcess {
     }
 
     /// Exit status of the process, if it has ended since the last call.
-    pub(crate) fn just_ended(&mut self) -> Option<ExitStatus> {
+    pub fn just_ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_some() {
             return None;
         }
@@ -128,7 +130,7 @@ impl NodeProcess {
     }
 
     /// Sends SIGKILL, and waits until the process is gone.
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if self.ended.is_none() {
             _ = self.child.kill();
             self.ended = self.child.wait().ok();
@@ -136,7 +138,7 @@ impl NodeProcess {
     }
 
     /// Sends SIGSTOP, and waits until no thread of the process runs.
-    pub(crate) fn pause(&self) {
+    pub fn pause(&self) {
         self.signal(libc::SIGSTOP);
         if self.ended.is_none() {
             // SAFETY: an all-zero `siginfo_t` is valid, and the kernel writes only into this one.
@@ -150,7 +152,7 @@ impl NodeProcess {
     }
 
     /// The last lines of its log.
-    pub(crate) fn log_tail(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let bytes = fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
         let whole_lines = match text.split_once('\n') {
@@ -161,12 +163,12 @@ impl NodeProcess {
     }
 
     /// Path of its log.
-    pub(crate) fn log(&self) -> &Path {
+    pub fn log(&self) -> &Path {
         &self.log
     }
 
     /// Sends a signal, unless the process has ended.
-    pub(crate) fn signal(&self, signal: libc::c_int) {
+    pub fn signal(&self, signal: libc::c_int) {
         if self.ended.is_none() {
             // SAFETY: the process was not waited for, so the kernel cannot have reused its id.
             unsafe { libc::kill(self.child.id() as libc::pid_t, signal) };
@@ -189,7 +191,7 @@ fn this_program() -> Command {
 
 /// How a node is started.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum NodeCommand {
+pub enum NodeCommand {
     /// By this program, with this service.
     Own(&'static str),
     /// The same, and the node records all writes for `demo`.
@@ -202,7 +204,7 @@ impl NodeCommand {
     /// Parses the command of another program. Its words are separated by spaces. `{config}` and
     /// `{id}` stand for the configuration and the id of the node. A command without them gets the
     /// arguments of `hovercraft node`.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let mut words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
         if words.is_empty() {
             return Err("expected the path of a program, such as ./book".to_owned());
@@ -310,7 +312,7 @@ pub(crate) fn describe(status: ExitStatus) -> String {
 
 /// A signal to this program.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Event {
+pub enum Event {
     /// This program is asked to end: Ctrl-C, SIGTERM, or the terminal was closed.
     Stop,
     /// A child may have ended.
@@ -319,11 +321,11 @@ pub(crate) enum Event {
 
 /// Receiver of signals, in order.
 #[derive(Debug)]
-pub(crate) struct Events(Receiver<Event>);
+pub struct Events(Receiver<Event>);
 
 impl Events {
     /// Starts to receive signals. From now on they no longer end this program.
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    pub fn listen() -> Result<Self, Failure> {
         // With `nohup`, the processes outlive the terminal.
         let hangup = (!is_ignored(SIGHUP)).then_some(SIGHUP);
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD].into_iter().chain(hangup))
@@ -345,7 +347,7 @@ impl Events {
     }
 
     /// The next event, if it arrives within `patience`.
-    pub(crate) fn wait(&self, patience: Duration) -> Option<Event> {
+    pub fn wait(&self, patience: Duration) -> Option<Event> {
         match self.0.recv_timeout(patience) {
             Ok(event) => Some(event),
             Err(RecvTimeoutError::Timeout) => None,
@@ -354,7 +356,7 @@ impl Events {
     }
 
     /// Waits for the next event.
-    pub(crate) fn next(&self) -> Event {
+    pub fn next(&self) -> Event {
         self.0.recv().unwrap_or(Event::Stop)
     }
 }

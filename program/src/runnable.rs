@@ -1,17 +1,13 @@
 //! Services that a program can run, with requests that people can write: [`Runnable`].
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use hovercraft_core::Service;
 use hovercraft_core::service::{Bytewise, StateMachine, Valuewise, decode, encode, with_key};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use simulator::Simulation;
-use simulator::check::Subject;
+use subject::Subject;
 
 use crate::schema;
-use crate::workload::Draw;
 
 /// A [`Service`] or a [`StateMachine`], with its requests and replies as text.
 ///
@@ -47,10 +43,6 @@ pub trait Runnable<Kind>: Subject<Kind> {
 
     /// JSON schemas of requests, replies and events.
     fn schemas() -> [Value; 3];
-
-    /// Returns the simulation of clusters that run this service. Without `draw`, clients send
-    /// random values.
-    fn simulation(new: Arc<dyn Fn() -> Self + Send + Sync>, draw: Option<Draw>) -> Box<dyn Simulation>;
 }
 
 impl<S: Service> Runnable<Valuewise> for S {
@@ -69,10 +61,6 @@ impl<S: Service> Runnable<Valuewise> for S {
 
     fn show_reply(reply: &Bytes) -> Result<Bytes, String> {
         to_json(&decode::<<S as Service>::Reply>(reply)?).map(Bytes::from)
-    }
-
-    fn simulation(new: Arc<dyn Fn() -> S + Send + Sync>, draw: Option<Draw>) -> Box<dyn Simulation> {
-        simulate::<S, Valuewise>(new, draw)
     }
 
     fn show_event(event: &Bytes) -> Result<Bytes, String> {
@@ -114,22 +102,6 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
     fn schemas() -> [Value; 3] {
         [(); 3].map(|()| json!({}))
     }
-
-    fn simulation(new: Arc<dyn Fn() -> M + Send + Sync>, draw: Option<Draw>) -> Box<dyn Simulation> {
-        simulate::<M, Bytewise>(new, draw)
-    }
-}
-
-fn simulate<S, Kind>(new: Arc<dyn Fn() -> S + Send + Sync>, draw: Option<Draw>) -> Box<dyn Simulation>
-where
-    S: Subject<Kind> + 'static,
-    Kind: 'static,
-{
-    let check = simulator::check::<S, Kind>(move || new());
-    Box::new(match draw {
-        None => check,
-        Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
-    })
 }
 
 fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {

@@ -269,9 +269,10 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
 }
 
 /// Name of the counter of sent replies.
-pub(crate) const REPLIES: &str = "applier.replies_sent";
+pub const REPLIES: &str = "applier.replies_sent";
 
-pub(crate) fn counter(report: &StatusReport, name: &str) -> u64 {
+/// Returns the value of a counter or gauge in a report, or 0 if it has none of this name.
+pub fn counter(report: &StatusReport, name: &str) -> u64 {
     report.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
 }
 
@@ -297,7 +298,7 @@ const DROPS: [&str; 11] = [
 ];
 
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams.
-pub(crate) fn counts_drops(name: &str) -> bool {
+pub fn counts_drops(name: &str) -> bool {
     DROPS.iter().any(|word| name.contains(word))
 }
 

@@ -82,7 +82,7 @@ pub(crate) struct Args {
 
 /// Replication mode.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ModeArg {
+pub enum ModeArg {
     /// A single node without replication.
     Unreplicated,
     /// Plain Raft, the baseline: the leader receives all requests, copies them to the followers and
@@ -97,7 +97,7 @@ pub(crate) enum ModeArg {
 
 /// How a request reaches all nodes.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum FanOutArg {
+pub enum FanOutArg {
     /// The client sends one datagram, and the network copies it.
     Multicast,
     /// The client sends a copy to each node.
@@ -106,7 +106,7 @@ pub(crate) enum FanOutArg {
 
 /// Failures that an acknowledged write survives.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum DurabilityArg {
+pub enum DurabilityArg {
     /// The failure of a minority of the nodes.
     Memory,
     /// The end of all node processes at the same time.

@@ -36,7 +36,7 @@ pub(crate) fn set_program_name(name: String) {
 }
 
 /// Name of the executable file.
-pub(crate) fn program_name() -> &'static str {
+pub fn program_name() -> &'static str {
     PROGRAM_NAME.get().map_or("hovercraft", String::as_str)
 }
 

@@ -1,7 +1,7 @@
 //! Deterministic simulation of whole clusters, with checkers for their behaviour.
 //!
-//! [`World`] runs the real cores in virtual time, driven by one seed. [`history`] and
-//! [`linearizability`] decide whether a correct system could have produced what the clients saw.
+//! [`World`] runs the real cores in virtual time, driven by one seed. The crate [`history`]
+//! decides whether a correct system could have produced what the clients saw.
 //! Nothing here reads a clock or uses randomness that does not come from the seed.
 
 pub mod check;
@@ -10,8 +10,6 @@ pub mod cores;
 mod event;
 pub mod flight;
 pub mod fuzz;
-pub mod history;
-pub mod linearizability;
 pub mod network;
 pub mod page;
 mod panics;
@@ -31,7 +29,6 @@ pub use rand;
 
 pub use check::{Check, Simulation, check};
 pub use flight::{Flight, Party};
-pub use history::{History, Operation, Ticket};
 pub use network::{Latency, NetworkConfig};
 pub use registers::Registers;
 pub use scenario::Scenario;

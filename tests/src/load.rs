@@ -10,14 +10,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use history::History;
+use history::linearizability::BUDGET_DEFAULT;
+use history::linearizability::kv::{self, Op, Ret};
 use hovercraft_apps::kv::{Request, Response};
 use hovercraft_runtime::client::{ClientOptions, Completion, Kind, Outcome, PipelinedClient, Ticket};
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use simulator::History;
-use simulator::history;
-use simulator::linearizability::BUDGET_DEFAULT;
-use simulator::linearizability::kv::{self, Op, Ret};
 
 use crate::until;
 

@@ -1,20 +1,19 @@
 //! The program `hovercraft`: the commands that every program has, with five services, and the
 //! commands `kv`, `lock`, `redis` and `new`.
 
-mod demo;
 mod kv;
 mod lock;
 mod new;
 mod redis;
+#[cfg(feature = "bench")]
 mod workloads;
 
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use hovercraft_program::{App, CounterRequests, Program};
+use hovercraft::{App, CounterRequests, Program};
 use hovercraft_redis::Redis;
 
-use self::workloads::{KvLoad, SyntheticLoad};
 use crate::counter::Counter;
 use crate::kv::{Kv, Request, Response};
 use crate::locks::Locks;
@@ -31,10 +30,20 @@ pub fn main() -> ExitCode {
     let kv = App::new("kv", Kv::default)
         .about("An ordered key-value store: get, set, del, cas, incr, scan, watch")
         .suggest("kv set greeting hello")
-        .checked(demo::Load::new)
+        .checked(hovercraft_kv::checked::Load::new)
         .counter(counter);
-    let kv = KvLoad::all().into_iter().fold(kv, App::workload);
-    Program::new("hovercraft")
+    let synthetic = App::new("synthetic", Synthetic::default)
+        .about("No function; each request defines its own computing time. For benchmarks");
+    let program = Program::new("hovercraft");
+    #[cfg(feature = "bench")]
+    let (kv, synthetic, program) = (
+        workloads::KvLoad::all().into_iter().fold(kv, App::workload),
+        synthetic.workload(workloads::SyntheticLoad),
+        program.workload("synthetic"),
+    );
+    #[cfg(feature = "sim")]
+    let program = program.simulation(simulator::swarm::registers());
+    program
         .about(ABOUT)
         .version(env!("CARGO_PKG_VERSION"))
         .example("demo", "kill the leader under load and check the results")
@@ -56,13 +65,7 @@ pub fn main() -> ExitCode {
                 .front_end("redis", |port| format!("redis-cli -p {port}")),
         )
         .app(App::new("counter", Counter::default).about("A single counter: the example in the README"))
-        .app(
-            App::new("synthetic", Synthetic::default)
-                .about("No function; each request defines its own computing time. For benchmarks")
-                .workload(SyntheticLoad),
-        )
-        .workload("synthetic")
-        .simulation(simulator::swarm::registers())
+        .app(synthetic)
         .command("kv", kv::run)
         .command("new", new::run)
         .command("lock", lock::run)

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use hovercraft_program::workload::{Part, Request, Requests, Workload, WorkloadOptions};
+use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_runtime::client::Kind;
 use measure::keys::{Popularity, THETA_DEFAULT};
 use measure::process;

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_async::AsyncClient;
 use hovercraft_core::service::KEY_LEN_MAX;
-use hovercraft_runtime::client::{AsyncClient, Kind};
+use hovercraft_runtime::client::Kind;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;

@@ -1,4 +1,4 @@
-//! The server of the command `http`: a replicated service as JSON over HTTP.
+//! The command `http` and its server: a replicated service as JSON over HTTP.
 //!
 //! | request | does |
 //! |---|---|
@@ -21,6 +21,7 @@ mod answer;
 mod api;
 mod backlog;
 mod caller;
+mod command;
 mod connections;
 mod events;
 mod limits;
@@ -39,9 +40,7 @@ mod watched;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use self::api::{Api, Codec};
-pub use self::server::{Access, Server};
-pub use self::sites::Sites;
+pub use self::command::command;
 
 /// Locks a mutex. A panic while one request is answered must not make all others fail.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -45,20 +45,20 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The callers that a server admits, and how it protects their connections.
 #[derive(Clone, Debug, Default)]
-pub struct Access {
+pub(crate) struct Access {
     /// File of bearer tokens and their key files. Without it, the server acts with its own key.
-    pub tokens: Option<PathBuf>,
+    pub(crate) tokens: Option<PathBuf>,
     /// Whether only processes of this user and of root are served, which needs a loopback address.
-    pub is_private: bool,
+    pub(crate) is_private: bool,
     /// Files of the certificate chain and of its private key, for TLS.
-    pub tls: Option<(PathBuf, PathBuf)>,
+    pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// Further names of the server, and the web pages that may use it.
-    pub sites: Sites,
+    pub(crate) sites: Sites,
 }
 
 /// An HTTP server with its threads and its clients of the cluster.
 #[derive(Debug)]
-pub struct Server {
+pub(crate) struct Server {
     state: Arc<State>,
     tls: Option<Tls>,
     is_private: bool,
@@ -78,7 +78,7 @@ impl Server {
     /// # Errors
     /// A sentence about the file that cannot be used, or about the threads or the client that
     /// cannot be created.
-    pub fn new(api: Api, options: ClientOptions, access: Access) -> Result<Self, String> {
+    pub(crate) fn new(api: Api, options: ClientOptions, access: Access) -> Result<Self, String> {
         if access.tokens.is_some() && options.keys == KeySource::Insecure {
             return Err(
                 "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
@@ -97,7 +97,7 @@ impl Server {
     }
 
     /// Returns a function with which any thread ends [`run`](Self::run).
-    pub fn stopper(&self) -> impl Fn() + Send + use<> {
+    pub(crate) fn stopper(&self) -> impl Fn() + Send + use<> {
         let stop = Arc::clone(&self.stop);
         move || stop.notify_one()
     }
@@ -106,7 +106,7 @@ impl Server {
     ///
     /// # Errors
     /// The system cannot watch the listener.
-    pub fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
+    pub(crate) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
         let Self { state, mut tls, is_private, stop, runtime } = self;
         listener.set_nonblocking(true)?;
         runtime.block_on(async {

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{ActsFor, AsyncClient, ClientOptions, Event, Frontend, Obstacle, Subscription};
+use hovercraft_async::{AsyncClient, Subscription};
+use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, Obstacle};
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};

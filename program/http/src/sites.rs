@@ -12,7 +12,7 @@ use crate::tls::Certified;
 
 /// The names of the server, and the web pages that may use it.
 #[derive(Clone, Debug, Default)]
-pub struct Sites {
+pub(crate) struct Sites {
     hosts: Vec<String>,
     origins: Vec<String>,
 }
@@ -22,7 +22,7 @@ impl Sites {
     ///
     /// # Errors
     /// A sentence about the first one that is malformed.
-    pub fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
+    pub(crate) fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
         let host = |host: &String| {
             name_of(host).ok_or_else(|| format!("`{host}` is no host name; write it as in api.example.com"))
         };

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{ActsFor, AsyncClient, ClientOptions, ConnectError};
+use hovercraft_async::AsyncClient;
+use hovercraft_runtime::client::{ActsFor, ClientOptions, ConnectError};
 use hovercraft_runtime::keys::KeySource;
 use hyper::HeaderMap;
 use serde_json::{Value, json};

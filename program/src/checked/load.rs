@@ -1,8 +1,8 @@
 //! The contract between `demo` and a service.
 
 use bytes::Bytes;
+use history::History;
 use hovercraft_runtime::client::Kind;
-use simulator::History;
 
 use crate::output::Failure;
 

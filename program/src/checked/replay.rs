@@ -17,8 +17,8 @@ use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use super::recorded::{Call, Executed, HEAD_LEN, OPERATION, Place, RECORD, Replica, join, split};
+use crate::any_app::Draw;
 use crate::output::Failure;
-use crate::workload::Draw;
 
 /// Load and check of one demo.
 pub(crate) struct Replay {

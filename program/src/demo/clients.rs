@@ -125,7 +125,7 @@ pub(crate) struct LoadClient<'a> {
 }
 
 struct Waiting {
-    recorded: simulator::Ticket,
+    recorded: history::Ticket,
     request: Bytes,
     call: Instant,
 }

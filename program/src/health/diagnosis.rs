@@ -26,7 +26,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 }
 
 /// Returns what is wrong, the most urgent first. Empty for a healthy cluster.
-pub(crate) fn diagnose(interval: &Interval) -> Vec<Finding> {
+pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));
     for node in &interval.nodes {

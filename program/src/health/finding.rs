@@ -9,34 +9,38 @@ use crate::words::own;
 /// Urgency of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Severity {
+pub enum Severity {
     /// The cluster does not serve, its data is in danger, or a node cannot start.
     Critical,
     /// The cluster serves, but is slower or survives fewer failures than it should.
     Warning,
     /// A setting could be better.
     Advice,
+    /// The check has found nothing wrong.
     Ok,
 }
 
 /// The result of a check.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Finding {
-    pub(crate) severity: Severity,
+pub struct Finding {
+    /// How urgently an operator must act.
+    pub severity: Severity,
     /// Name of the check, or of the entry in the runbook.
-    pub(crate) check: &'static str,
+    pub check: &'static str,
     /// The observation, with its values.
-    pub(crate) what: String,
+    pub what: String,
     /// The remedy. Empty if there is none, or if `what` contains it.
-    pub(crate) todo: String,
+    pub todo: String,
 }
 
 impl Severity {
-    pub(crate) fn of(self, check: &'static str, what: impl Display) -> Finding {
+    /// Returns a finding of this severity, for the check with this name and its observation.
+    pub fn of(self, check: &'static str, what: impl Display) -> Finding {
         Finding { severity: self, check, what: own(&what.to_string()).into_owned(), todo: String::new() }
     }
 
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns the word with which the output of `doctor` and `top` marks this severity.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Critical => "CRITICAL",
             Self::Warning => "WARNING",
@@ -47,7 +51,8 @@ impl Severity {
 }
 
 impl Finding {
-    pub(crate) fn todo(self, todo: impl Display) -> Self {
+    /// Adds the remedy to the finding.
+    pub fn todo(self, todo: impl Display) -> Self {
         Self { todo: own(&todo.to_string()).into_owned(), ..self }
     }
 }

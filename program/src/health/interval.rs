@@ -6,46 +6,49 @@ use crate::status::counter;
 
 /// The activity of a cluster between two rounds of reports.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Interval {
+pub struct Interval {
     /// The nodes that have answered, by id.
-    pub(crate) nodes: Vec<Activity>,
+    pub nodes: Vec<Activity>,
     /// Ids of the others.
-    pub(crate) silent: Vec<u32>,
+    pub silent: Vec<u32>,
     /// Aggregator, gateway and router, with the number of requests that each has refused. `None` if
     /// it has not answered.
-    pub(crate) roles: Vec<(&'static str, Option<u64>)>,
+    pub roles: Vec<(&'static str, Option<u64>)>,
 }
 
 /// The activity of one node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Activity {
-    pub(crate) before: StatusReport,
-    pub(crate) now: StatusReport,
+pub struct Activity {
+    /// The node's report at the start of the interval. It is empty if the node has restarted.
+    pub before: StatusReport,
+    /// The node's report at the end of the interval.
+    pub now: StatusReport,
     /// Seconds by which the node's clock is at least ahead of that of this machine; negative if it
     /// is behind.
-    pub(crate) clock_ahead: f64,
+    pub clock_ahead: f64,
 }
 
 const UPTIME: &str = "process.uptime_us";
 
 impl Interval {
     /// The leader with the highest term, or an unreplicated node.
-    pub(crate) fn leader(&self) -> Option<&StatusReport> {
+    pub fn leader(&self) -> Option<&StatusReport> {
         let reports = self.nodes.iter().map(|node| &node.now);
         reports.filter(|report| matches!(&*report.role, "leader" | "unreplicated")).max_by_key(|report| report.term)
     }
 
-    pub(crate) fn node(&self, id: u32) -> Option<&Activity> {
+    /// Returns the activity of the node with this id, if it has answered.
+    pub fn node(&self, id: u32) -> Option<&Activity> {
         self.nodes.iter().find(|node| node.now.node == id)
     }
 
     /// Increase of a counter on all nodes together.
-    pub(crate) fn increase(&self, name: &str) -> u64 {
+    pub fn increase(&self, name: &str) -> u64 {
         self.nodes.iter().map(|node| node.increase(name)).sum()
     }
 
     /// New durations of a histogram on all nodes together.
-    pub(crate) fn histogram(&self, name: &str) -> Histogram {
+    pub fn histogram(&self, name: &str) -> Histogram {
         let mut sum = Histogram::default();
         self.nodes.iter().for_each(|node| sum.add(&node.histogram(name)));
         sum
@@ -54,18 +57,19 @@ impl Interval {
 
 impl Activity {
     /// Without an earlier report, no counter has increased. After a restart, they have begun at 0.
-    pub(crate) fn new(before: Option<&StatusReport>, now: StatusReport, clock_ahead: f64) -> Self {
+    pub fn new(before: Option<&StatusReport>, now: StatusReport, clock_ahead: f64) -> Self {
         let before = before.unwrap_or(&now);
         let has_restarted = counter(&now, UPTIME) < counter(before, UPTIME);
         Self { before: if has_restarted { StatusReport::default() } else { before.clone() }, now, clock_ahead }
     }
 
     /// Current value of a counter or gauge; 0 if the node has none of this name.
-    pub(crate) fn value(&self, name: &str) -> u64 {
+    pub fn value(&self, name: &str) -> u64 {
         counter(&self.now, name)
     }
 
-    pub(crate) fn increase(&self, name: &str) -> u64 {
+    /// Increase of a counter during the interval.
+    pub fn increase(&self, name: &str) -> u64 {
         self.value(name).saturating_sub(counter(&self.before, name))
     }
 
@@ -79,7 +83,7 @@ impl Activity {
     }
 
     /// Increase of a counter per second.
-    pub(crate) fn rate(&self, name: &str) -> f64 {
+    pub fn rate(&self, name: &str) -> f64 {
         match self.increase(UPTIME) {
             0 => 0.0,
             micros => self.increase(name) as f64 * 1e6 / micros as f64,
@@ -87,7 +91,7 @@ impl Activity {
     }
 
     /// New durations of a histogram.
-    pub(crate) fn histogram(&self, name: &str) -> Histogram {
+    pub fn histogram(&self, name: &str) -> Histogram {
         let find = |report: &StatusReport| report.histograms.iter().find(|found| found.name == name).cloned();
         let mut new = find(&self.now).unwrap_or_default();
         new.subtract(&find(&self.before).unwrap_or_default());

@@ -9,7 +9,8 @@ mod finding;
 mod interval;
 mod observer;
 
-pub(crate) use diagnosis::{SYNC_MAX, diagnose, is_nearly_full, two_clusters};
-pub(crate) use finding::{Finding, Severity};
-pub(crate) use interval::{Activity, Interval};
-pub(crate) use observer::Observer;
+pub use diagnosis::diagnose;
+pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, two_clusters};
+pub use finding::{Finding, Severity};
+pub use interval::{Activity, Interval};
+pub use observer::Observer;

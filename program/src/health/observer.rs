@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Asks all processes of a cluster for their reports. It follows changes of the members.
 #[derive(Debug)]
-pub(crate) struct Observer {
+pub struct Observer {
     options: ClientOptions,
     /// A connection for each node, so that a silent one delays no other.
     nodes: BTreeMap<u32, (Address, Operator)>,
@@ -30,7 +30,8 @@ pub(crate) struct Observer {
 }
 
 impl Observer {
-    pub(crate) fn new(config: &ClusterConfig) -> Result<Self, Failure> {
+    /// Opens a socket for each node of the configuration, and sends nothing yet.
+    pub fn new(config: &ClusterConfig) -> Result<Self, Failure> {
         let options = ClientOptions { give_up: PATIENCE, ..config.client_options() };
         let roles = roles(config).map(|(name, address)| (name, address, None)).collect();
         let mut observer = Self { options, nodes: BTreeMap::new(), roles, epoch: 0, last: Interval::default() };
@@ -39,7 +40,7 @@ impl Observer {
     }
 
     /// Returns the activity since the last call.
-    pub(crate) fn observe(&mut self) -> Result<Interval, Failure> {
+    pub fn observe(&mut self) -> Result<Interval, Failure> {
         let mut interval = self.ask()?;
         if self.learn_members(&interval) {
             self.connect()?;

@@ -68,22 +68,45 @@
 //! }
 //! # drop(nodes); Ok(()) }
 //! ```
+//!
+//! # Features
+//! | feature | brings |
+//! |---|---|
+//! | `program` | `main`, `App` and `Program`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key` and `doctor` |
+//! | `sim` (default) | the command `sim`, and `simulator` |
+//! | `bench` (default) | the command `bench` |
+//! | `http` (default) | the command `http` |
+//! | `top` (default) | the command `top` |
+//! | `simulator` | the module `simulator`, for tests of a service |
+//! | `tokio` | `client::AsyncClient` |
+//! | `opentelemetry` | the export of spans to a collector |
+//!
+//! Each feature that brings a command includes `program`. Nodes and blocking clients need none.
 
+#[cfg(feature = "program")]
+mod app;
 pub mod client;
 pub mod config;
 pub mod node;
+#[cfg(feature = "program")]
+mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
 
+#[cfg(feature = "program")]
+pub use self::{app::App, program::Program, program::main};
 #[doc(inline)]
 pub use client::{Client, Outcome};
 #[doc(inline)]
 pub use config::ClusterConfig;
+#[cfg(feature = "bench")]
+#[doc(inline)]
+pub use hovercraft_bench::workload;
 #[doc(inline)]
 pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[cfg(feature = "program")]
 #[doc(inline)]
-pub use hovercraft_program::{App, Program, Runnable, main};
+pub use hovercraft_program::{Runnable, any_app::CounterRequests, checked, command};
 #[doc(inline)]
 pub use node::start;

@@ -31,9 +31,9 @@
 //! ```
 
 #[doc(inline)]
-pub use simulator::check::{Check, SimulatedClient, Simulation, Subject, check};
+pub use history::linearizability::{Leaves, Model};
 #[doc(inline)]
-pub use simulator::linearizability::{Leaves, Model};
+pub use simulator::check::{Check, SimulatedClient, Simulation, Subject, check};
 /// The crate whose random numbers [`Check::requests`] uses.
 pub use simulator::rand;
 #[doc(inline)]

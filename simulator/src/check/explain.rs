@@ -5,11 +5,11 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use subject::{Difference, Value, shorten};
 
 use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
 use super::plan::{Plan, Texts};
 use super::replay::ServiceCopy;
-use super::value::{Difference, Value, shorten};
 use crate::checkers::Violation;
 
 /// Number of copies that execute the same calls, to see whether they differ. Each copy orders two

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
+use history::linearizability::BUDGET_DEFAULT;
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::Outcome;
 
@@ -25,7 +26,6 @@ use super::operation::Operation;
 use super::plan::{ModelVerdict, Plan};
 use super::replay::replay;
 use crate::checkers::Violation;
-use crate::linearizability::BUDGET_DEFAULT;
 use crate::streams::stream;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;

@@ -57,10 +57,7 @@ pub(crate) mod judge;
 pub(crate) mod observed;
 pub(crate) mod operation;
 pub(crate) mod plan;
-mod random;
 mod replay;
-mod subject;
-mod value;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -69,19 +66,18 @@ use std::panic::Location;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use history::History;
+use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 pub use plan::SimulatedClient;
-pub use subject::Subject;
-pub use value::Value;
+pub use subject::{Subject, Value};
 
 use operation::Operation;
 use plan::{Generator, Invariant, ModelVerdict, Plan, Texts};
 
-use crate::history::History;
-use crate::linearizability::{self, Model, Verdict as Linearizability};
 use crate::recording::{Recording, RecordingConfig};
 use crate::swarm::case::Case;
 use crate::swarm::options::Options;

@@ -7,9 +7,9 @@ use hovercraft_core::Class;
 use hovercraft_core::service::Machine;
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
+use subject::Value;
 
 use super::operation::Operation;
-use super::value::Value;
 use crate::swarm::options::Options;
 
 /// A service under test, with its clients and checks.

@@ -35,7 +35,7 @@
 //! | 8 | session tables, cached replies and expiry depend only on the log: hashes | [`same_state`] |
 //! | 8 | the same, for the decisions that they lead to | [`at_most_once`] |
 //! | 9 | all answers to a write are equal, and all that name one entry to a read | [`same_answer`] |
-//! | 9 | clients see a linearizable history (checked after a run) | [`crate::linearizability`] |
+//! | 9 | clients see a linearizable history (checked after a run) | [`history::linearizability`] |
 //! | 10 | equal logs lead to equal states | [`same_state`] |
 //! | 11 | everything is bounded | [`memory`] |
 //!

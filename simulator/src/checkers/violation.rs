@@ -377,7 +377,7 @@ pub enum Violation {
     /// See [`super::memory`].
     #[error("everything is bounded (protocol.md §6.11): {node} holds {found} {what}; the limit is {limit}")]
     Unbounded { node: NodeId, what: &'static str, found: usize, limit: usize },
-    /// See [`crate::linearizability`].
+    /// See [`history::linearizability`].
     #[error("clients see a linearizable history (protocol.md §6.9): part {part}: {verdict}")]
     NotLinearizable { part: String, verdict: String },
     /// A client received an answer that the service never gives.

@@ -1,6 +1,6 @@
 //! Sequential specification of one register, against which the histories of a run are checked.
 
-use crate::linearizability::{Leaves, Model};
+use history::linearizability::{Leaves, Model};
 
 /// An operation on one register.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -72,8 +72,8 @@ mod tests {
     use r2p2::Instant;
 
     use super::*;
-    use crate::history::History;
-    use crate::linearizability::check;
+    use history::History;
+    use history::linearizability::check;
 
     fn is_linearizable(operations: &[(u64, u64, RegisterOp, u64)]) -> bool {
         let mut history = History::new();

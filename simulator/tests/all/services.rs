@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use history::linearizability::Model;
 use hovercraft_core::{Class, Context, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Valuewise};
 use simulator::checkers::Violation;
-use simulator::linearizability::Model;
 use simulator::rand::Rng;
 use simulator::shell::Failure;
 use simulator::swarm::Verdict;

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::common::{Cluster, converged};
+use history::History;
+use history::linearizability::increments::{Increment, Totals};
+use history::linearizability::{BUDGET_DEFAULT, Verdict, check};
 use hovercraft_core::config::{Mode, Timing};
 use r2p2::client::{Completion, Kind, Outcome, Route, Ticket};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use simulator::history::{self, History};
-use simulator::linearizability::increments::{Increment, Totals};
-use simulator::linearizability::{BUDGET_DEFAULT, Verdict, check};
 use simulator::recording::outcome_name;
 use simulator::registers::{Request, decode_reply};
 use simulator::swarm::model::{RegisterModel, RegisterOp};

@@ -11,14 +11,13 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_apps::checked::{self, Seen, Shares};
+use history::linearizability::kv::Op;
+use hovercraft_apps::kv::checked::{self, Seen, Shares};
 use hovercraft_runtime::client::{ClientOptions, Completion, Outcome, PipelinedClient, Ticket};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::history;
-use simulator::linearizability::kv::Op;
 use simulator::streams::stream;
 
 use super::judge::KvHistory;

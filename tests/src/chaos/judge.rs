@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use simulator::History;
-use simulator::linearizability::increments::Totals;
-use simulator::linearizability::kv::{self, KeyOp, Op, Ret};
-use simulator::linearizability::{BUDGET_DEFAULT, Verdict};
+use history::History;
+use history::linearizability::increments::Totals;
+use history::linearizability::kv::{self, KeyOp, Op, Ret};
+use history::linearizability::{BUDGET_DEFAULT, Verdict};
 
 /// History of operations on the key-value store.
 pub type KvHistory = History<Op, Ret>;

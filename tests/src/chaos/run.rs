@@ -10,12 +10,12 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::Bytes;
+use history::linearizability::kv::{KeyOp, Op, Ret};
 use hovercraft_runtime::client::{ClientOptions, Operator};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use simulator::linearizability::kv::{KeyOp, Op, Ret};
 
 use super::clients::{Load, Record};
 use super::faults::Undo;

@@ -1,6 +1,8 @@
 //! `hovercraft redis`: the front end of the service `redis`.
 
+#[cfg(feature = "bench")]
 mod bench;
+#[cfg(feature = "bench")]
 mod ycsb;
 
 use std::net::SocketAddr;
@@ -59,12 +61,14 @@ enum Command {
         /// The key file of a user.
         file: PathBuf,
     },
+    #[cfg(feature = "bench")]
     Bench(bench::Args),
 }
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     match &args.command {
         Some(Command::Password { file }) => say(password(file).map_err(Failure::usage)?),
+        #[cfg(feature = "bench")]
         Some(Command::Bench(args)) => bench::run(args).map_err(Failure::new)?,
         None => serve(args)?,
     }

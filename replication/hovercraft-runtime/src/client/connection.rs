@@ -31,7 +31,7 @@ const SOCKET: SocketId = SocketId(0);
 ///
 /// It sends and receives only while the caller is in `wait`, `poll` or `flush`.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub struct Connection {
     core: Endpoint,
     datapath: Guarded<UdpDatapath>,
     clock: Clock,
@@ -50,7 +50,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Opens a socket and sends nothing yet.
-    pub(super) fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
+    pub fn open(options: &ClientOptions) -> Result<Self, ConnectError> {
         let (key, guard) = ClientKey::load(options)?.unzip();
         Ok(Self { key, ..Self::with_guard(options, guard)? })
     }
@@ -80,7 +80,7 @@ impl Connection {
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
-    pub(super) fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.follow_key(now);
         let ticket = self.core.submit(now, kind, body)?;
@@ -102,7 +102,7 @@ impl Connection {
     }
 
     /// Gives up operations even if the socket has failed, and returns all complete operations.
-    pub(super) fn give_up(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Completion> {
+    pub fn give_up(&mut self, tickets: impl IntoIterator<Item = Ticket>) -> Vec<Completion> {
         for ticket in tickets {
             self.cancel(ticket);
         }
@@ -150,25 +150,23 @@ impl Connection {
     }
 
     /// Returns the next message that has arrived. It is acknowledged by the next `flush` or `poll`.
-    pub(super) fn poll_event(&mut self) -> Option<Event> {
+    pub fn poll_event(&mut self) -> Option<Event> {
         self.core.poll_event()
     }
 
     /// Begins to end the session. The group knows it when the core is no longer updating.
-    pub(super) fn begin_close(&mut self) {
+    pub fn begin_close(&mut self) {
         self.core.close(self.clock.now());
     }
 
     /// Like [`begin_close`](Self::begin_close), but the service learns that the session has
     /// expired.
-    #[cfg(feature = "tokio")]
-    pub(super) fn begin_abandon(&mut self) {
+    pub fn begin_abandon(&mut self) {
         self.core.abandon(self.clock.now());
     }
 
     /// Begins to keep the session alive, or to open one. Returns the time from which that counts.
-    #[cfg(feature = "tokio")]
-    pub(super) fn begin_renewal(&mut self) -> Instant {
+    pub fn begin_renewal(&mut self) -> Instant {
         let now = self.clock.now();
         self.core.renew(now);
         now
@@ -185,7 +183,7 @@ impl Connection {
     }
 
     /// Sends and receives without waiting, and returns all complete operations.
-    pub(super) fn poll(&mut self) -> io::Result<Vec<Completion>> {
+    pub fn poll(&mut self) -> io::Result<Vec<Completion>> {
         // A caller with an edge-triggered event loop relies on an empty socket.
         self.expects_nothing = false;
         while self.turn()? {}
@@ -193,18 +191,18 @@ impl Connection {
     }
 
     /// Sends all submitted requests.
-    pub(super) fn flush(&mut self) -> io::Result<()> {
+    pub fn flush(&mut self) -> io::Result<()> {
         let now = self.clock.now();
         self.drain(now)
     }
 
     /// The client core, for inspection.
-    pub(super) fn core(&self) -> &Endpoint {
+    pub fn core(&self) -> &Endpoint {
         &self.core
     }
 
     /// Why the client gets no replies.
-    pub(super) fn obstacle(&self) -> Obstacle {
+    pub fn obstacle(&self) -> Obstacle {
         self.core.obstacle(self.clock.now())
     }
 
@@ -224,12 +222,12 @@ impl Connection {
     }
 
     /// The socket, for callers that wait for it themselves.
-    pub(super) fn socket(&self) -> BorrowedFd<'_> {
+    pub fn socket(&self) -> BorrowedFd<'_> {
         self.datapath.inner().descriptor(SOCKET)
     }
 
     /// Time after which a caller that waits itself must call `poll`, although nothing has arrived.
-    pub(super) fn poll_after(&self) -> Duration {
+    pub fn poll_after(&self) -> Duration {
         if self.completed.is_empty() { self.timeout.since(self.clock.now()) } else { Duration::ZERO }
     }
 

@@ -1,5 +1,5 @@
 //! Clients of a group. [`Client`] runs one operation at a time, and [`PipelinedClient`] runs many.
-//! With the feature `tokio`, the tasks of an asynchronous program share an `AsyncClient`.
+//! The crate `hovercraft-async` has a client for asynchronous programs.
 //! [`status`] reads the status of a node.
 //!
 //! The clients wrap two cores that perform no I/O. [`r2p2::client`] handles sessions,
@@ -24,8 +24,6 @@
 //! # Ok(()) }
 //! ```
 
-#[cfg(feature = "tokio")]
-mod asynchronous;
 mod backup;
 mod blocking;
 mod connection;
@@ -45,10 +43,9 @@ use r2p2::{Address, DigestKey};
 use r2p2_seal::Guard;
 use r2p2_udp::SetupError;
 
-#[cfg(feature = "tokio")]
-pub use asynchronous::{AsyncClient, Subscription};
 pub use backup::{BackupError, Copied};
 pub use blocking::Client;
+pub use connection::Connection;
 pub use hovercraft_core::client::Obstacle;
 pub use operator::{Accepted, Operator, OperatorError};
 pub use pipelined::PipelinedClient;
@@ -238,7 +235,7 @@ fn complete<S: Interface>(completion: Completion) -> Completion<S::Reply> {
 
 /// Decodes a reply. If that fails, the operation was executed nevertheless, and the outcome says
 /// so.
-fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
+pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
     outcome.and_then(|reply| match S::decode_reply(reply) {
         Ok(reply) => Outcome::Ok(reply),
         Err(error) => {
@@ -252,7 +249,7 @@ fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
 }
 
 /// Decodes a message of the service. One that this program cannot read counts as missed.
-fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
+pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
     match event {
         Event::Message { number, body } => match S::decode_event(body) {
             Ok(body) => Event::Message { number, body },
@@ -280,7 +277,6 @@ pub enum ConnectError {
     #[error(transparent)]
     Setup(#[from] SetupError),
     /// The tokio runtime cannot wait for the socket.
-    #[cfg(feature = "tokio")]
     #[error("the tokio runtime cannot wait for the client's socket: {0}")]
     Runtime(#[source] std::io::Error),
 }

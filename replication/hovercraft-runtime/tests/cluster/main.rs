@@ -6,6 +6,6 @@ mod ledger;
 mod requests;
 mod restarts;
 mod start_errors;
-#[cfg(feature = "tokio")]
+#[cfg(not(loom))]
 mod tasks;
 mod workers;

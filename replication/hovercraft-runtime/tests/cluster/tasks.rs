@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{AsyncClient, ClientOptions, Event, NotExecuted, Outcome};
+use hovercraft_async::AsyncClient;
+use hovercraft_runtime::client::{ClientOptions, Event, NotExecuted, Outcome};
 use hovercraft_runtime::config::{FanOut, Threads};
 use tokio::runtime::{Builder, Runtime};
 

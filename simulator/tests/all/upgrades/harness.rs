@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use crate::common::{config_of, kind_of};
 use bytes::Bytes;
+use history::History;
+use history::linearizability::{BUDGET_DEFAULT, Model, check};
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
 use r2p2::client::{Outcome, Ticket};
-use simulator::linearizability::{BUDGET_DEFAULT, Model, check};
 use simulator::registers::{Request, decode_reply};
-use simulator::{History, Registers, World, WorldConfig, history};
+use simulator::{Registers, World, WorldConfig};
 
 /// The version by which each entry was executed. It must be the same on every replica.
 pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;

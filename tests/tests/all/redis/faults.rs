@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
+use history::History;
+use history::linearizability::BUDGET_DEFAULT;
+use history::linearizability::kv::{self, Op, Ret};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
-use simulator::history::History;
-use simulator::linearizability::BUDGET_DEFAULT;
-use simulator::linearizability::kv::{self, Op, Ret};
 use system_tests::{Scratch, signal, until};
 
 use super::harness::{Client, Cluster, ask_server, connect, kill_server};

@@ -1,0 +1,22 @@
+//! `hovercraft demo` as a program of its own, for the first command of the README.
+//!
+//! It has only the basic commands and the key-value store, so it builds much sooner than the whole
+//! program. It does not use the crate `hovercraft`: in this workspace that has all its features.
+
+use std::process::ExitCode;
+
+use hovercraft_kv::Kv;
+use hovercraft_kv::checked::Load;
+use hovercraft_program::{AnyApp, Catalog};
+
+fn main() -> ExitCode {
+    let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
+    kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
+    // Options alone are those of `demo`. The demo itself starts this program with other commands,
+    // such as `node`.
+    let mut arguments: Vec<_> = std::env::args_os().collect();
+    if arguments.get(1).is_none_or(|first| first.as_encoded_bytes().starts_with(b"-")) {
+        arguments.insert(1, "demo".into());
+    }
+    hovercraft_program::run("hovercraft".to_owned(), Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
+}

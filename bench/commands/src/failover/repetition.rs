@@ -1,0 +1,161 @@
+//! One fault under load, and its effect on clients.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hovercraft_program::output::Failure;
+use hovercraft_runtime::client::{Client, ClientOptions};
+use measure::arrivals::Process;
+use measure::generator::{self, Observer, Options};
+use measure::load::Pace;
+use measure::outage::{Fault, Outage};
+use r2p2_udp::Clock;
+use serde::Serialize;
+
+use super::group::Group;
+use super::increments::{Journal, Load, Recorded};
+use super::kind::Kind;
+use super::phases::{FailoverPhases, serialize_us};
+use crate::placement::PlacementArgs;
+use crate::trial;
+
+/// Duration of the load before the measurement; clients open their sessions in this time.
+const WARM_UP: Duration = Duration::from_millis(100);
+/// Duration of the measured load before the fault, and after it.
+const AROUND: Duration = Duration::from_millis(300);
+/// Number of logical clients: together they can keep the operations of one second in flight.
+const CLIENTS: usize = 16;
+
+/// Parameters that all repetitions share.
+pub(super) struct Plan<'a> {
+    pub(super) load: Load,
+    pub(super) clock: Clock,
+    /// Operations per second.
+    pub(super) rate: f64,
+    /// Duration of the fault `pause`.
+    pub(super) pause: Duration,
+    pub(super) placement: &'a PlacementArgs,
+}
+
+/// Result of one fault.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Repetition {
+    pub(super) kind: Kind,
+    /// `None` if no operation that was sent after the fault was answered.
+    #[serde(flatten)]
+    pub(super) outage: Option<Gaps>,
+    /// Phases of the failover, if another node was elected.
+    pub(super) phases: Option<FailoverPhases>,
+    /// Elections won beyond those that the fault justifies.
+    pub(super) false_alarms: u64,
+    /// Number of acknowledged increments.
+    pub(super) acknowledged: u64,
+    /// Number of increments with an unknown outcome.
+    pub(super) unknown: u64,
+    /// Acknowledged increments that are missing from the counter.
+    pub(super) lost: u64,
+    /// Amount by which the counter exceeds the sum of all requested increments.
+    pub(super) doubled: u64,
+}
+
+/// An [`Outage`] in the JSON format.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub(super) struct Gaps {
+    #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
+    pub(super) until_answered: Duration,
+    #[serde(rename = "silence_us", serialize_with = "serialize_us")]
+    pub(super) silence: Duration,
+    #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
+    pub(super) silence_before: Duration,
+    #[serde(rename = "slowest_us", serialize_with = "serialize_us")]
+    pub(super) slowest: Duration,
+}
+
+impl From<Outage> for Gaps {
+    fn from(outage: Outage) -> Self {
+        let Outage { until_answered, silence, silence_before, slowest } = outage;
+        Self { until_answered, silence, silence_before, slowest }
+    }
+}
+
+impl Plan<'_> {
+    /// Injects a fault into a healthy cluster that `leader` leads, under load. Does not repair the
+    /// cluster afterwards.
+    pub(super) fn carry_out(
+        &self,
+        group: &mut Group<'_>,
+        leader: u16,
+        kind: Kind,
+        number: u64,
+    ) -> Result<Repetition, Failure> {
+        let (journal, stop) = (Journal::default(), AtomicBool::new(false));
+        let start = self.clock.now();
+        let (fault, loaded) = std::thread::scope(|scope| {
+            let client = group.options.clone();
+            let (journal, stop) = (&journal, &stop);
+            let load = scope.spawn(move || {
+                let options = self.load(&client, number);
+                let requests =
+                    |_| -> Box<dyn generator::Requests> { Box::new(Recorded::new(self.load.source(number), journal)) };
+                generator::run(&options, &|seed| client.endpoint(seed), &requests, &mut Halt(stop))
+            });
+            let fault = group.wait(WARM_UP + AROUND).and_then(|()| group.inject(kind, leader, self.pause));
+            stop.store(fault.is_err(), Ordering::Relaxed);
+            (fault, load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        let fault = Fault { until: start + WARM_UP + 2 * AROUND, ..fault? };
+        loaded.map_err(trial::failure)?;
+        let false_alarms = group.elections().saturating_sub(kind.elections());
+        let mut entries = journal.take();
+        entries.answered.retain(|answer| answer.at >= start + WARM_UP);
+        let outage = Outage::new(&entries.answered, fault);
+        let phases = outage.as_ref().and_then(|outage| group.phases(fault.began, outage));
+        let mut client = Client::connect(&group.options)
+            .map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
+        let totals = entries.check(self.load.source(number), &mut client)?;
+        let number = |number: i128| u64::try_from(number).unwrap_or(0);
+        Ok(Repetition {
+            kind,
+            outage: outage.map(Gaps::from),
+            phases,
+            false_alarms,
+            acknowledged: number(totals.acknowledged),
+            unknown: number(totals.unknown),
+            lost: number(totals.lost_acknowledged),
+            doubled: number(totals.duplicated),
+        })
+    }
+
+    fn load(&self, client: &ClientOptions, seed: u64) -> Options {
+        Options {
+            clock: self.clock,
+            // Equal gaps between operations: a random gap without a reply would look like a fault.
+            pace: Pace::Open { process: Process::Fixed, rate: self.rate },
+            clients: CLIENTS,
+            threads: 1,
+            warm_up: WARM_UP,
+            duration: 2 * AROUND,
+            operations_max: None,
+            seed,
+            cores: self.placement.load(),
+            realtime: self.placement.realtime,
+            group: client.group.clone(),
+            ttl: client.ttl,
+            spin: self.placement.spin(),
+            keys: Some(Box::new(client.clone())),
+            silence_max: None,
+        }
+    }
+}
+
+/// Ends the load early if the fault could not be injected.
+struct Halt<'a>(&'a AtomicBool);
+
+impl Observer for Halt<'_> {
+    fn progress(&mut self, _: f64, _: u64) {}
+    fn begins(&mut self, _: u64) {}
+    fn ends(&mut self, _: u64) {}
+    fn give_up(&mut self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,163 @@
+//! Options that describe the load.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use fan_out::Group;
+use hovercraft_program::any_app::AnyApp;
+use hovercraft_program::catalog::missing_requests;
+use hovercraft_program::output::{Failure, counted};
+use hovercraft_program::processes::NodeCommand;
+use hovercraft_runtime::client::ClientOptions;
+use hovercraft_runtime::config::ClusterConfig;
+use measure::arrivals::Process;
+use measure::generator::{Options, Requests};
+use measure::load::Pace;
+use r2p2_udp::Clock;
+use serde_json::{Value, json};
+
+use super::placement::PlacementArgs;
+use crate::workload::{Part, Workload, WorkloadOptions, workloads};
+
+/// Maximum number of logical clients: each of them has a socket.
+const CLIENTS_MAX: u64 = 512;
+
+/// Operations of the clients, and their rate.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct LoadArgs {
+    /// Kind of operations.
+    #[arg(long, value_parser = workloads().names(), default_value = workloads().default_name(), help_heading = "Load")]
+    pub(super) workload: Option<String>,
+    #[command(flatten)]
+    pub(crate) operations: WorkloadOptions,
+    /// Send each read to a single node, which answers it without a log entry of its own.
+    #[arg(long, help_heading = "Load")]
+    pub(crate) direct_reads: bool,
+    /// Number of logical clients, 1 to 512; each has a socket and a session.
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=CLIENTS_MAX), help_heading = "Load")]
+    pub(crate) clients: u64,
+    /// Number of threads for the clients, 1 to 64.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64), help_heading = "Load")]
+    pub(crate) load_threads: u64,
+    /// Distribution of the gaps between operations of an open loop.
+    #[arg(long, value_enum, default_value_t = ProcessArg::Poisson, help_heading = "Load")]
+    pub(crate) arrivals: ProcessArg,
+    /// Duration of the load before the measurement, in seconds.
+    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "1", help_heading = "Load")]
+    pub(crate) warm_up: Duration,
+    /// Duration of the measurement, in seconds.
+    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "5", help_heading = "Load")]
+    pub(crate) duration: Duration,
+    /// Timeout of an operation without a reply, in seconds.
+    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "2", help_heading = "Load")]
+    pub(crate) give_up: Duration,
+    /// Seed for arrivals, keys and everything else that is random.
+    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Load")]
+    pub(crate) seed: u64,
+}
+
+/// Distribution of the gaps between operations.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ProcessArg {
+    /// Exponential gaps, as produced by very many independent clients.
+    Poisson,
+    /// Equal gaps.
+    Fixed,
+}
+
+impl From<ProcessArg> for Process {
+    fn from(process: ProcessArg) -> Self {
+        match process {
+            ProcessArg::Poisson => Self::Poisson,
+            ProcessArg::Fixed => Self::Fixed,
+        }
+    }
+}
+
+impl LoadArgs {
+    /// The workload, and the service that executes it.
+    pub(crate) fn workload(&self) -> Result<(&'static AnyApp, &'static dyn Workload), Failure> {
+        let name = self.workload.as_deref().unwrap_or_default();
+        workloads().iter().find(|(_, workload)| workload.name() == name).ok_or_else(|| missing_requests("bench"))
+    }
+
+    /// Arguments that start a node with the service of the workload.
+    pub(crate) fn service(&self) -> Result<NodeCommand, Failure> {
+        self.workload().map(|(app, _)| NodeCommand::Own(&app.name))
+    }
+
+    /// Rejects options that contradict each other or exceed a limit.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        let wrong = |why: String| Err(Failure::usage(why));
+        let (_, workload) = self.workload()?;
+        if self.load_threads > self.clients {
+            return wrong(format!("--load-threads {} exceeds --clients {}", self.load_threads, self.clients));
+        }
+        if self.duration.is_zero() {
+            return wrong("--duration must be greater than 0".to_owned());
+        }
+        workload.prepare(&self.operations).or_else(wrong)
+    }
+
+    /// Options of a client of this cluster.
+    pub(crate) fn client(&self, config: &ClusterConfig) -> ClientOptions {
+        let options = config.client_options();
+        let direct_reads = self.direct_reads || options.direct_reads;
+        ClientOptions { give_up: self.give_up, direct_reads, ..options }
+    }
+
+    /// Options of the load generator.
+    pub(crate) fn options(&self, pace: Pace, group: Group, ttl: u32, placement: &PlacementArgs) -> Options {
+        Options {
+            clock: Clock::new(),
+            pace,
+            clients: self.clients as usize,
+            threads: self.load_threads as usize,
+            warm_up: self.warm_up,
+            duration: self.duration,
+            operations_max: None,
+            silence_max: None,
+            seed: self.seed,
+            cores: placement.load(),
+            realtime: placement.realtime,
+            group,
+            ttl,
+            spin: placement.spin(),
+            keys: None,
+        }
+    }
+
+    fn part(&self, number: usize) -> Part {
+        Part { number: number as u64, parts: self.load_threads, clients: self.clients, seed: self.seed }
+    }
+
+    /// Request stream of thread `part`.
+    pub(crate) fn requests(&self, workload: &dyn Workload, part: usize) -> Box<dyn Requests> {
+        workload.requests(&self.operations, self.part(part))
+    }
+
+    /// Request stream with which thread `part` writes its share of the records. `None` for
+    /// workloads without records.
+    pub(crate) fn fill(&self, workload: &dyn Workload, part: usize) -> Option<Box<dyn Requests>> {
+        workload.fill(&self.operations, self.part(part))
+    }
+
+    /// One-line description of the load.
+    pub(crate) fn describe(&self) -> String {
+        let what = self.workload().map_or_else(|_| String::new(), |(_, workload)| workload.describe(&self.operations));
+        let reads = if self.direct_reads { ", each read sent to one node" } else { "" };
+        format!("{what}{reads}; {} on {}", counted(self.clients, "client"), counted(self.load_threads, "thread"))
+    }
+
+    /// The load in the JSON document.
+    pub(crate) fn json(&self) -> Value {
+        json!({
+            "description": self.describe(),
+            "clients": self.clients,
+            "threads": self.load_threads,
+            "warm_up_s": self.warm_up.as_secs_f64(),
+            "duration_s": self.duration.as_secs_f64(),
+            "seed": self.seed,
+        })
+    }
+}

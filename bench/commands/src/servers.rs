@@ -1,0 +1,127 @@
+//! Server processes of other systems on TCP ports of this machine. They never outlive this program.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use hovercraft_program::output::Failure;
+use hovercraft_program::processes;
+use r2p2::Address;
+use r2p2_udp::Clock;
+
+use super::placement::PlacementArgs;
+
+/// Time limit for a server to become ready.
+const START_PATIENCE: Duration = Duration::from_secs(15);
+/// Interval between two requests to a server that is not ready.
+const PACE: Duration = Duration::from_millis(50);
+
+/// A server process, killed when dropped.
+#[derive(Debug)]
+pub(super) struct Server(Child);
+
+impl Server {
+    /// Starts a server on the cores of the nodes, with a directory for its files.
+    pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Self, Failure> {
+        let program = command.get_program().to_owned();
+        let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
+        hovercraft_runtime::trusted::create_directory(directory).map_err(cannot)?;
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+        processes::die_with_us(&mut command);
+        placement.on_node_cores(|| command.spawn())?.map(Self).map_err(cannot)
+    }
+
+    pub(super) fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
+    /// Sends SIGKILL. The process may exist for a moment longer.
+    pub(super) fn kill(&mut self) {
+        _ = self.0.kill();
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.kill();
+        _ = self.0.wait();
+    }
+}
+
+/// A temporary directory, removed when dropped.
+#[derive(Debug)]
+pub(super) struct Scratch(PathBuf);
+
+impl Scratch {
+    pub(super) fn new() -> Result<Self, Failure> {
+        let path = std::env::temp_dir().join(format!("hovercraft-peers-{}", std::process::id()));
+        hovercraft_runtime::trusted::create_directory(&path)
+            .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))?;
+        Ok(Self(path))
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+pub(super) fn installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
+}
+
+pub(super) fn at(port: u16) -> Address {
+    Address::v4(Ipv4Addr::LOCALHOST, port)
+}
+
+/// TCP ports that are free now.
+pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
+    let listen = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+    let cannot = |error| Failure::new(format!("cannot find a free TCP port: {error}"));
+    // All listeners exist at once, so that the ports differ.
+    let listeners = (0..count).map(|_| listen()).collect::<Result<Vec<_>, _>>().map_err(cannot)?;
+    listeners.iter().map(|listener| listener.local_addr().map(|address| address.port()).map_err(cannot)).collect()
+}
+
+/// Reply of a server to one request on a connection of its own; empty if there is none within
+/// `patience`.
+pub(super) fn exchange_within(server: Address, request: &[u8], patience: Duration) -> Vec<u8> {
+    let ask = || {
+        let mut stream = TcpStream::connect(server)?;
+        stream.set_read_timeout(Some(patience))?;
+        stream.write_all(request)?;
+        let mut answer = vec![0; 1024];
+        let len = stream.read(&mut answer)?;
+        answer.truncate(len);
+        Ok::<_, std::io::Error>(answer)
+    };
+    ask().unwrap_or_default()
+}
+
+/// The same with a timeout of one second.
+pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
+    exchange_within(server, request, Duration::from_secs(1))
+}
+
+pub(super) fn wait_until(name: &str, mut ready: impl FnMut() -> bool) -> Result<(), Failure> {
+    let clock = Clock::new();
+    let (_keep, never) = std::sync::mpsc::channel::<()>();
+    while !ready() {
+        if clock.now().since(r2p2::Instant::ZERO) > START_PATIENCE {
+            return Err(Failure::new(format!("{name} did not become ready within {START_PATIENCE:?}")));
+        }
+        // The channel never receives anything: this waits for `PACE`.
+        _ = never.recv_timeout(PACE);
+    }
+    Ok(())
+}

@@ -1,0 +1,224 @@
+//! A service that a program runs, and what its commands need to know about it: [`App`].
+
+use std::marker::PhantomData;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+#[cfg(feature = "bench")]
+use hovercraft_bench::workload::{Drawn, Workload};
+use hovercraft_program::any_app::{CounterRequests, FrontEnd, NewCheckedLoad, RandomRequests};
+use hovercraft_program::checked::CheckedLoad;
+use hovercraft_program::{AnyApp, Runnable};
+use hovercraft_runtime::config::ClusterConfig;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+#[cfg(feature = "sim")]
+use simulator::Simulation;
+use subject::Subject;
+
+use crate::program::Program;
+
+/// A service that a program runs.
+///
+/// ```no_run
+/// # use hovercraft::App;
+/// # use simulator::Registers;
+/// # fn main() -> std::process::ExitCode {
+/// App::new("registers", Registers::default).suggest("status").run()
+/// # }
+/// ```
+pub struct App<S, K> {
+    name: String,
+    about: String,
+    new: Arc<dyn Fn() -> S + Send + Sync>,
+    suggestion: Option<String>,
+    requests: Option<RandomRequests>,
+    #[cfg(feature = "bench")]
+    workloads: Vec<Box<dyn Workload>>,
+    checked: Option<NewCheckedLoad>,
+    counter: Option<fn(&str) -> CounterRequests>,
+    #[cfg(feature = "sim")]
+    simulation: Option<Box<dyn Simulation>>,
+    configure: fn(&mut ClusterConfig),
+    prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>,
+    front_end: Option<FrontEnd>,
+    kind: PhantomData<fn(K)>,
+}
+
+impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
+    /// Creates the description of a service. `new` creates its initial state, which must be the
+    /// same on every node. `name` appears in `--app` and in status reports.
+    pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        Self {
+            name: name.into(),
+            about: String::new(),
+            new: Arc::new(new),
+            suggestion: None,
+            requests: None,
+            #[cfg(feature = "bench")]
+            workloads: Vec::new(),
+            checked: None,
+            counter: None,
+            #[cfg(feature = "sim")]
+            simulation: None,
+            configure: |_| {},
+            prepare: |_, _| Ok(()),
+            front_end: None,
+            kind: PhantomData,
+        }
+    }
+
+    /// Sets the description in the help of `--app`.
+    #[must_use]
+    pub fn about(mut self, about: impl Into<String>) -> Self {
+        self.about = about.into();
+        self
+    }
+
+    /// Sets the command that `up` suggests when the cluster is ready, without the name of the
+    /// program [default: `call` with a random request].
+    #[must_use]
+    pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
+        self.suggestion = Some(arguments.into());
+        self
+    }
+
+    /// Sets the random requests that `demo`, `bench` and `sim` send. `draw` gets a random number
+    /// generator and the number of the client.
+    ///
+    /// Without this method, [`run`](Self::run) sends random values of the request type. These are
+    /// small numbers and short texts.
+    #[must_use]
+    pub fn requests(
+        mut self,
+        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+    ) -> Self {
+        self.requests = Some(RandomRequests::new(self.name.clone(), Arc::clone(&self.new), draw));
+        self
+    }
+
+    /// Sets a function that adapts the configuration to the service, in `up` and in every node.
+    #[must_use]
+    pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
+        self.configure = configure;
+        self
+    }
+
+    /// Sets a function that acquires the resources of a new copy of the service, such as another
+    /// process. If it returns an error, the node reports that and does not start.
+    #[must_use]
+    pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>) -> Self {
+        self.prepare = prepare;
+        self
+    }
+
+    /// Makes `up` start a [command](crate::Program::command) with the options
+    /// `--config FILE --listen ADDRESS`. `client` gets the TCP port, and returns the command line
+    /// that `up` suggests.
+    #[must_use]
+    pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
+        self.front_end = Some(FrontEnd { command, client });
+        self
+    }
+
+    /// Adds a workload for `bench`.
+    #[cfg(feature = "bench")]
+    #[must_use]
+    pub fn workload(mut self, workload: impl Workload + 'static) -> Self {
+        self.workloads.push(Box::new(workload));
+        self
+    }
+
+    /// Sets the load of `demo`, with a check of its own. `new` gets the number of operations that
+    /// all clients together keep in flight.
+    #[must_use]
+    pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
+        self.checked = Some(Box::new(move |in_flight| Box::new(new(in_flight))));
+        self
+    }
+
+    /// Sets the counter that `bench failover` increments. The argument is the name of the counter.
+    #[must_use]
+    pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
+        self.counter = Some(counter);
+        self
+    }
+
+    /// Sets the simulation that `sim` runs, with invariants or a model. A test of the program can
+    /// use the same one.
+    ///
+    /// Without this method, [`run`](Self::run) simulates the service with its
+    /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app)
+    /// is not simulated then: each simulation is another instance of the whole simulator for the
+    /// compiler.
+    ///
+    /// ```no_run
+    /// # use hovercraft::App;
+    /// # use simulator::Registers;
+    /// # fn main() -> std::process::ExitCode {
+    /// App::new("registers", Registers::default)
+    ///     .simulation(simulator::check(Registers::default).invariant(|registers| registers.value(7) == 0))
+    ///     .run()
+    /// # }
+    /// ```
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn simulation(mut self, simulation: impl Simulation + 'static) -> Self {
+        self.simulation = Some(Box::new(simulation));
+        self
+    }
+
+    /// Runs a program that has this service and its name.
+    pub fn run(mut self) -> ExitCode {
+        // Some types have no random values. Then the commands that need requests say so.
+        if self.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
+            self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
+        }
+        #[cfg(feature = "sim")]
+        if self.simulation.is_none() {
+            let new = Arc::clone(&self.new);
+            let check = simulator::check::<S, K>(move || new());
+            self.simulation = Some(Box::new(match self.requests.as_ref().map(RandomRequests::draw) {
+                None => check,
+                Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
+            }));
+        }
+        Program::new(self.name.clone()).app(self).run()
+    }
+
+    /// Erases the type of the service.
+    pub(crate) fn erase(self) -> ErasedApp {
+        let Self { new, prepare, .. } = self;
+        let mut app = AnyApp::new(&self.name, move |config| {
+            let mut service = new();
+            prepare(&mut service, config).map(|()| service)
+        });
+        app.about = self.about;
+        app.suggestion = self.suggestion;
+        app.checked = self.checked;
+        app.counter = self.counter;
+        app.configure = self.configure;
+        app.front_end = self.front_end;
+        #[cfg(feature = "bench")]
+        let drawn = self.requests.as_ref().map(|requests| -> Box<dyn Workload> { Box::new(Drawn(requests.draw())) });
+        if let Some(requests) = self.requests {
+            app.set_requests(requests);
+        }
+        ErasedApp {
+            app,
+            #[cfg(feature = "bench")]
+            workloads: self.workloads.into_iter().chain(drawn).collect(),
+            #[cfg(feature = "sim")]
+            simulation: self.simulation,
+        }
+    }
+}
+
+/// An [`App`] without its type, in one part for each crate of commands.
+pub(crate) struct ErasedApp {
+    pub(crate) app: AnyApp,
+    #[cfg(feature = "bench")]
+    pub(crate) workloads: Vec<Box<dyn Workload>>,
+    #[cfg(feature = "sim")]
+    pub(crate) simulation: Option<Box<dyn Simulation>>,
+}

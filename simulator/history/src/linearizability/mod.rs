@@ -1,0 +1,271 @@
+//! Decides whether a [`History`] is linearizable.
+//!
+//! A history is linearizable if every operation can be given one point in time between its
+//! invocation and its answer. Executing the operations one by one in that order must give exactly
+//! the recorded answers (protocol.md §6.8, §6.9).
+//!
+//! A [`Model`] defines what executing an operation means. It is written independently of the system
+//! under test. [`check`] decides the history of any model as a whole. [`kv::check`] first splits
+//! the history of a key-value store by key.
+//!
+//! Why the verdicts can be trusted:
+//! - A pass does not depend on the search. The search returns an order, and separate short code
+//!   (`certificate.rs`) replays that order against the model and the recorded times before the
+//!   verdict is given. For the same reason an order from another source ([`check_in_order`]) need
+//!   not be trusted either.
+//! - A failure means that the search tried everything, or that a few operations contradict each
+//!   other. Property tests compare the search with one that really tries every permutation.
+//! - Running out of budget is a verdict of its own ([`Verdict::Undecided`]), never a pass.
+
+mod bits;
+mod certificate;
+mod excerpt;
+pub mod increments;
+pub mod kv;
+mod search;
+mod timeline;
+mod zones;
+
+use std::fmt;
+use std::hash::Hash;
+
+use bytes::Bytes;
+
+use crate::{History, Operation, Ticket};
+
+/// Default search budget. It suffices for histories of a few thousand operations per partition, and
+/// bounds memory to a few hundred megabytes if states are small.
+pub const BUDGET_DEFAULT: u64 = 2_000_000;
+
+/// The sequential specification: how a correct system without replication behaves.
+pub trait Model {
+    /// A request.
+    type Op: Eq + Hash + fmt::Debug;
+    /// An answer.
+    type Ret: fmt::Debug;
+    /// The state of the system.
+    type State: Clone + Eq + Hash + fmt::Debug;
+
+    /// The state before the first operation.
+    fn init() -> Self::State;
+
+    /// Executes `op` and returns the state afterwards, or `None` if a correct system in this state
+    /// cannot answer `ret`. Without `ret` any answer is accepted, and the result is always a state.
+    fn step(state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
+
+    /// Same as [`Model::step`], but changes the state in place. Returns false, and leaves an
+    /// arbitrary state behind, where [`Model::step`] returns `None`. Override it where cloning a
+    /// state is expensive.
+    fn step_in_place(state: &mut Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
+        let next = Self::step(state, op, ret);
+        let is_legal = next.is_some();
+        *state = next.unwrap_or_else(Self::init);
+        is_legal
+    }
+
+    /// Whether an operation with this answer changes nothing in *any* state in which that answer is
+    /// possible: a read, or a failed comparison.
+    ///
+    /// False is always correct. True makes the search much shorter.
+    fn observes_only(op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
+        let _ = (op, ret);
+        false
+    }
+
+    /// Whether an operation with this answer is possible in *every* state, and leaves a state that
+    /// does not depend on the one before: a blind write of the whole state.
+    ///
+    /// False is always correct. True makes the search much shorter.
+    fn overwrites(op: &Self::Op, ret: Option<&Self::Ret>) -> bool {
+        let _ = (op, ret);
+        false
+    }
+
+    /// Returns the only state in which `op` can be answered with `ret`, if there is exactly one.
+    /// `None` is always correct. With a state the search sees early that it must not leave that
+    /// state yet, because a later operation needs it.
+    fn needs(op: &Self::Op, ret: &Self::Ret) -> Option<Self::State> {
+        let _ = (op, ret);
+        None
+    }
+
+    /// Returns the states to which an operation with this answer can lead from other states. The
+    /// default is always correct; for the benefit of a better answer see [`Model::needs`].
+    fn leaves(op: &Self::Op, ret: Option<&Self::Ret>) -> Leaves<Self::State> {
+        if Self::observes_only(op, ret) { Leaves::Unchanged } else { Leaves::Among(|_| true) }
+    }
+}
+
+/// The states to which an operation can lead from other states.
+#[derive(Clone, Copy, Debug)]
+pub enum Leaves<S> {
+    /// None: the operation changes nothing.
+    Unchanged,
+    /// Only this state, if the operation changes anything.
+    Only(S),
+    /// At most those states for which the function returns true.
+    Among(fn(&S) -> bool),
+}
+
+/// The result of a check.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Report {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// Number of operations that may have been executed, including those with an unknown outcome.
+    pub operations: usize,
+    /// Number of operations with an unknown outcome.
+    pub unknown: usize,
+    /// Number of operations left out because they were certainly not executed.
+    pub not_executed: usize,
+    /// Number of operations that touch several keys and are checked against the whole map
+    /// ([`kv::check`] only).
+    pub scans: usize,
+    /// Number of parts that were checked separately.
+    pub partitions: usize,
+    /// Number of states that the search explored, over all partitions.
+    pub explored: u64,
+}
+
+/// Whether a history is linearizable.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The history is linearizable, and an order that proves it has been replayed.
+    Linearizable,
+    /// The history is not linearizable: no order explains the answers.
+    NotLinearizable(Violation),
+    /// The search ran out of budget. This says nothing about the history, and is not a pass.
+    Undecided(Undecided),
+}
+
+impl Verdict {
+    /// Whether the history is proven linearizable.
+    pub fn is_linearizable(&self) -> bool {
+        matches!(self, Self::Linearizable)
+    }
+}
+
+/// The part of a history that is not linearizable.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Violation {
+    /// Key of the smallest partition that fails. `None` if only the history as a whole fails.
+    pub key: Option<Bytes>,
+    /// Number of operations in that partition.
+    pub operations: usize,
+    /// The operations around the one that no order explains, as text.
+    pub excerpt: String,
+}
+
+/// The part of a history at which the search gave up.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Undecided {
+    /// Key of the partition, or `None` for the whole history.
+    pub key: Option<Bytes>,
+    /// Number of operations in that partition.
+    pub operations: usize,
+    /// Number of states explored in it.
+    pub explored: u64,
+    /// The operations around the point where the search was stuck, as text. They are a hint, not a
+    /// proof.
+    pub excerpt: String,
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Linearizable => write!(f, "linearizable"),
+            Self::NotLinearizable(Violation { key, operations, excerpt }) => {
+                write!(f, "not linearizable ({}, {operations} operations)\n{excerpt}", Part(key.as_ref()))
+            }
+            Self::Undecided(Undecided { key, operations, explored, excerpt }) => {
+                let part = Part(key.as_ref());
+                write!(f, "undecided after {explored} states ({part}, {operations} operations)\n{excerpt}")
+            }
+        }
+    }
+}
+
+/// Names a partition in a message.
+struct Part<'a>(Option<&'a Bytes>);
+
+impl fmt::Display for Part<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Some(key) => write!(f, "key {key:?}"),
+            None => write!(f, "the whole history"),
+        }
+    }
+}
+
+/// Checks a whole history without splitting it. `budget` is the number of states that the search
+/// may explore; memory use grows with it.
+pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report {
+    let operations: Vec<_> = history.operations().collect();
+    let part = check_part::<M>(None, &operations, budget);
+    Report {
+        verdict: part.verdict,
+        operations: operations.len(),
+        unknown: history.unknown_count(),
+        not_executed: history.not_executed_count(),
+        scans: 0,
+        partitions: 1,
+        explored: part.explored,
+    }
+}
+
+/// Checks a history for which the caller knows the order in which the operations took effect. If
+/// that order proves the history linearizable, no search is needed, however many outcomes are
+/// unknown. Otherwise the order is ignored, and the search decides alone.
+pub fn check_in_order<M: Model>(history: &History<M::Op, M::Ret>, order: &[Ticket], budget: u64) -> Report {
+    let operations: Vec<_> = history.operations().collect();
+    if certificate::replay::<M>(&operations, &history.places(order)).is_err() {
+        return check::<M>(history, budget);
+    }
+    Report {
+        verdict: Verdict::Linearizable,
+        operations: operations.len(),
+        unknown: history.unknown_count(),
+        not_executed: history.not_executed_count(),
+        scans: 0,
+        partitions: 1,
+        explored: 0,
+    }
+}
+
+/// The result for one partition.
+struct PartReport {
+    verdict: Verdict,
+    explored: u64,
+    /// The proof, if the partition is linearizable: indices of its operations in order. Operations
+    /// without effect may be missing.
+    order: Vec<usize>,
+}
+
+fn check_part<M: Model>(key: Option<&Bytes>, operations: &[&Operation<M::Op, M::Ret>], budget: u64) -> PartReport {
+    let search::Found { outcome, explored } = search::search::<M>(operations, budget);
+    let mut order = Vec::new();
+    let verdict = match outcome {
+        search::Outcome::Order(found) => {
+            if let Err(why) = certificate::replay::<M>(operations, &found) {
+                panic!("the search or the model has a bug: the order found is not a proof: {why}");
+            }
+            order = found;
+            Verdict::Linearizable
+        }
+        search::Outcome::Stuck(stuck) => Verdict::NotLinearizable(Violation {
+            key: key.cloned(),
+            operations: operations.len(),
+            excerpt: excerpt::around::<M>(operations, &stuck),
+        }),
+        search::Outcome::OutOfBudget(stuck) => Verdict::Undecided(Undecided {
+            key: key.cloned(),
+            operations: operations.len(),
+            explored,
+            excerpt: excerpt::around::<M>(operations, &stuck),
+        }),
+    };
+    PartReport { verdict, explored, order }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,450 @@
+//! Values of any serde type as trees: text for people, and the first difference between two values.
+
+use std::fmt;
+
+use serde::ser::{self, Serialize, Serializer};
+
+/// A value with its structure.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Value {
+    /// A number, a text, or anything else without parts.
+    Leaf(String),
+    /// A tuple, a tuple struct or a variant like one. The name of a plain tuple is empty.
+    Tuple(&'static str, Vec<Self>),
+    /// A list or a set.
+    List(Vec<Self>),
+    /// A map, in its own order.
+    Map(Vec<(Self, Self)>),
+    /// A struct or a variant like one.
+    Struct(&'static str, Vec<(&'static str, Self)>),
+}
+
+/// The first place at which two values differ.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Difference {
+    /// Path from the root, such as `.orders[3].price`. Empty for the root itself.
+    pub path: String,
+    /// The contents of the two values at that place.
+    pub found: [String; 2],
+    /// Whether the parts are the same, in another order.
+    pub is_order: bool,
+}
+
+/// Maximum length of a text in a message, in characters.
+const TEXT_MAX: usize = 300;
+
+impl Value {
+    /// Returns the tree of a value, or a leaf with the error of its `Serialize` implementation.
+    pub fn of<T: Serialize + ?Sized>(value: &T) -> Self {
+        value.serialize(Tree).unwrap_or_else(|error| Self::Leaf(format!("<{error}>")))
+    }
+
+    /// Returns the text of the value, cut to a length that fits a message.
+    pub fn short(&self) -> String {
+        shorten(&self.to_string())
+    }
+
+    /// Returns the first difference between two values.
+    pub fn difference(&self, other: &Self) -> Option<Difference> {
+        let mut path = String::new();
+        self.find(other, &mut path)
+    }
+
+    fn find(&self, other: &Self, path: &mut String) -> Option<Difference> {
+        let len = path.len();
+        let mut part = |one: &Self, two: &Self, step: &str| {
+            path.push_str(step);
+            let found = one.find(two, path);
+            if found.is_none() {
+                path.truncate(len);
+            }
+            found
+        };
+        match (self, other) {
+            _ if self == other => None,
+            (Self::Struct(name, one), Self::Struct(same, two)) if name == same && one.len() == two.len() => {
+                let mut fields = one.iter().zip(two);
+                fields.find_map(|((name, one), (_, two))| part(one, two, &format!(".{name}")))
+            }
+            (Self::Tuple(name, one), Self::Tuple(same, two)) if name == same && one.len() == two.len() => {
+                let step = |at: usize| if one.len() == 1 { String::new() } else { format!(".{at}") };
+                one.iter().zip(two).enumerate().find_map(|(at, (one, two))| part(one, two, &step(at)))
+            }
+            (Self::List(one), Self::List(two)) => {
+                if sorted(one) == sorted(two) {
+                    return Some(self.order(other, path));
+                }
+                let mut items = one.iter().zip(two).enumerate();
+                let found = items.find_map(|(at, (one, two))| part(one, two, &format!("[{at}]")));
+                // One list begins like the other one, but is longer.
+                found.or_else(|| Some(self.here(other, path)))
+            }
+            (Self::Map(one), Self::Map(two)) => {
+                let (one, two) = (by_key(one), by_key(two));
+                let keys = |map: &[(String, &Self)]| map.iter().map(|(key, _)| key.clone()).collect::<Vec<_>>();
+                if keys(&one) != keys(&two) {
+                    let (only_one, only_two) = (missing(&one, &two), missing(&two, &one));
+                    let (key, _) = only_one.clone().or(only_two.clone())?;
+                    let is_there = |only: &Option<(String, &Self)>| match only {
+                        Some((other, value)) if *other == key => value.short(),
+                        _ => "nothing".to_owned(),
+                    };
+                    let found = [is_there(&only_one), is_there(&only_two)];
+                    return Some(Difference { path: format!("{path}[{}]", shorten(&key)), found, is_order: false });
+                }
+                let mut entries = one.iter().zip(&two);
+                let found = entries.find_map(|((key, one), (_, two))| part(one, two, &format!("[{}]", shorten(key))));
+                found.or_else(|| Some(self.order(other, path)))
+            }
+            _ => Some(self.here(other, path)),
+        }
+    }
+
+    fn here(&self, other: &Self, path: &str) -> Difference {
+        Difference { path: path.to_owned(), found: [self.short(), other.short()], is_order: false }
+    }
+
+    fn order(&self, other: &Self, path: &str) -> Difference {
+        Difference { is_order: true, ..self.here(other, path) }
+    }
+}
+
+/// Cuts a text to [`TEXT_MAX`] characters.
+pub fn shorten(text: &str) -> String {
+    match text.char_indices().nth(TEXT_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+/// Returns the first entry whose key the other map does not have.
+fn missing<'a>(of: &[(String, &'a Value)], from: &[(String, &'a Value)]) -> Option<(String, &'a Value)> {
+    of.iter().find(|(key, _)| from.iter().all(|(other, _)| other != key)).cloned()
+}
+
+fn sorted(items: &[Value]) -> Vec<String> {
+    let mut texts: Vec<String> = items.iter().map(ToString::to_string).collect();
+    texts.sort_unstable();
+    texts
+}
+
+fn by_key(map: &[(Value, Value)]) -> Vec<(String, &Value)> {
+    let mut entries: Vec<_> = map.iter().map(|(key, value)| (key.to_string(), value)).collect();
+    entries.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    entries
+}
+
+impl fmt::Display for Value {
+    /// Formats the value like derived `Debug` implementations.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Leaf(text) => f.write_str(text),
+            Self::Tuple(name, items) => {
+                f.write_str(name)?;
+                list(f, ["(", ")"], items, |f, item| write!(f, "{item}"))
+            }
+            Self::List(items) => list(f, ["[", "]"], items, |f, item| write!(f, "{item}")),
+            Self::Map(entries) => list(f, ["{", "}"], entries, |f, (key, value)| write!(f, "{key}: {value}")),
+            Self::Struct(name, fields) => {
+                write!(f, "{name} ")?;
+                list(f, ["{ ", " }"], fields, |f, (name, value)| write!(f, "{name}: {value}"))
+            }
+        }
+    }
+}
+
+fn list<T>(
+    f: &mut fmt::Formatter<'_>,
+    [open, close]: [&str; 2],
+    items: &[T],
+    write: impl Fn(&mut fmt::Formatter<'_>, &T) -> fmt::Result,
+) -> fmt::Result {
+    f.write_str(open)?;
+    for (at, item) in items.iter().enumerate() {
+        if at > 0 {
+            f.write_str(", ")?;
+        }
+        write(f, item)?;
+    }
+    f.write_str(close)
+}
+
+/// A serializer that returns the tree.
+#[derive(Clone, Copy, Debug)]
+struct Tree;
+
+/// Error of a `Serialize` implementation.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct SerializeError(String);
+
+impl ser::Error for SerializeError {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self(message.to_string())
+    }
+}
+
+type Result<T = Value> = std::result::Result<T, SerializeError>;
+
+fn leaf(value: impl fmt::Debug) -> Result {
+    Ok(Value::Leaf(format!("{value:?}")))
+}
+
+macro_rules! leaves {
+    ($($method:ident $type:ty),*) => {
+        $(fn $method(self, value: $type) -> Result {
+            leaf(value)
+        })*
+    };
+}
+
+impl Serializer for Tree {
+    type Ok = Value;
+    type Error = SerializeError;
+    type SerializeSeq = Parts;
+    type SerializeTuple = Parts;
+    type SerializeTupleStruct = Parts;
+    type SerializeTupleVariant = Parts;
+    type SerializeMap = Entries;
+    type SerializeStruct = Fields;
+    type SerializeStructVariant = Fields;
+
+    leaves!(
+        serialize_bool bool, serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
+        serialize_i128 i128, serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
+        serialize_u128 u128, serialize_f32 f32, serialize_f64 f64, serialize_char char, serialize_str &str
+    );
+
+    fn serialize_bytes(self, bytes: &[u8]) -> Result {
+        leaf(bytes)
+    }
+
+    fn serialize_none(self) -> Result {
+        Ok(Value::Leaf("None".to_owned()))
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
+        Ok(Value::Tuple("Some", vec![value.serialize(self)?]))
+    }
+
+    fn serialize_unit(self) -> Result {
+        leaf(())
+    }
+
+    fn serialize_unit_struct(self, name: &'static str) -> Result {
+        Ok(Value::Leaf(name.to_owned()))
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Result {
+        Ok(Value::Leaf(variant.to_owned()))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Result {
+        Ok(Value::Tuple(name, vec![value.serialize(self)?]))
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        _: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result {
+        Ok(Value::Tuple(variant, vec![value.serialize(self)?]))
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Parts> {
+        Ok(Parts { name: None, items: Vec::new() })
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Parts> {
+        Ok(Parts { name: Some(""), items: Vec::new() })
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts> {
+        Ok(Parts { name: Some(name), items: Vec::new() })
+    }
+
+    fn serialize_tuple_variant(self, _: &'static str, _: u32, variant: &'static str, _: usize) -> Result<Parts> {
+        Ok(Parts { name: Some(variant), items: Vec::new() })
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Entries> {
+        Ok(Entries { entries: Vec::new(), key: None })
+    }
+
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields> {
+        Ok(Fields { name, fields: Vec::new() })
+    }
+
+    fn serialize_struct_variant(self, _: &'static str, _: u32, variant: &'static str, _: usize) -> Result<Fields> {
+        Ok(Fields { name: variant, fields: Vec::new() })
+    }
+
+    /// The compact encoding of requests is not readable either, and both must show the same value.
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// Items of a list, if there is no name, or of a tuple.
+struct Parts {
+    name: Option<&'static str>,
+    items: Vec<Value>,
+}
+
+impl Parts {
+    fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        self.items.push(value.serialize(Tree)?);
+        Ok(())
+    }
+
+    fn close(self) -> Result {
+        Ok(match self.name {
+            None => Value::List(self.items),
+            Some(name) => Value::Tuple(name, self.items),
+        })
+    }
+}
+
+macro_rules! parts {
+    ($($trait:ident $method:ident),*) => {
+        $(impl ser::$trait for Parts {
+            type Ok = Value;
+            type Error = SerializeError;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+                self.push(value)
+            }
+
+            fn end(self) -> Result {
+                self.close()
+            }
+        })*
+    };
+}
+
+parts!(
+    SerializeSeq serialize_element, SerializeTuple serialize_element, SerializeTupleStruct serialize_field,
+    SerializeTupleVariant serialize_field
+);
+
+struct Entries {
+    entries: Vec<(Value, Value)>,
+    key: Option<Value>,
+}
+
+impl ser::SerializeMap for Entries {
+    type Ok = Value;
+    type Error = SerializeError;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
+        self.key = Some(key.serialize(Tree)?);
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
+        let key = self.key.take().ok_or_else(|| ser::Error::custom("a map has a value without a key"))?;
+        self.entries.push((key, value.serialize(Tree)?));
+        Ok(())
+    }
+
+    fn end(self) -> Result {
+        Ok(Value::Map(self.entries))
+    }
+}
+
+struct Fields {
+    name: &'static str,
+    fields: Vec<(&'static str, Value)>,
+}
+
+macro_rules! fields {
+    ($($trait:ident),*) => {
+        $(impl ser::$trait for Fields {
+            type Ok = Value;
+            type Error = SerializeError;
+
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<()> {
+                self.fields.push((name, value.serialize(Tree)?));
+                Ok(())
+            }
+
+            fn end(self) -> Result {
+                Ok(Value::Struct(self.name, self.fields))
+            }
+        })*
+    };
+}
+
+fields!(SerializeStruct, SerializeStructVariant);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[derive(Clone, Debug, serde::Serialize)]
+    enum Order {
+        Place { price: i64, owner: Option<String> },
+        Cancel(u32),
+        Move(u8, u8),
+        Clear,
+    }
+
+    #[derive(Clone, Debug, Default, serde::Serialize)]
+    struct Book {
+        orders: BTreeMap<(u8, u8), Vec<i32>>,
+        last: u64,
+    }
+
+    #[test]
+    fn text_is_that_of_debug() {
+        let all = [
+            Order::Place { price: -3, owner: Some("a\"b".to_owned()) },
+            Order::Place { price: 1, owner: None },
+            Order::Cancel(7),
+            Order::Move(1, 2),
+            Order::Clear,
+        ];
+        for order in &all {
+            assert_eq!(Value::of(order).to_string(), format!("{order:?}"));
+        }
+        let book = Book { orders: [((1, 2), vec![3, 4]), ((5, 6), vec![])].into(), last: 9 };
+        assert_eq!(Value::of(&book).to_string(), format!("{book:?}"));
+        assert_eq!(Value::of(&"x".repeat(1000)).short().chars().count(), TEXT_MAX + 1);
+    }
+
+    #[test]
+    fn the_first_difference_has_a_path() {
+        let book = Book { orders: [((1, 2), vec![3, 4]), ((5, 6), vec![7])].into(), last: 9 };
+        let differs = |change: fn(&mut Book)| {
+            let mut other = book.clone();
+            change(&mut other);
+            let found = Value::of(&book).difference(&Value::of(&other)).unwrap();
+            (found.path, found.found.join(" / "), found.is_order)
+        };
+        let case = |path: &str, found: &str, is_order| (path.to_owned(), found.to_owned(), is_order);
+        assert_eq!(Value::of(&book).difference(&Value::of(&book)), None);
+        assert_eq!(differs(|book| book.last = 1), case(".last", "9 / 1", false));
+        assert_eq!(differs(|book| _ = book.orders.remove(&(5, 6))), case(".orders[(5, 6)]", "[7] / nothing", false));
+        assert_eq!(
+            differs(|book| _ = book.orders.insert((0, 0), vec![])),
+            case(".orders[(0, 0)]", "nothing / []", false)
+        );
+        let set = |book: &mut Book| book.orders.get_mut(&(1, 2)).unwrap()[1] = 5;
+        assert_eq!(differs(set), case(".orders[(1, 2)][1]", "4 / 5", false));
+        let push = |book: &mut Book| book.orders.get_mut(&(5, 6)).unwrap().push(8);
+        assert_eq!(differs(push), case(".orders[(5, 6)]", "[7] / [7, 8]", false));
+        let swap = |book: &mut Book| book.orders.get_mut(&(1, 2)).unwrap().reverse();
+        assert_eq!(differs(swap), case(".orders[(1, 2)]", "[3, 4] / [4, 3]", true));
+    }
+
+    #[test]
+    fn maps_with_the_same_entries_differ_in_their_order() {
+        let map = |keys: [u8; 2]| Value::Map(keys.map(|key| (Value::of(&key), Value::of(&(key * 2)))).into());
+        let found = map([1, 2]).difference(&map([2, 1])).unwrap();
+        assert!(found.is_order && found.path.is_empty(), "{found:?}");
+    }
+}
