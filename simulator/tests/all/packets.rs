@@ -1,6 +1,6 @@
-//! Counts the datagrams that one operation costs a node, for each mode and number of nodes, and
-//! compares them with the numbers derived by hand (protocol.md §8). One client writes, one
-//! operation after the other, so operations never share a datagram.
+//! Counts the datagrams that two writes cost a node, for each mode and number of nodes, and
+//! compares them with the numbers derived by hand (protocol.md §8). One client sends one pair of
+//! writes after the other. A pair shares one Append, and is the least that uses the aggregator.
 //!
 //! `cargo test -p simulator packets -- --nocapture` prints the table.
 
@@ -14,10 +14,10 @@ use simulator::{Registers, World, WorldConfig};
 
 use crate::common::{call_pair, read_pairs_at_once};
 
-/// Number of writes that are counted.
-const OPERATIONS: u64 = 1_000;
+/// Number of pairs of writes that are counted.
+const PAIRS: u64 = 1_000;
 
-/// Datagrams sent and received per operation.
+/// Datagrams sent and received per pair of writes.
 #[derive(Clone, Copy, Debug)]
 struct Cost {
     leader_sent: f64,
@@ -48,7 +48,7 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
         (1..=nodes).map(|id| world.packets(id)).map(|packets| (packets.sent, packets.received)).collect::<Vec<_>>()
     };
     let (before, began) = (counts(&world), world.now());
-    write(&mut world, OPERATIONS);
+    write(&mut world, PAIRS);
     let after = counts(&world);
     // Heartbeats and their answers depend on time, not on operations, so they are subtracted.
     let heartbeats = world.now().since(began).as_secs_f64() / Duration::from_millis(10).as_secs_f64();
@@ -56,16 +56,16 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     // Receivers of a heartbeat sent by unicast: the other nodes, and the aggregator if there is
     // one.
     let copies = if unicast { others + f64::from(u8::from(mode == Mode::HovercraftPlusPlus)) } else { 1.0 };
-    let per_operation = |count: u64, rhythm: f64| (count as f64 - rhythm).max(0.0) / OPERATIONS as f64;
+    let per_pair = |count: u64, rhythm: f64| (count as f64 - rhythm).max(0.0) / PAIRS as f64;
     let mut follower = (0.0, 0.0);
     let mut of_leader = (0.0, 0.0);
     for (at, (now, then)) in after.iter().zip(&before).enumerate() {
         let (sent, received) = (now.0 - then.0, now.1 - then.1);
         if at as u16 + 1 == leader {
-            of_leader = (per_operation(sent, heartbeats * copies), per_operation(received, heartbeats * others));
+            of_leader = (per_pair(sent, heartbeats * copies), per_pair(received, heartbeats * others));
         } else {
-            follower.0 += per_operation(sent, heartbeats) / others;
-            follower.1 += per_operation(received, heartbeats) / others;
+            follower.0 += per_pair(sent, heartbeats) / others;
+            follower.1 += per_pair(received, heartbeats) / others;
         }
     }
     Cost {
@@ -79,29 +79,28 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
 fn write(world: &mut World, count: u64) {
     for _ in 0..count {
         call_pair(world, 0, Request::Add(1, 1));
-        // Leave time for the messages that follow the answer.
+        // Leave time for the messages that follow the answers.
         world.run_for(Duration::from_micros(300));
     }
 }
 
-/// Datagrams that the leader sends and receives for one write, derived by hand. With all replier
-/// queues empty, the leader itself answers, and the other nodes learn the commit index from the
-/// next Append.
+/// Datagrams that the leader sends and receives for a pair of writes, derived by hand. With all
+/// replier queues empty, the leader itself answers, and the other nodes learn the commit index from
+/// the next Append.
 fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
     let others = f64::from(nodes - 1);
-    match mode {
-        // Sent: the Append and the answer. Received: the request, and an acknowledgement from each
-        // follower.
-        Mode::Hovercraft if !unicast => (2.0, 1.0 + others),
-        // Sent: the Append and the answer; without multicast the aggregator copies the Append.
-        // Received: the request, the AggCommit with the majority, and one more AggCommit for later
-        // acknowledgements.
-        Mode::HovercraftPlusPlus => (2.0, 3.0),
-        // Sent: an Append to each follower, and the answer. Received: the request, and an
-        // acknowledgement from each follower.
-        Mode::Hovercraft | Mode::Raft => (others + 1.0, 1.0 + others),
-        Mode::Unreplicated => (1.0, 1.0),
-    }
+    let (appends, acknowledgements) = match mode {
+        // One Append for all, and an acknowledgement from each follower.
+        Mode::Hovercraft if !unicast => (1.0, others),
+        // One Append, which the aggregator copies if there is no multicast. The AggCommit with the
+        // majority, and one more for later acknowledgements.
+        Mode::HovercraftPlusPlus => (1.0, 2.0),
+        // An Append to each follower, and an acknowledgement from each.
+        Mode::Hovercraft | Mode::Raft => (others, others),
+        Mode::Unreplicated => (0.0, 0.0),
+    };
+    // The leader also sends two answers, and receives two requests.
+    (appends + 2.0, acknowledgements + 2.0)
 }
 
 #[test]

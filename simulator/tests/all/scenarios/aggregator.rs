@@ -439,7 +439,7 @@ pub(crate) fn the_aggregator_does_not_count_learners() {
 /// majority holds only entries of an earlier term. The aggregator must not announce them.
 #[test]
 pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
-    let mut s = cluster(3).clients(2).with(|config| config.node.durable = true).registers();
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
     let [_, next, _] = s.cast::<3>();
     begin(&mut s);
     s.set_disk(next, DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
@@ -450,7 +450,7 @@ pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let consensus = s.node(next).expect("the process runs").consensus();
     assert!(consensus.persisted() < consensus.log().last());
     let commits = s.watch("agg_commit");
-    assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 2);
+    assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
     assert!(commits.hits() > 0);
     s.converge();
 }

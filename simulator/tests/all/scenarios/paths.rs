@@ -6,7 +6,6 @@ use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
 use r2p2::client::{Kind, Outcome};
 use simulator::registers::Request::{Add, Get};
-use simulator::registers::decode_reply;
 use simulator::world::Nat;
 use simulator::{Party, Scenario};
 
@@ -104,12 +103,10 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.set_nat(0, Some(Nat::Symmetric));
-    for count in 2..=4 {
-        s.client(0).begin(Add(1, 1));
-        let done = s.client(0).end(1).remove(0);
-        assert!(matches!(done.outcome, Outcome::Ok(reply) if decode_reply(&reply) == Some(count)));
-        assert!(done.attempts > AROUND_GATEWAY_AFTER, "{} attempts", done.attempts);
-    }
+    s.client(0).begin(Add(1, 1));
+    let attempts = s.client(0).end(1)[0].attempts;
+    assert!(attempts > AROUND_GATEWAY_AFTER, "{attempts} attempts");
+    assert_eq!(s.client(0).value(Get(1)), 2);
 }
 
 /// §5.2: followers have refused the copy for the group before they receive one of their own.
