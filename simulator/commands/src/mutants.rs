@@ -20,7 +20,8 @@ use super::target::Target;
 /// Check that the simulator detects deliberate mistakes in the protocol.
 ///
 /// Each core takes one mutation after another, and simulates runs with it until one fails that
-/// passes without it. Exit code 0 only if every mutation is detected.
+/// passes without it. The first run is the one that has found the mutation before. Exit code 0
+/// only if every mutation is detected.
 #[derive(clap::Args, Debug)]
 pub(super) struct Mutants {
     /// Time limit per mutation in seconds, at least 1.
@@ -29,6 +30,9 @@ pub(super) struct Mutants {
     /// Seed from which the seeds of all runs derive.
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Do not begin with the recorded run, to see how soon the swarm finds each mutation.
+    #[arg(long)]
+    fresh: bool,
     /// Test only this mutation; repeat the option for several.
     #[arg(long, value_name = "NAME")]
     only: Vec<Mutation>,
@@ -90,7 +94,8 @@ impl Mutants {
                     while let Some(&mutation) = mutations.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let began = clock.now();
                         let real = || clock.now().since(began);
-                        let hunt = mutants::hunt(mutation, self.seed, |runs| {
+                        let first = mutants::recorded_seed(mutation).filter(|_| !self.fresh);
+                        let hunt = mutants::hunt(mutation, first, self.seed, |runs| {
                             self.progress(clock.now(), mutation, runs);
                             real() < limit
                         });

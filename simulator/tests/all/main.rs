@@ -7,7 +7,7 @@ mod durability;
 mod findings;
 mod gateway;
 #[cfg(feature = "mutations")]
-#[expect(clippy::disallowed_methods, reason = "mutants run on all processors")]
+#[expect(clippy::disallowed_methods, reason = "mutants run on all processors, and record their seeds in a file")]
 mod mutants;
 mod mutated_packets;
 mod network;

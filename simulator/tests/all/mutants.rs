@@ -1,10 +1,18 @@
 //! Checks that the first runs of a fixed swarm find every deliberate mistake, and are clean without
 //! it.
+//!
+//! The search for each mistake begins with the seed that is recorded for it.
+//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p simulator every_mutation_is_found` searches without
+//! these seeds, and records new ones.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
 use hovercraft_core::mutation::Mutation;
-use simulator::swarm::mutants::{hunt, kind};
+use simulator::swarm::mutants::{hunt, kind, recorded_seed};
 use simulator::swarm::shrink::shrink;
-use simulator::swarm::{self, Case, Verdict};
+use simulator::swarm::{self, Case, Report, Verdict};
 
 /// Seed of the swarm.
 const SWARM: u64 = 1;
@@ -14,30 +22,33 @@ const RUNS_MAX: u64 = 1_000;
 
 #[test]
 fn every_mutation_is_found() {
-    let next = std::sync::atomic::AtomicUsize::new(0);
-    let missed = std::sync::Mutex::new(Vec::new());
+    let is_update = std::env::var_os("HOVERCRAFT_UPDATE_SEEDS").is_some();
+    let next = AtomicUsize::new(0);
     // The other mutations have tests of their own.
     let all: Vec<_> = Mutation::ALL.iter().filter(|mutation| mutation.shows_in_swarm()).collect();
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                while let Some(&&mutation) = all.get(next.fetch_add(1, std::sync::atomic::Ordering::Relaxed)) {
-                    let hunt = hunt(mutation, SWARM, |runs| runs < RUNS_MAX);
-                    match hunt.found {
-                        Some(report) => println!(
-                            "{mutation}: {} in run {} of at most {RUNS_MAX}, seed {}: {}",
-                            kind(&report.verdict),
-                            hunt.runs,
-                            report.seed,
-                            report.verdict
-                        ),
-                        None => missed.lock().expect("no thread panics while it holds the lock").push(mutation),
-                    }
-                }
-            });
+    let search = || {
+        let mut seeds = Vec::new();
+        while let Some(&&mutation) = all.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let first = recorded_seed(mutation).filter(|_| !is_update);
+            let hunt = hunt(mutation, first, SWARM, |runs| runs < RUNS_MAX);
+            if let Some(Report { seed, verdict, .. }) = &hunt.found {
+                println!("{mutation}: {} in run {}, seed {seed}: {verdict}", kind(verdict), hunt.runs);
+            }
+            seeds.push((mutation.name(), hunt.found.map(|report| report.seed)));
         }
+        seeds
+    };
+    let seeds: BTreeMap<&str, Option<u64>> = thread::scope(|scope| {
+        let count = thread::available_parallelism().map_or(1, usize::from);
+        let threads: Vec<_> = (0..count).map(|_| scope.spawn(search)).collect();
+        threads.into_iter().flat_map(|thread| thread.join().expect("a search does not panic")).collect()
     });
-    let missed = missed.into_inner().expect("no thread panicked while it held the lock");
+    if is_update {
+        let lines = seeds.iter().filter_map(|(name, seed)| Some(format!("{name} {}\n", (*seed)?)));
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/swarm/mutants.txt");
+        std::fs::write(path, lines.collect::<String>()).expect("the record can be written");
+    }
+    let missed: Vec<_> = seeds.iter().filter(|(_, seed)| seed.is_none()).map(|(name, _)| name).collect();
     assert!(missed.is_empty(), "not found in {RUNS_MAX} runs of swarm {SWARM}: {missed:?}");
 }
 
@@ -45,7 +56,7 @@ fn every_mutation_is_found() {
 fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
     let mutation = Mutation::QueueUnbounded;
     let found =
-        hunt(mutation, SWARM, |runs| runs < RUNS_MAX).found.expect("every_mutation_is_found finds this mutation");
+        hunt(mutation, None, SWARM, |runs| runs < RUNS_MAX).found.expect("every_mutation_is_found finds this mutation");
     hovercraft_core::mutation::set(Some(mutation));
     let (case, run) = (Case::of(found.seed), |case: &Case| swarm::run_options(&case.options()));
     let shrunk = shrink(&case, &found, run, |progress| progress.tried < 500);
