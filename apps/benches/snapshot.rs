@@ -50,7 +50,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.data_dir = Some(directory.clone());
         // Nodes take snapshots only on request.
         config.limits.snapshot_bytes = 1 << 40;
-        config.limits.snapshot_entries = 1 << 40;
         let result = run(&config, megabytes);
         fs::remove_dir_all(&directory)?;
         result?;

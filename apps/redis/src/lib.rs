@@ -22,7 +22,7 @@ pub use service::Redis;
 pub fn configure(config: &mut ClusterConfig) {
     let (limits, default) = (&mut config.limits, LimitsSection::default());
     if limits.request_max == default.request_max {
-        limits.request_max = request::LEN_MAX.min(limits.window_bytes_max).min(limits.unordered_bytes_max);
+        limits.request_max = request::LEN_MAX.min(limits.unordered_bytes_max);
     }
     if limits.reply_max <= default.reply_max {
         limits.reply_max = (limits.reply_cache_bytes_max / 2).clamp(default.reply_max, request::LEN_MAX);

@@ -9,9 +9,9 @@ use crate::output::{Failure, say, tell};
 
 /// Make nodes take a snapshot now and truncate their logs.
 ///
-/// Nodes also do this by themselves whenever their log has grown by `limits.snapshot_bytes` or
-/// `limits.snapshot_entries`. A snapshot taken by hand shortens the next restart. The command
-/// returns when the nodes have started; it does not wait for the snapshots.
+/// Nodes also do this by themselves whenever their log has grown by `limits.snapshot_bytes`. A
+/// snapshot taken by hand shortens the next restart. The command returns when the nodes have
+/// started; it does not wait for the snapshots.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft cluster snapshot          all members\n  \

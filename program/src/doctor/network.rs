@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use fan_out::Route;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, NodeEntry};
 use r2p2::wire::BASE_PACKET_MAX;
-use r2p2_udp::BufferSizes;
+use r2p2_udp::{BufferSizes, SocketOptions};
 
 use super::machine::number;
 use crate::health::Finding;
@@ -52,7 +52,7 @@ fn buffers(config: &ClusterConfig) -> Option<Finding> {
     let sizes = BufferSizes {
         receive_wanted: config.limits.receive_buffer,
         receive: number("/proc/sys/net/core/rmem_max", "")? as usize,
-        send_wanted: config.limits.send_buffer,
+        send_wanted: SocketOptions::default().send_buffer,
         send: number("/proc/sys/net/core/wmem_max", "")? as usize,
     };
     let enough = || Severity::Ok.of("buffers", "the system permits the configured sizes");

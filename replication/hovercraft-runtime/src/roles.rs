@@ -2,7 +2,6 @@
 //! ([`network_roles::shell`]).
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use fan_out::{Attachment, SenderError};
 use network_roles::Role;
@@ -144,7 +143,7 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
 /// Starts the aggregator of one or more groups on a thread of this process.
 ///
 /// All groups must have the same key and the same aggregator address. Settings that do not belong
-/// to a group (`forward_after_us`, buffer sizes, metrics) come from the first configuration.
+/// to a group (buffer size, metrics) come from the first configuration.
 ///
 /// # Errors
 /// Why the role cannot start, and what to do about it.
@@ -198,8 +197,7 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         attached.extend([Attachment::new(&group, &socket, Some(config.ttl)), Attachment::new(&group, &member, None)]);
         joined.push(member);
     }
-    let forward_after = Duration::from_micros(first.aggregator.forward_after_us);
-    let core = Aggregator::new(AggregatorConfig { forward_after, ..AggregatorConfig::new(entropy::draw(), groups) });
+    let core = Aggregator::new(AggregatorConfig::new(entropy::draw(), groups));
     // The aggregator receives the messages that nodes send to each other.
     let datagram_max = configs.iter().map(ClusterConfig::packet_max).max().unwrap_or(0);
     // All sockets receive for the aggregator's own address, and that socket answers.
@@ -222,11 +220,7 @@ fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
 
 /// Options of a role that receives datagrams of up to `datagram_max` bytes.
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
-    let socket = SocketOptions {
-        receive_buffer: config.limits.receive_buffer,
-        send_buffer: config.limits.send_buffer,
-        ..SocketOptions::default()
-    };
+    let socket = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
     let socket = SocketOptions { datagram_max: socket.datagram_max.max(datagram_max), ..socket };
     let process_counters = || of_part("log", log_output::counters().iter()).collect();
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }

@@ -116,16 +116,9 @@ fn clients_continue_while_the_gateway_restarts() {
 fn a_router_spreads_requests_over_changing_workers() {
     let mut cluster = Cluster::start(3, |config, spare| {
         config.mode = Mode::Unreplicated;
-        let waiting_age_max_ms = GUARD.as_millis() as u64;
-        // The router must not evict a worker that only stalls.
-        let worker_timeout_ms = 30_000;
-        config.router = Some(RouterSection {
-            address: spare,
-            bound: 1,
-            waiting_age_max_ms,
-            worker_timeout_ms,
-            ..RouterSection::default()
-        });
+        // The router must neither evict a worker that only stalls, nor drop the waiting requests.
+        config.timing.acknowledged_within_ms = GUARD.as_millis() as u64 / 2;
+        config.router = Some(RouterSection { address: spare, bound: 1, ..RouterSection::default() });
     });
     let router = roles::router(&cluster.config).unwrap();
     cluster.until(|| client::role_status(&cluster.options(), router.address()).unwrap().value("router.workers") == 3);

@@ -7,6 +7,6 @@ pub use hovercraft_core::repliers::ReplierChoice;
 #[doc(inline)]
 pub use hovercraft_runtime::config::{
     Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,
-    GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, SnapshotsSection,
-    TelemetrySection, Threads, TimingSection,
+    GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, TelemetrySection, Threads,
+    TimingSection,
 };

@@ -63,8 +63,8 @@ pub struct Setup {
     /// Log entries that a node keeps for slow followers. The values are small, so that some
     /// followers need a snapshot.
     pub log_entries: usize,
-    /// Number of entries after which a node takes a snapshot.
-    pub snapshot_entries: u64,
+    /// Growth of the log after which a node takes a snapshot, in bytes.
+    pub snapshot_bytes: usize,
 }
 
 /// Values given on the command line. All others are drawn from the seed.
@@ -106,7 +106,7 @@ impl Setup {
             clients: overrides.clients.unwrap_or_else(|| of("clients").random_range(3..=6)),
             in_flight: overrides.in_flight.unwrap_or([1, 4, 16][one_of("in-flight", 3)]),
             log_entries: [4096, 8192, 65_536][one_of("log", 3)],
-            snapshot_entries: [5_000, 20_000, 200_000][one_of("snapshot", 3)],
+            snapshot_bytes: [500_000, 2_000_000, 16 << 20][one_of("snapshot", 3)],
         }
     }
 
@@ -157,10 +157,8 @@ impl Setup {
         config.key_file = Some(directory.join(KEY_NAME));
         config.runtime_dir = Some(directory.join("run"));
         config.data_dir = Some(directory.join("data"));
-        config.seed = Some(self.seed >> 1);
         config.limits.log_entries_max = self.log_entries;
-        config.limits.snapshot_entries = self.snapshot_entries;
-        config.limits.snapshot_bytes = 16 << 20;
+        config.limits.snapshot_bytes = self.snapshot_bytes;
         config.validate().expect("the configuration is valid");
         config
     }
@@ -178,7 +176,6 @@ impl Setup {
         NodeEntry {
             listen: Some(Address::v4(Ipv4Addr::UNSPECIFIED, 0)),
             id,
-            incarnation: 1,
             join: self.is_spare(id),
             learner: false,
             new: false,
@@ -199,7 +196,7 @@ impl std::fmt::Display for Setup {
         write!(
             f,
             "seed {}: {} nodes and {SPARES} spare ones with {}, mode {}, {fan_out}{}, network {:?}, durability {}, log of {} entries, \
-             snapshots every {} entries; {} clients with {} operations in flight each{}",
+             snapshots every {} bytes; {} clients with {} operations in flight each{}",
             self.seed,
             self.nodes,
             if self.two_threads { "two threads" } else { "one thread" },
@@ -208,7 +205,7 @@ impl std::fmt::Display for Setup {
             self.network,
             self.durability.name(),
             self.log_entries,
-            self.snapshot_entries,
+            self.snapshot_bytes,
             self.clients,
             self.in_flight,
             if self.direct_reads { ", direct reads" } else { "" },

@@ -56,8 +56,8 @@ fn killing_all_nodes_under_load_loses_nothing_with_os() {
 fn killing_all_nodes_between_snapshots_loses_nothing() {
     let mut cluster = kill_all_nodes_repeatedly(|config| {
         config.durability = Durability::Os;
-        config.limits.snapshot_bytes = 64 << 10;
-        config.limits.snapshot_entries = 200;
+        // At most 200 entries.
+        config.limits.snapshot_bytes = 16_000;
         config.limits.log_entries_max = 4096;
     });
     // The nodes restart from snapshots, because the journal no longer has the entries before them.

@@ -106,8 +106,8 @@ fn full_disks_stop_nodes_and_nothing_is_lost() {
 #[test]
 fn a_node_without_room_for_a_snapshot_goes_on() {
     let cluster = Cluster::new("a_node_without_room_for_a_snapshot_goes_on", |config| {
-        config.limits.snapshot_bytes = 64 << 10;
-        config.limits.snapshot_entries = 200;
+        // At most 200 entries.
+        config.limits.snapshot_bytes = 16_000;
     });
     let Some(mut cluster) = cluster else { return };
     until("all nodes answer", || (1..=3).all(|id| cluster.nodes.applied(id).is_some()));

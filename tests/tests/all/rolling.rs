@@ -32,7 +32,8 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode) {
     // Only a busy machine makes operations take this long.
     config.client.operation_timeout_ms = 60_000;
     config.timing.join_timeout_ms = 60_000;
-    config.limits.snapshot_entries = 500;
+    // At most 500 entries.
+    config.limits.snapshot_bytes = 40_000;
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));
     let load = Load::pipelined(&cluster.config.client_options(), 3, 4);

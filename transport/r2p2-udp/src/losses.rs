@@ -48,7 +48,7 @@ impl Losses {
                     %address,
                     dropped = counters.datagrams_dropped_send_buffer_full,
                     "datagrams from this address are dropped, because the send buffer stays full; the network interface \
-                     is overloaded, or the buffer is too small (`limits.send_buffer` and the sysctl net.core.wmem_max)"
+                     is overloaded, or the buffer is too small (the sysctl net.core.wmem_max)"
                 );
             }
             if losses.too_long.observe(now, counters.datagrams_dropped_too_long) {

@@ -14,7 +14,7 @@ use super::forwarders::{GatewaySection, RouterSection};
 use super::node_entry::NodeEntry;
 use super::ports::LocalPorts;
 use super::sections::{
-    AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TelemetrySection, TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, LimitsSection, TelemetrySection, TimingSection,
 };
 use crate::keys::KeySource;
 use crate::network::Names;
@@ -77,24 +77,15 @@ pub struct ClusterConfig {
     pub realtime: bool,
     /// How the leader chooses the node that answers a request.
     pub replier_choice: ReplierChoice,
-    /// With three nodes, a follower commits an entry that it and the leader have persisted, without
-    /// waiting for a commit notice (protocol.md §5.6).
-    pub early_commit: bool,
     /// Serves clients that do not name the cluster in their requests, such as those of the
     /// published C implementation. Other clusters must not use the multicast addresses of this one
     /// then.
     pub sessionless_clients: bool,
-    /// Seed that makes election timeouts and the seeds in [`Context`](hovercraft_core::Context)
-    /// reproducible.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub seed: Option<u64>,
     /// Number of the first members, if `nodes` is the name of SRV records.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub initial_nodes: Option<u16>,
     /// Sizes of queues, windows and buffers.
     pub limits: LimitsSection,
-    /// Retention and transfer of snapshots.
-    pub snapshots: SnapshotsSection,
     /// Intervals and timeouts.
     pub timing: TimingSection,
     /// The aggregator of mode `hovercraft++`.
@@ -206,12 +197,9 @@ impl ClusterConfig {
             spin_us: Self::SPIN_US_DEFAULT,
             realtime: false,
             replier_choice: ReplierChoice::default(),
-            early_commit: true,
             sessionless_clients: false,
-            seed: None,
             initial_nodes: None,
             limits: LimitsSection::default(),
-            snapshots: SnapshotsSection::default(),
             timing: TimingSection::default(),
             aggregator: AggregatorSection { address: ports.aggregator(), ..AggregatorSection::default() },
             gateway: None,

@@ -13,6 +13,7 @@ use hovercraft_core::settings::Settings;
 use network_roles::aggregator;
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::RouterConfig;
+use r2p2::client::ClientConfig;
 
 use super::cluster::{ClusterConfig, Durability, FanOut};
 use super::node_entry::NodeEntry;
@@ -45,13 +46,12 @@ impl ClusterConfig {
             settings: self.settings(),
             // Clients of a router have no sessions.
             sessionless_clients: self.sessionless_clients || self.router.is_some(),
-            seed: self.seed.map_or(boot_id, |seed| seed ^ me.raft()),
+            seed: boot_id,
             aggregator: self.aggregator(),
             unicast: self.fan_out == FanOut::Unicast,
-            timing: self.timing.timing(&self.aggregator),
-            limits: self.limits.limits(self.packet_max() - self.seal_len(), self.snapshots.limits()),
+            timing: self.timing.timing(),
+            limits: self.limits.limits(self.packet_max() - self.seal_len()),
             replier_choice: self.replier_choice,
-            early_commit: self.early_commit,
             ..NodeConfig::new(me, membership)
         }
     }
@@ -82,7 +82,7 @@ impl ClusterConfig {
             },
             reply_max: self.limits.reply_max,
             request_max: self.limits.request_max,
-            seed: self.seed.unwrap_or(0) ^ u64::from(self.group).rotate_left(32),
+            seed: u64::from(self.group).rotate_left(32),
             history: History::default().with_lease_wait_s(self.timing.lease_wait_s),
             ..Settings::default()
         }
@@ -110,7 +110,7 @@ impl ClusterConfig {
             give_up: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,
             acts_for: crate::client::ActsFor::Itself,
-            outstanding_max: self.client.outstanding_max,
+            outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
             spin: self.spin(),
@@ -141,25 +141,21 @@ impl ClusterConfig {
             nodes: self.nodes.iter().map(|entry| entry.requests).collect(),
             in_flight_max: section.in_flight_max,
             delay_target: section.delay_target_us.map(Duration::from_micros),
-            credit_deadline: Duration::from_millis(section.credit_deadline_ms),
-            remember: Duration::from_millis(section.remember_ms),
-            remembered_max: section.remembered_max,
+            ..GatewayConfig::default()
         })
     }
 
     /// Configuration of the router core, or `None` without a router.
     pub fn router_config(&self) -> Option<RouterConfig> {
-        let section = self.router.as_ref()?;
+        let (section, default) = (self.router.as_ref()?, RouterConfig::default());
         Some(RouterConfig {
             choice: section.choice.into(),
             servers: section.servers.clone(),
             bound: section.bound,
             permitted: Some(self.nodes.iter().map(|entry| entry.requests).collect()),
-            silence: Duration::from_millis(section.worker_timeout_ms),
-            credit_deadline: Duration::from_millis(section.credit_deadline_ms),
-            waiting_max: section.waiting_max,
-            waiting_age_max: Duration::from_millis(section.waiting_age_max_ms),
-            ..RouterConfig::default()
+            silence: self.timing.stretch(default.silence),
+            waiting_age_max: self.timing.stretch(default.waiting_age_max),
+            ..default
         })
     }
 

@@ -51,6 +51,9 @@ pub enum ConfigError {
         /// All valid keys of that section.
         known: String,
     },
+    /// The file has keys that only earlier versions had.
+    #[error("{}", removed(.0))]
+    RemovedKeys(Vec<String>),
     /// The aggregator has a loopback address that nodes on other machines cannot reach.
     #[error(
         "aggregator.address is {address}, which the node at {peers} cannot reach because it is a loopback address; \
@@ -112,12 +115,6 @@ pub enum ConfigError {
         first: usize,
         /// Position of the second one.
         second: usize,
-    },
-    /// The incarnation is 0.
-    #[error("nodes[{index}].incarnation is 0, but incarnations are counted from 1; write incarnation = 1")]
-    IncarnationZero {
-        /// Position in the list.
-        index: usize,
     },
     /// Two sockets have the same address.
     #[error(
@@ -219,4 +216,12 @@ pub enum ConfigError {
         /// Ids of the nodes in the configuration.
         known: Vec<u16>,
     },
+}
+
+/// Returns the message of [`ConfigError::RemovedKeys`].
+fn removed(keys: &[String]) -> String {
+    match keys {
+        [key] => format!("the key `{key}` was removed; delete its line"),
+        _ => format!("the keys `{}` were removed; delete their lines", keys.join("`, `")),
+    }
 }

@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::network::host;
 
 use super::ports::LocalPorts;
-use super::sections::millis;
 
 /// The gateway, which limits the load on the group (protocol.md §9).
 ///
@@ -35,14 +34,6 @@ pub struct GatewaySection {
     /// gateway estimates that from their recent rate of answers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_target_us: Option<u64>,
-    /// Time after which the gateway stops counting an unanswered request as in flight, in
-    /// milliseconds.
-    pub credit_deadline_ms: u64,
-    /// Time for which the gateway remembers an admitted operation, in milliseconds. It admits
-    /// retransmissions of remembered operations.
-    pub remember_ms: u64,
-    /// Maximum number of remembered operations.
-    pub remembered_max: usize,
 }
 
 impl Default for GatewaySection {
@@ -54,9 +45,6 @@ impl Default for GatewaySection {
             metrics: None,
             in_flight_max: gateway.in_flight_max,
             delay_target_us: None,
-            credit_deadline_ms: millis(gateway.credit_deadline),
-            remember_ms: millis(gateway.remember),
-            remembered_max: gateway.remembered_max,
         }
     }
 }
@@ -88,15 +76,6 @@ pub struct RouterSection {
     pub choice: RouterChoice,
     /// Maximum number of requests at one worker, with `choice = "jbsq"`.
     pub bound: usize,
-    /// Maximum number of requests that wait in the router.
-    pub waiting_max: usize,
-    /// Maximum time that a request waits in the router, in milliseconds.
-    pub waiting_age_max_ms: u64,
-    /// Time after which the router counts an unanswered request as answered, in milliseconds.
-    pub credit_deadline_ms: u64,
-    /// Time after which the router evicts a silent worker, in milliseconds. Workers report every
-    /// 250 ms.
-    pub worker_timeout_ms: u64,
 }
 
 /// How a router chooses a worker.
@@ -136,10 +115,6 @@ impl Default for RouterSection {
             servers: Vec::new(),
             choice: RouterChoice::default(),
             bound: router.bound,
-            waiting_max: router.waiting_max,
-            waiting_age_max_ms: millis(router.waiting_age_max),
-            credit_deadline_ms: millis(router.credit_deadline),
-            worker_timeout_ms: millis(router.silence),
         }
     }
 }

@@ -40,6 +40,4 @@ pub use forwarders::{GatewaySection, RouterChoice, RouterSection};
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;
-pub use sections::{
-    AggregatorSection, ClientSection, FaultsSection, LimitsSection, SnapshotsSection, TelemetrySection, TimingSection,
-};
+pub use sections::{AggregatorSection, ClientSection, FaultsSection, LimitsSection, TelemetrySection, TimingSection};

@@ -16,9 +16,6 @@ pub const NODES_MAX: usize = 9;
 pub struct NodeEntry {
     /// Id of the node, from 1 to [`NodeId::MAX`].
     pub id: u16,
-    /// Incarnation with which the node starts in a new group. Each loss of the node's data
-    /// increases it by one (protocol.md §7.5).
-    pub incarnation: u32,
     /// Whether the node joins an existing group, either as a new node or after losing its data. If
     /// it starts without data, it asks the members to add it.
     #[serde(skip_serializing_if = "is_false")]
@@ -56,7 +53,6 @@ pub struct NodeEntry {
 #[serde(deny_unknown_fields)]
 pub(super) struct Written {
     pub(super) id: u16,
-    pub(super) incarnation: Option<u32>,
     #[serde(default)]
     pub(super) join: bool,
     #[serde(default)]
@@ -79,8 +75,7 @@ impl TryFrom<Written> for NodeEntry {
     type Error = String;
 
     fn try_from(written: Written) -> Result<Self, String> {
-        let Written { id, incarnation, join, learner, listen, advertise, requests, group_requests, peers, metrics } =
-            written;
+        let Written { id, join, learner, listen, advertise, requests, group_requests, peers, metrics } = written;
         let short = advertise.or(listen.filter(Address::is_host)).filter(|_| requests.is_none());
         if advertise.is_some() && requests.is_some() {
             return Err(format!("node {id} has both `advertise` and `requests`, which mean the same; remove one"));
@@ -89,18 +84,7 @@ impl TryFrom<Written> for NodeEntry {
         let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
         let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
         let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
-        Ok(Self {
-            id,
-            incarnation: incarnation.unwrap_or(1),
-            join,
-            learner,
-            new: false,
-            listen,
-            requests,
-            group_requests,
-            peers,
-            metrics,
-        })
+        Ok(Self { id, join, learner, new: false, listen, requests, group_requests, peers, metrics })
     }
 }
 
@@ -147,8 +131,8 @@ impl NodeEntry {
         Address::new(listen.ip(), address.port().wrapping_add(shift))
     }
 
-    /// Raft identity of the node: its id and incarnation.
+    /// Raft identity of the node in a new group: its id and the first incarnation.
     pub fn member(&self) -> MemberId {
-        MemberId::new(self.node(), Incarnation(self.incarnation))
+        MemberId::new(self.node(), Incarnation(1))
     }
 }

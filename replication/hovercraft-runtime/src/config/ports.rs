@@ -109,7 +109,6 @@ impl LocalPorts {
         let id = u16::try_from(index + 1).expect("a group has few nodes");
         NodeEntry {
             id,
-            incarnation: 1,
             join: false,
             learner: false,
             new: false,

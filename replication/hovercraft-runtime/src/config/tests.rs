@@ -3,7 +3,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft_core::applier::ApplierConfig;
-use hovercraft_core::config::Mode;
+use hovercraft_core::config::{Mode, SnapshotLimits, Timing};
 use hovercraft_core::id::{GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::repliers::ReplierChoice;
 use r2p2::Address;
@@ -22,36 +22,35 @@ fn an_empty_file_describes_three_nodes_on_this_machine() {
 #[test]
 fn a_written_configuration_is_read_back_unchanged() {
     let mut config = ClusterConfig::local(5, &LocalPorts::from_base(9000));
-    config.seed = Some(7);
     config.runtime_dir = Some("/somewhere".into());
     config.limits.packet_max = Some(1000);
     config.limits.request_max = 1234;
     config.timing.tick_ms = 7;
     config.faults.loss = 0.25;
     config.nodes[4].group_requests = None;
-    config.nodes[3].incarnation = 4;
+    config.nodes[3].join = true;
     assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
 }
 
 #[test]
 fn keys_reach_the_node_applier_and_client_configurations() {
     let config = ClusterConfig::parse(
-        "group = 9\nmode = \"raft\"\nseed = 3\nreplier_choice = \"random\"\nearly_commit = false\n\
+        "group = 9\nmode = \"raft\"\nreplier_choice = \"random\"\n\
          [limits]\nrequest_max = 100\nsessions_max = 5\nlog_entries_max = 5000\n\
          [timing]\ntick_ms = 8\nsession_expiry_s = 200\n[client]\noperation_timeout_ms = 77",
     )
     .unwrap();
-    let node_config = |at: usize| config.node_config(config.nodes[at].member(), 5, config.first_membership());
-    let node = node_config(1);
+    let node = config.node_config(config.nodes[1].member(), 5, config.first_membership());
     assert_eq!((node.group, node.mode, node.boot_id), (GroupId(9), Mode::Raft, 5));
     assert_eq!(node.me, MemberId::new(NodeId(2), Incarnation(1)));
     assert_eq!(node.membership.voters().count(), 3);
     let second = node.membership.get(config.nodes[1].member()).unwrap();
     assert_eq!(second.addresses.peers, config.nodes[1].peers);
     assert_eq!((node.limits.request_max, node.limits.retention.entries_max), (100, 5000));
-    assert_eq!((node.timing.tick, node.early_commit), (Duration::from_millis(8), false));
+    assert_eq!(node.timing.tick, Duration::from_millis(8));
     assert_eq!(node.replier_choice, ReplierChoice::Random);
-    assert_ne!(node.seed, node_config(0).seed, "nodes need different seeds, or their elections would collide");
+    let other = config.node_config(config.nodes[0].member(), 6, config.first_membership());
+    assert_ne!(node.seed, other.seed, "nodes need different seeds, or their elections would collide");
     let applier = config.applier_config(NodeId(2));
     assert_eq!(applier.me, NodeId(2));
     assert_eq!(applier.settings, node.settings);
@@ -91,6 +90,31 @@ fn an_unknown_key_is_reported_with_the_nearest_valid_key() {
     ] {
         assert_parse_error(text, expected);
     }
+}
+
+#[test]
+fn removed_keys_are_reported_together() {
+    assert_parse_error("early_commit = true", "the key `early_commit` was removed; delete its line");
+    assert_parse_error("[snapshots]\nretry_after_ms = 1", "`snapshots` was removed");
+    assert_parse_error(
+        "[timing]\ntick_ms = 5\nhint_after_ms = 25\n[[nodes]]\nid = 1\nincarnation = 1",
+        "the keys `nodes.incarnation`, `timing.hint_after_ms` were removed; delete their lines",
+    );
+}
+
+#[test]
+fn parameters_without_a_key_follow_the_keys_that_they_depend_on() {
+    let core = |config: &ClusterConfig| config.node_config(config.nodes[0].member(), 1, config.first_membership());
+    let mut config = ClusterConfig { router: Some(RouterSection::default()), ..ClusterConfig::default() };
+    assert_eq!(core(&config).timing, Timing::default());
+    assert_eq!(core(&config).limits.snapshots.hold_bytes_max, SnapshotLimits::default().hold_bytes_max);
+    config.timing.tolerate_stalls();
+    config.limits.log_bytes_max = 32 << 20;
+    let node = core(&config);
+    assert_eq!((node.timing.order_age_max.as_secs(), node.timing.deaf_window.as_secs()), (2, 20));
+    assert_eq!(node.limits.snapshots.hold_bytes_max, 128 << 20);
+    let router = config.router_config().unwrap();
+    assert_eq!((router.silence.as_secs(), router.waiting_age_max.as_secs()), (40, 4));
 }
 
 #[test]
@@ -136,7 +160,7 @@ fn unusual_node_counts_cause_a_warning_and_invalid_ones_an_error() {
 }
 
 #[test]
-fn node_ids_and_incarnations_are_checked() {
+fn node_ids_are_checked() {
     let mut config = ClusterConfig::default();
     config.nodes[2].id = 1;
     assert_invalid(&config, "node id 1 is used by nodes[0] and nodes[2]");
@@ -146,8 +170,6 @@ fn node_ids_and_incarnations_are_checked() {
     }
     config.nodes[2].id = NodeId::MAX;
     config.validate().unwrap();
-    config.nodes[1].incarnation = 0;
-    assert_invalid(&config, "nodes[1].incarnation");
     let error = config.no_such_node(NodeId(7)).to_string();
     assert!(error.contains("no node n7") && error.contains("1, 2, 255"), "{error}");
 }
@@ -250,11 +272,7 @@ fn numbers_are_checked_at_the_limit_and_one_past_it() {
     }
     assert_invalid(&changed(&|c| c.limits.packet_max = Some(100)), "limits.packet_max is 100");
     assert_invalid(&changed(&|c| c.timing.tick_ms = 0), "timing.tick_ms is 0");
-    assert_invalid(&changed(&|c| c.timing.order_age_max_ms = 2001), "timing.order_age_max_ms is 2001");
     assert_invalid(&changed(&|c| c.ttl = 256), "ttl is 256");
-    assert_invalid(&changed(&|c| c.aggregator.deadline_min_us = 50_001), "aggregator.deadline_min_us is 50001");
-    assert_invalid(&changed(&|c| c.aggregator.arm_retry_max_ms = 9), "aggregator.arm_retry_max_ms is 9");
-    assert_invalid(&changed(&|c| c.seed = Some(u64::MAX)), "seed is");
     for loss in [-0.1, 1.1, f64::NAN] {
         assert_invalid(&changed(&|c| c.faults.loss = loss), "faults.loss is");
     }

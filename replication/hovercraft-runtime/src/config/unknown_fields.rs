@@ -12,8 +12,30 @@ use super::sections::{AggregatorSection, LimitsSection};
 
 /// Returns an error for the first key of `table` that no configuration has.
 pub(super) fn check(table: &Table) -> Result<(), ConfigError> {
+    let has = |key: &str| match key.split_once('.') {
+        None => table.contains_key(key),
+        Some((section, key)) => match table.get(section) {
+            Some(Value::Array(nodes)) => nodes.iter().any(|node| node.get(key).is_some()),
+            section => section.is_some_and(|section| section.get(key).is_some()),
+        },
+    };
+    let removed: Vec<String> = REMOVED.split_whitespace().filter(|key| has(key)).map(str::to_owned).collect();
+    if !removed.is_empty() {
+        return Err(ConfigError::RemovedKeys(removed));
+    }
     check_table(table, &complete(), "")
 }
+
+/// The keys that only earlier versions had. `snapshots` was a whole section.
+const REMOVED: &str = "
+    early_commit seed snapshots nodes.incarnation client.outstanding_max faults.seed
+    limits.window_entries_max limits.window_bytes_max limits.batch_entries_max limits.in_step_entries_max
+    limits.unordered_count_max limits.snapshot_entries limits.send_buffer
+    timing.append_retry_min_us timing.append_retry_max_ms timing.hint_after_ms timing.multicast_check_ms
+    timing.order_age_max_ms timing.applied_report_us timing.think_time_us
+    aggregator.forward_after_us aggregator.deadline_min_us aggregator.arm_retry_min_ms aggregator.arm_retry_max_ms
+    gateway.credit_deadline_ms gateway.remember_ms gateway.remembered_max
+    router.waiting_max router.waiting_age_max_ms router.credit_deadline_ms router.worker_timeout_ms";
 
 const EXAMPLE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
 
@@ -23,7 +45,6 @@ fn complete() -> Table {
         key_file: Some("somewhere".into()),
         runtime_dir: Some("somewhere".into()),
         data_dir: Some("somewhere".into()),
-        seed: Some(1),
         workers: Some(1),
         initial_nodes: Some(1),
         limits: LimitsSection { packet_max: Some(1), ..LimitsSection::default() },
@@ -179,7 +200,7 @@ mod tests {
             assert!(!max.checked_add(1).is_some_and(|above| is_accepted(&key, above)), "{key} = {max} + 1");
             checked += 1;
         }
-        assert!(checked > 50, "only {checked} keys have bounds");
+        assert!(checked > 28, "only {checked} keys have bounds");
     }
 
     #[test]

@@ -101,9 +101,6 @@ impl ClusterConfig {
             if !(1..=NodeId::MAX).contains(&entry.id) {
                 return Err(ConfigError::NodeIdRange { index, id: entry.id });
             }
-            if entry.incarnation == 0 {
-                return Err(ConfigError::IncarnationZero { index });
-            }
             if let Some(first) = ids.insert(entry.id, index) {
                 return Err(ConfigError::DuplicateId { id: entry.id, first, second: index });
             }

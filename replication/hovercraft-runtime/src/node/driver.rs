@@ -73,7 +73,7 @@ impl Settings {
         Self {
             service: service.to_owned(),
             durability: config.durability.name(),
-            resignation: config.timing.timing(&config.aggregator).election_min(),
+            resignation: config.timing.timing().election_min(),
             realtime: config.realtime,
             trace_one_in: config.telemetry.trace_one_in,
             fan_out: config.fan_out,

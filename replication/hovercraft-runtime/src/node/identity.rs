@@ -75,7 +75,7 @@ pub(super) fn determine(config: &ClusterConfig, entry: &NodeEntry, secrets: &[Se
         Durability::Memory => {
             let markers = boot_markers(config, entry);
             markers.prepare()?;
-            let last = markers.last_incarnation().filter(|last| last.0 >= entry.incarnation);
+            let last = markers.last_incarnation();
             let boot_id = entropy::draw();
             let (member, membership, cluster) = match last {
                 None if !entry.join && !entry.new => (entry.member(), config.first_membership(), ClusterId::UNKNOWN),
@@ -182,7 +182,7 @@ fn join_or_start_empty(
             );
         }
         if starter == Some(node) {
-            let after = last.unwrap_or(Incarnation(entry.incarnation.saturating_sub(1)));
+            let after = last.unwrap_or(Incarnation(0));
             let (member, membership) = survey.newest.started_empty(node, entry.addresses(), after);
             return Ok((member, membership.awaiting(survey.waiting_beside(node)), ClusterId::UNKNOWN));
         }

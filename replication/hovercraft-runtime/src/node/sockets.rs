@@ -97,11 +97,7 @@ pub(super) fn open(
         }
     }
 
-    let options = SocketOptions {
-        receive_buffer: config.limits.receive_buffer,
-        send_buffer: config.limits.send_buffer,
-        ..SocketOptions::default()
-    };
+    let options = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
     let internal = SocketOptions { datagram_max: options.datagram_max.max(config.packet_max()), ..options };
     let mut builder = UdpDatapath::builder(clock);
     builder.spin(config.spin());
@@ -128,7 +124,7 @@ pub(super) fn open(
 fn with_faults<D: Datapath>(inner: D, config: &ClusterConfig, stream: u64) -> Faulty<D> {
     let (loss, duplicate) = (config.faults.loss, config.faults.duplicate);
     let receiving = Faults { receive_loss: loss, receive_duplication: duplicate, ..Faults::NONE };
-    let seed = config.faults.seed ^ stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut faulty = Faulty::new(inner, seed, receiving);
     let both = Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving };
     faulty.set(REQUESTS, both);

@@ -104,7 +104,6 @@ fn requests_survive_lost_and_duplicated_datagrams() {
             config.threads = threads;
             config.faults.loss = 0.05;
             config.faults.duplicate = 0.05;
-            config.faults.seed = 7;
         });
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
         let mut replies = Vec::new();

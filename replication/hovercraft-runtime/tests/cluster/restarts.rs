@@ -21,7 +21,8 @@ fn durable_nodes_continue_from_their_stored_data() {
             config.threads = threads;
             config.durability = durability;
             config.data_dir.clone_from(&config.runtime_dir);
-            config.limits.snapshot_entries = 20;
+            // About 20 entries.
+            config.limits.snapshot_bytes = 1700;
         });
         let mut client = cluster.client();
         let mut expected = 0;
