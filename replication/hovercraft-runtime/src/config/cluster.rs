@@ -1,113 +1,139 @@
-//! [`ClusterConfig`]: all keys of the configuration file.
+//! [`ClusterConfig`]: the whole configuration file, how it is read and checked, and the
+//! configurations of nodes, clients and network roles that follow from it.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use fan_out::TTL_DEFAULT;
-use hovercraft_core::config::Mode;
-use hovercraft_core::id::NodeId;
+use fan_out::{Group, Interface, Route, TTL_DEFAULT};
+use hovercraft_core::applier::ApplierConfig;
+use hovercraft_core::config::{Mode, NodeConfig};
+use hovercraft_core::id::{GroupId, MemberId, NodeId};
+use hovercraft_core::membership::Membership;
 use hovercraft_core::repliers::ReplierChoice;
+use hovercraft_core::service::History;
+use hovercraft_core::session::SessionLimits;
+use hovercraft_core::settings::Settings;
+use network_roles::aggregator;
+use network_roles::gateway::GatewayConfig;
+use network_roles::router::RouterConfig;
 use r2p2::Address;
+use r2p2::client::ClientConfig;
+use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
+use r2p2_udp::Clock;
 use serde::{Deserialize, Serialize};
+use toml::Value;
 
 use super::error::ConfigError;
-use super::forwarders::{GatewaySection, RouterSection};
-use super::node_entry::NodeEntry;
+use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
 use super::ports::LocalPorts;
+use super::schema::{Section, section};
 use super::sections::{
-    AggregatorSection, ClientSection, FaultsSection, LimitsSection, TelemetrySection, TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, GatewaySection, HOUR_MS, LimitsSection, RouterSection,
+    TelemetrySection, TimingSection,
 };
+use super::{discovery, unknown_fields};
+use crate::client::{ClientOptions, Frontend};
 use crate::keys::KeySource;
-use crate::network::Names;
+use crate::network::{Names, host, resolver};
 use crate::trusted::own_uid;
 
 /// Name of the key file that the first process creates.
 const KEY_NAME: &str = "key";
+/// Time between two attempts to look up the names of the nodes.
+const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
+/// Time limit for all look-ups of one file, unless the caller has set one.
+const LOOK_UP_PATIENCE: Duration = Duration::from_secs(12);
 
-/// Configuration of a group: its nodes, their addresses and how they work.
-///
-/// Each public field is a key of the configuration file; see the [module](super).
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ClusterConfig {
-    /// Number of the group. Every internal message carries it, so that two groups never mix.
-    pub group: u32,
-    /// How requests are replicated.
-    pub mode: Mode,
-    /// How one datagram reaches all nodes.
-    pub fan_out: FanOut,
-    /// Interface that sends and receives multicast: `auto` for that of the route to the nodes,
-    /// `loopback`, an interface name, or its IP address.
-    pub interface: String,
-    /// Number of networks that multicast may cross, including the local one.
-    pub ttl: u32,
-    /// Multicast address to which clients send requests, with `fan_out = "auto"`.
-    pub request_group: Address,
-    /// Multicast address to which nodes send messages for all nodes, with `fan_out = "auto"`.
-    pub peer_group: Address,
-    /// File with the keys of the cluster, or on the machine of a client with the key of that
-    /// client. Default: a file that the first process of this user creates, see
-    /// [`ClusterConfig::key_source`]. All addresses must be on this machine then.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub key_file: Option<PathBuf>,
-    /// Turns off all authentication and encryption, for measurements.
-    pub insecure: bool,
-    /// Directory in which memory-mode nodes create their boot markers (protocol.md §7.5). Default:
-    /// `hovercraft-<uid>/group-<group>` in the system's directory for temporary files; see
-    /// [`ClusterConfig::runtime_dir`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub runtime_dir: Option<PathBuf>,
-    /// Failures that an acknowledged write survives.
-    pub durability: Durability,
-    /// Directory for the data of durable nodes. Each node uses its own subdirectory.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub data_dir: Option<PathBuf>,
-    /// Whether a node executes requests on its network thread or on a second thread.
-    pub threads: Threads,
-    /// Maximum number of threads for the long requests of a service with partitions, 0 to 1024.
-    /// `None` chooses by the number of cores.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub workers: Option<usize>,
-    /// Time for which an idle thread polls for work before it blocks, in microseconds. The thread
-    /// shortens this time by itself when polling finds nothing.
-    pub spin_us: u64,
-    /// Runs the network threads of nodes before all ordinary threads of the machine (`SCHED_RR`),
-    /// if the system permits it. Use it for nodes that share their processors with other programs
-    /// and must react within a millisecond. With one thread per node, it applies to the service
-    /// too.
-    pub realtime: bool,
-    /// How the leader chooses the node that answers a request.
-    pub replier_choice: ReplierChoice,
-    /// Serves clients that do not name the cluster in their requests, such as those of the
-    /// published C implementation. Other clusters must not use the multicast addresses of this one
-    /// then.
-    pub sessionless_clients: bool,
-    /// Number of the first members, if `nodes` is the name of SRV records.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub initial_nodes: Option<u16>,
-    /// Sizes of queues, windows and buffers.
-    pub limits: LimitsSection,
-    /// Intervals and timeouts.
-    pub timing: TimingSection,
-    /// The aggregator of mode `hovercraft++`.
-    pub aggregator: AggregatorSection,
-    /// The gateway, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub gateway: Option<GatewaySection>,
-    /// The router, if there is one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub router: Option<RouterSection>,
-    /// Timeouts and limits of clients.
-    pub client: ClientSection,
-    /// Log lines and traces of single operations.
-    pub telemetry: TelemetrySection,
-    /// Faults injected into every node, for tests and demonstrations.
-    pub faults: FaultsSection,
-    /// The nodes.
-    #[serde(deserialize_with = "super::node_entry::list_or_name")]
-    pub nodes: Vec<NodeEntry>,
-    /// The host names behind the addresses.
-    #[serde(skip)]
-    pub names: Names,
+section! {
+    /// Configuration of a group: its nodes, their addresses and how they work.
+    ///
+    /// Each public field but `names` is a field or a table of the configuration file; see the
+    /// [module](super). The default is three nodes on this machine, at the default ports.
+    pub struct ClusterConfig as config {
+        /// Failures that an acknowledged write survives: with `memory` the end of a minority of
+        /// nodes, with `os` the end of all node processes, with `sync` a power loss everywhere.
+        pub durability: Durability = Durability::default(), see "operating.md#durability", common true;
+        /// Directory for the data of nodes with durability `os` or `sync`. Each node uses
+        /// `node-<id>` in it.
+        pub data_dir: Option<PathBuf> = None, common true;
+        /// File with the key of the cluster, or on the machine of a client with the key of that
+        /// client. If all addresses are on this machine, the default is a file `key` that the first
+        /// process creates in `data_dir` or `runtime_dir`.
+        pub key_file: Option<PathBuf> = None, see "operating.md#security", common true;
+        /// How requests are replicated.
+        pub mode: Mode = Mode::default(), see "operating.md#modes", common true;
+        /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes
+        /// that multicast does not reach. `unicast`: only by copies.
+        pub fan_out: FanOut = FanOut::default(), common true;
+        /// Network interface for multicast: `auto` for that of the route to the nodes, `loopback`,
+        /// the name of an interface, or its IP address.
+        pub interface: String = "auto".to_owned(), common true;
+        /// Multicast address to which clients send requests. Give each cluster its own, to save the
+        /// nodes the work of ignoring other clusters.
+        pub request_group: Address = LocalPorts::default().request_group(), common true;
+        /// Multicast address to which nodes send messages for all nodes.
+        pub peer_group: Address = LocalPorts::default().peer_group(), common true;
+        /// Number of the group. Every internal message carries it, so that groups that share
+        /// addresses never mix.
+        pub group: u32 = 1, range 0..=u32::MAX;
+        /// TTL of multicast datagrams: the number of networks that they may cross, including the
+        /// local one.
+        pub ttl: u32 = TTL_DEFAULT, range 0..=255;
+        /// Number of the first members, if `nodes` is the name of SRV records.
+        pub initial_nodes: Option<u16> = None, see "networks.md#one-name-for-all-nodes";
+        /// Turns off all authentication and encryption, for measurements.
+        pub insecure: bool = false;
+        /// Directory in which a node with durability `memory` leaves a marker that it has run, and
+        /// the newest membership. Default: `hovercraft-<uid>/group-<group>` in the system's
+        /// directory for temporary files.
+        pub runtime_dir: Option<PathBuf> = None;
+        /// Threads of a node for network and service together. `auto` means two on a machine with
+        /// at least 4 cores.
+        pub threads: Threads = Threads::default();
+        /// Maximum number of further threads for the long requests of a service with partitions.
+        /// They start when needed. Default: the number of cores minus 2, but at least 2, and 1 on a
+        /// single core.
+        pub workers: Option<usize> = None, range 0..=1024, see "parallel.md";
+        /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
+        /// The thread shortens this time by itself when polling finds nothing.
+        pub spin_us: u64 = Self::SPIN_US_DEFAULT, range 0..=1000 * HOUR_MS;
+        /// Runs the network threads of nodes before all ordinary threads of the machine
+        /// (`SCHED_RR`), if the system permits it. With one thread per node, that includes the
+        /// service.
+        pub realtime: bool = false, see "operating.md#busy-machines";
+        /// How the leader chooses the node that answers a request: the one with the shortest
+        /// bounded queue, or any eligible one.
+        pub replier_choice: ReplierChoice = ReplierChoice::default();
+        /// Serves clients that do not name the cluster in their requests, such as those of the
+        /// published C implementation. No other cluster may use `request_group` and `peer_group`
+        /// then.
+        pub sessionless_clients: bool = false, see "wire-compatibility.md";
+    }
+    with {
+        /// Sizes of messages, queues and buffers.
+        pub limits: LimitsSection = LimitsSection::default();
+        /// Intervals and timeouts.
+        pub timing: TimingSection = TimingSection::default();
+        /// The aggregator of mode `hovercraft++`.
+        pub aggregator: AggregatorSection = AggregatorSection::default();
+        /// The gateway, if there is one.
+        pub gateway: Option<GatewaySection> = None;
+        /// The router, if there is one.
+        pub router: Option<RouterSection> = None;
+        /// Behaviour of clients.
+        pub client: ClientSection = ClientSection::default();
+        /// Log lines and traces of single operations.
+        pub telemetry: TelemetrySection = TelemetrySection::default();
+        /// Faults injected into every node, for tests and demonstrations.
+        pub faults: FaultsSection = FaultsSection::default();
+        /// The nodes.
+        #[serde(deserialize_with = "super::node_entry::list_or_name")]
+        pub nodes: Vec<NodeEntry> = (0..3).map(|index| LocalPorts::default().node(index)).collect();
+        /// The host names behind the addresses.
+        #[serde(skip)]
+        pub names: Names = Names::default();
+    }
 }
 
 /// How one datagram reaches all nodes.
@@ -163,13 +189,7 @@ pub enum Threads {
     Two,
 }
 
-impl Default for ClusterConfig {
-    /// Three nodes on this machine, at the default ports.
-    fn default() -> Self {
-        Self::local(3, &LocalPorts::default())
-    }
-}
-
+/// Creating, reading and writing.
 impl ClusterConfig {
     /// Default of [`spin_us`](Self::spin_us).
     pub const SPIN_US_DEFAULT: u64 = 20;
@@ -180,37 +200,394 @@ impl ClusterConfig {
     /// If `ports` has ports for fewer nodes.
     pub fn local(nodes: usize, ports: &LocalPorts) -> Self {
         Self {
-            group: 1,
-            mode: Mode::default(),
-            fan_out: FanOut::default(),
-            interface: "auto".to_owned(),
-            ttl: TTL_DEFAULT,
             request_group: ports.request_group(),
             peer_group: ports.peer_group(),
-            key_file: None,
-            insecure: false,
-            runtime_dir: None,
-            durability: Durability::default(),
-            data_dir: None,
-            threads: Threads::default(),
-            workers: None,
-            spin_us: Self::SPIN_US_DEFAULT,
-            realtime: false,
-            replier_choice: ReplierChoice::default(),
-            sessionless_clients: false,
-            initial_nodes: None,
-            limits: LimitsSection::default(),
-            timing: TimingSection::default(),
             aggregator: AggregatorSection { address: ports.aggregator(), ..AggregatorSection::default() },
-            gateway: None,
-            router: None,
-            client: ClientSection::default(),
-            telemetry: TelemetrySection::default(),
-            faults: FaultsSection::default(),
             nodes: (0..nodes).map(|index| ports.node(index)).collect(),
-            names: Names::default(),
+            ..Self::default()
         }
     }
+
+    /// Reads and validates a file.
+    ///
+    /// # Errors
+    /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
+    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+        let in_file = |error| ConfigError::InFile { path: path.to_owned(), error: Box::new(error) };
+        let text = crate::trusted::read_to_string(path).map_err(|source| {
+            source
+                .downcast()
+                .map_or_else(|source| ConfigError::Unreadable { path: path.to_owned(), source }, ConfigError::Untrusted)
+        })?;
+        Self::parse(&text).map_err(in_file)
+    }
+
+    /// Reads and validates a file, as [`load`](Self::load). Waits until the name of `node` has a
+    /// usable address, because name servers follow a new container with a delay.
+    ///
+    /// # Errors
+    /// As for [`load`](Self::load), after `patience` if the reason is a host name.
+    #[expect(clippy::disallowed_methods, reason = "no event tells that a name server knows a name")]
+    pub fn load_for_node(path: &Path, node: NodeId, patience: Duration) -> Result<Self, ConfigError> {
+        let clock = Clock::new();
+        let end = clock.now() + patience;
+        let mut has_told = false;
+        let load = || Self::load(path).and_then(|config| config.check_own_name(node).map(|()| config));
+        loop {
+            let error = match resolver::within(end.since(clock.now()).max(LOOK_UP_PATIENCE), load) {
+                Ok(config) => return Ok(config),
+                Err(error) => error,
+            };
+            let cause = if let ConfigError::InFile { error, .. } = &error { error } else { &error };
+            if !matches!(cause, ConfigError::LookUp(_)) || clock.now() >= end {
+                return Err(error);
+            }
+            if !std::mem::replace(&mut has_told, true) {
+                tracing::warn!("{cause}; trying again for {} s", patience.as_secs());
+            }
+            std::thread::sleep(LOOK_UP_AGAIN);
+        }
+    }
+
+    /// Checks that `node` can start with the address that its host name has.
+    pub(crate) fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
+        if self.names.discovery.is_some() && self.names.nodes.is_empty() {
+            return Err(ConfigError::NoIds);
+        }
+        let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else { return Ok(()) };
+        if let Some(name) = entry.addresses().all().find_map(|at| self.names.behind(at)) {
+            return Err(unknown(name));
+        }
+        let ip = entry.peers.ip();
+        let why = if ip.is_loopback() && self.remote_nodes().next().is_some() {
+            "where other machines cannot reach this node; correct /etc/hosts"
+        } else if entry.listen.is_none() && !host::is_local(ip) {
+            "which this machine does not have; correct the name, or set `listen`"
+        } else {
+            return Ok(());
+        };
+        Err(ConfigError::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)))
+    }
+
+    /// The names that could not be looked up when the file was read.
+    fn unknown_names(&self) -> impl Iterator<Item = &str> {
+        let of_nodes = self
+            .nodes
+            .iter()
+            .filter_map(|entry| [entry.requests, entry.peers].into_iter().find_map(|at| self.names.behind(at)));
+        of_nodes.chain(self.forwarders().into_iter().chain(self.aggregator()).filter_map(|at| self.names.behind(at)))
+    }
+
+    /// Replaces IPv4 multicast addresses, such as the defaults, by the same numbers in ff15::/16 if
+    /// all nodes have only IPv6.
+    fn match_groups_to_nodes(&mut self) {
+        if self.nodes.iter().all(|entry| entry.peers.ip().is_ipv6()) {
+            for group in [&mut self.request_group, &mut self.peer_group] {
+                if let Some(ip) = group.ipv4().filter(|ip| ip.is_multicast()) {
+                    *group = Address::v6((0xff15 << 112 | u128::from(ip.to_bits())).into(), group.port());
+                }
+            }
+        }
+    }
+
+    /// Parses and validates TOML. Looks up host names in addresses, for at most 12 s or the time of
+    /// [`limit_look_ups`](super::limit_look_ups).
+    ///
+    /// # Errors
+    /// The first syntax error, unknown key or invalid value.
+    pub fn parse(text: &str) -> Result<Self, ConfigError> {
+        resolver::within(LOOK_UP_PATIENCE, || Self::parse_and_look_up(text))
+    }
+
+    fn parse_and_look_up(text: &str) -> Result<Self, ConfigError> {
+        let table: toml::Table = text.parse().map_err(|error| ConfigError::Syntax(Box::new(error)))?;
+        unknown_fields::check(&table, &Self::schema())?;
+        let names = Names::of_file(&table);
+        names.prepare();
+        // Parses the text again instead of converting the table, because only then errors name the
+        // line.
+        let mut config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax(Box::new(error)))?;
+        config.names = names;
+        if let Some(name) = &config.names.discovery {
+            (config.nodes, config.names.nodes) =
+                discovery::nodes(name, config.initial_nodes, &config.names).map_err(ConfigError::LookUp)?;
+        }
+        config.match_groups_to_nodes();
+        let valid = config.validate();
+        // A placeholder looks like another machine, which would hide a misspelt name behind a
+        // missing key.
+        let is_lost = matches!(valid, Err(ConfigError::NoKey { .. }))
+            || config.nodes.iter().all(|entry| host::is_placeholder(entry.requests));
+        if let Some(name) = config.unknown_names().next().filter(|_| is_lost) {
+            return Err(unknown(name));
+        }
+        valid.map(|()| config)
+    }
+
+    /// Returns the configuration as TOML that [`ClusterConfig::parse`] accepts. The text explains
+    /// the common fields, and has the others only if they differ from their defaults.
+    ///
+    /// # Panics
+    /// If a path is not UTF-8, or a number exceeds the range of TOML.
+    /// [`ClusterConfig::validate`] rejects such numbers.
+    pub fn to_toml(&self) -> String {
+        let value = |config: &Self| Value::try_from(config).expect("a valid configuration can be written as TOML");
+        let (file, mut defaults) = (value(self), value(&Self::default()));
+        // The file states the addresses of all processes, also those that are the default.
+        if let Value::Table(defaults) = &mut defaults {
+            defaults.retain(|name, _| name != "nodes" && (name != "aggregator" || self.aggregator().is_none()));
+        }
+        let mut text = "# The same file for all nodes and clients. configuration.md lists further keys.\n\n".to_owned();
+        text.extend(self.sections().iter().map(|section| section.write(&file, &defaults)));
+        text
+    }
+
+    /// Describes the tables that this configuration has, in the order of a written file.
+    fn sections(&self) -> Vec<Section> {
+        let tables = [
+            ("", Some(self.fields())),
+            ("limits", Some(self.limits.fields())),
+            ("timing", Some(self.timing.fields())),
+            ("aggregator", Some(self.aggregator.fields())),
+            ("gateway", self.gateway.as_ref().map(GatewaySection::fields)),
+            ("router", self.router.as_ref().map(RouterSection::fields)),
+            ("client", Some(self.client.fields())),
+            ("telemetry", Some(self.telemetry.fields())),
+            ("faults", Some(self.faults.fields())),
+        ];
+        let tables = tables.into_iter().filter_map(|(name, fields)| Some(Section::new(name, fields?)));
+        let node =
+            |(index, entry): (usize, &NodeEntry)| Section::element("nodes", index, NodeSection::from(*entry).fields());
+        tables.chain(self.nodes.iter().enumerate().map(node)).collect()
+    }
+
+    /// Describes each table that a file can have, once.
+    pub(super) fn schema() -> Vec<Section> {
+        let (gateway, router) = (Some(GatewaySection::default()), Some(RouterSection::default()));
+        Self { gateway, router, ..Self::local(1, &LocalPorts::default()) }.sections()
+    }
+}
+
+/// Checks, and warnings about valid but unusual configurations.
+impl ClusterConfig {
+    /// Checks everything that can be checked without opening a socket.
+    ///
+    /// # Errors
+    /// The first problem found.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        self.sections().iter().try_for_each(Section::check_ranges)?;
+        self.validate_durability()?;
+        self.validate_nodes()?;
+        self.validate_addresses()?;
+        self.validate_families()?;
+        self.validate_exposure()
+    }
+
+    /// Returns warnings about settings that are permitted but probably not intended. Each is a
+    /// sentence for the person who starts the cluster.
+    pub fn warnings(&self) -> Vec<String> {
+        let unknown = |name| {
+            format!("cannot look up the host name in `{name}`; that process counts as down until it has an address")
+        };
+        let mut warnings: Vec<String> = self.unknown_names().map(unknown).collect();
+        let count = self.nodes.len();
+        if count.is_multiple_of(2) {
+            warnings.push(format!(
+                "`nodes` lists {count} nodes, an even number: a majority is {}, so the group survives the failure of \
+                 {} node(s), the same as with {} node(s); use {} or {} nodes",
+                count / 2 + 1,
+                (count - 1) / 2,
+                count - 1,
+                count - 1,
+                count + 1,
+            ));
+        } else if count == 1 && self.mode != Mode::Unreplicated {
+            warnings.push(
+                "`nodes` lists a single node, so nothing is replicated and the group survives no failure; list three \
+                 nodes, or choose mode = \"unreplicated\", which is faster"
+                    .to_owned(),
+            );
+        }
+        if self.insecure {
+            warnings.push(
+                "insecure = true: nothing is authenticated or encrypted, so every process that can reach these ports can \
+                 read and change everything; remove it unless you measure"
+                    .to_owned(),
+            );
+        }
+        if self.faults.any() {
+            warnings.push(format!(
+                "[faults] makes every node lose {} % and duplicate {} % of its datagrams on purpose; remove the section \
+                 to stop this",
+                self.faults.loss * 100.0,
+                self.faults.duplicate * 100.0,
+            ));
+        }
+        warnings
+    }
+
+    fn validate_durability(&self) -> Result<(), ConfigError> {
+        if self.durability == Durability::Memory {
+            return Ok(());
+        }
+        if self.mode == Mode::Unreplicated {
+            return Err(ConfigError::UnreplicatedDurable);
+        }
+        if self.data_dir.is_none() {
+            return Err(ConfigError::NoDataDir(self.durability.name()));
+        }
+        Ok(())
+    }
+
+    fn validate_nodes(&self) -> Result<(), ConfigError> {
+        let count = self.nodes.len();
+        if !(1..=NODES_MAX).contains(&count) {
+            return Err(ConfigError::NodeCount(count));
+        }
+        if self.router.is_some() && self.mode != Mode::Unreplicated {
+            return Err(ConfigError::RouterReplicated);
+        }
+        if self.mode == Mode::Unreplicated && count != 1 && self.router.is_none() {
+            return Err(ConfigError::UnreplicatedNodes(count));
+        }
+        if self.nodes.iter().all(|entry| entry.join) {
+            return Err(ConfigError::NoInitialMembers);
+        }
+        let mut ids = BTreeMap::new();
+        for (index, entry) in self.nodes.iter().enumerate() {
+            if let Some(first) = ids.insert(entry.id, index) {
+                return Err(ConfigError::DuplicateId { id: entry.id, first, second: index });
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_addresses(&self) -> Result<(), ConfigError> {
+        let mut used: BTreeMap<Address, String> = BTreeMap::new();
+        let mut claim = |address: Address, field: String| match used.insert(address, field.clone()) {
+            None => Ok(()),
+            Some(first) => Err(ConfigError::DuplicateAddress { address, first, second: field }),
+        };
+        for (index, entry) in self.nodes.iter().enumerate() {
+            if self.fan_out == FanOut::Unicast && self.sessionless_clients && entry.group_requests.is_none() {
+                return Err(ConfigError::NoGroupRequests { index });
+            }
+            let addresses = [
+                ("requests", Some(entry.requests)),
+                ("group_requests", entry.group_requests),
+                ("peers", Some(entry.peers)),
+            ];
+            for (name, address) in addresses {
+                let Some(address) = address else { continue };
+                let field = format!("nodes[{index}].{name}");
+                check_host(&field, address)?;
+                claim(address, field)?;
+            }
+        }
+        if let Some(address) = self.aggregator() {
+            let field = "aggregator.address";
+            check_host(field, address)?;
+            claim(address, field.to_owned())?;
+            let elsewhere = self.nodes.iter().find(|entry| !entry.peers.ip().is_loopback());
+            if let Some(entry) = elsewhere.filter(|_| address.ip().is_loopback()) {
+                return Err(ConfigError::AggregatorOnLoopback { address, peers: entry.peers });
+            }
+        }
+        let gateway = self.gateway.map(|gateway| ("gateway.address", gateway.address));
+        let router = self.router.as_ref().map(|router| ("router.address", router.address));
+        for (field, address) in gateway.into_iter().chain(router) {
+            check_host(field, address)?;
+            claim(address, field.to_owned())?;
+        }
+        let servers = self.router.as_ref().map_or(&[][..], |router| &router.servers);
+        for (index, server) in servers.iter().enumerate() {
+            let field = format!("router.servers[{index}]");
+            check_host(&field, *server)?;
+            if let Some(first) = servers[..index].iter().position(|other| other == server) {
+                let first = format!("router.servers[{first}]");
+                return Err(ConfigError::DuplicateAddress { address: *server, first, second: field });
+            }
+        }
+        if self.fan_out == FanOut::Auto {
+            let groups = [
+                ("request_group", self.request_group, self.request_fan_out()),
+                ("peer_group", self.peer_group, self.peer_fan_out()),
+            ];
+            for (field, address, group) in groups {
+                group.validate().map_err(|error| ConfigError::Group { field, error })?;
+                claim(address, field.to_owned())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn validate_families(&self) -> Result<(), ConfigError> {
+        for (index, entry) in self.nodes.iter().enumerate() {
+            let can_use = |own: Address, other: Address| {
+                let own = entry.local(own);
+                host::is_placeholder(own)
+                    || host::is_placeholder(other)
+                    || own.ipv6().is_unspecified()
+                    || own.ip().is_ipv4() == other.ip().is_ipv4()
+            };
+            let peers = self.nodes.iter().map(|other| other.peers).chain(self.aggregator()).map(|at| (entry.peers, at));
+            let requests = self.forwarders().into_iter().chain([entry.requests]).map(|at| (entry.requests, at));
+            if let Some((_, address)) = peers.chain(requests).find(|(own, other)| !can_use(*own, *other)) {
+                return Err(ConfigError::OtherFamily { index, address });
+            }
+        }
+        let raw = self.router.iter().filter(|router| !router.servers.is_empty());
+        let ipv6 = raw.flat_map(|router| router.servers.iter().chain([&router.address])).find(|at| at.ip().is_ipv6());
+        ipv6.map_or(Ok(()), |address| Err(ConfigError::RouterServersIpv6(*address)))
+    }
+
+    fn validate_exposure(&self) -> Result<(), ConfigError> {
+        if self.insecure {
+            return if self.key_file.is_some() { Err(ConfigError::InsecureWithKey) } else { Ok(()) };
+        }
+        if self.router.as_ref().is_some_and(|router| !router.servers.is_empty()) {
+            return Err(ConfigError::RouterServersSealed);
+        }
+        match self.exposed().filter(|_| self.key_file.is_none()) {
+            Some(exposed) => Err(ConfigError::NoKey { exposed }),
+            None => Ok(()),
+        }
+    }
+
+    /// Names the first address that processes on other machines can reach, for an error message.
+    fn exposed(&self) -> Option<String> {
+        let of_nodes = self.nodes.iter().enumerate().flat_map(|(index, entry)| {
+            let addresses = [
+                ("peers", Some(entry.peers)),
+                ("requests", Some(entry.requests)),
+                ("group_requests", entry.group_requests),
+                ("listen", entry.listen),
+            ];
+            addresses.into_iter().filter_map(move |(name, address)| Some((format!("nodes[{index}].{name}"), address?)))
+        });
+        let of_roles = [
+            ("aggregator.address", self.aggregator()),
+            ("gateway.address", self.gateway.map(|gateway| gateway.address)),
+            ("router.address", self.router.as_ref().map(|router| router.address)),
+        ];
+        let of_roles = of_roles.into_iter().filter_map(|(field, address)| Some((field.to_owned(), address?)));
+        let exposed = of_nodes.chain(of_roles).find(|(_, address)| !address.ip().is_loopback());
+        match exposed {
+            Some((field, address)) => Some(format!("{field} is {address}, outside this machine")),
+            None => self
+                .leaves_this_machine()
+                .then(|| format!("interface = \"{}\" carries multicast outside this machine", self.interface)),
+        }
+    }
+}
+
+/// Nodes, directories and the destinations of datagrams.
+impl ClusterConfig {
+    /// Largest internal datagram between machines, in bytes of UDP payload: the most that fits into
+    /// an Ethernet frame.
+    pub const PACKET_MAX_NETWORK: usize = 1472;
+    /// Largest internal datagram on one machine, in bytes of UDP payload.
+    pub const PACKET_MAX_LOOPBACK: usize = 16 << 10;
 
     /// Returns the entry of `node`.
     pub fn entry(&self, node: NodeId) -> Option<&NodeEntry> {
@@ -256,4 +633,264 @@ impl ClusterConfig {
         let data_dir = self.data_dir.as_ref().ok_or(ConfigError::NoDataDir(self.durability.name()))?;
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
+
+    /// Destination of client requests for all nodes.
+    pub fn request_fan_out(&self) -> Group {
+        self.group_at(self.request_group, |entry| entry.group_requests.or(Some(entry.requests)))
+    }
+
+    /// Destination of messages that nodes send to all nodes.
+    pub fn peer_fan_out(&self) -> Group {
+        self.group_at(self.peer_group, |entry| Some(entry.peers))
+    }
+
+    /// Address of the aggregator, or `None` if the mode has none.
+    pub fn aggregator(&self) -> Option<Address> {
+        (self.mode == Mode::HovercraftPlusPlus).then_some(self.aggregator.address)
+    }
+
+    /// Address of the gateway or router to which clients send instead of to the nodes.
+    pub fn frontend(&self) -> Option<Address> {
+        self.gateway.map(|gateway| gateway.address).or(self.router.as_ref().map(|router| router.address))
+    }
+
+    /// Addresses of the gateway and router. Nodes accept the client address that a request from
+    /// there names, and send feedback about answered requests there.
+    pub fn forwarders(&self) -> Vec<Address> {
+        let gateway = self.gateway.map(|gateway| gateway.address);
+        let router = self.router.as_ref().map(|router| router.address);
+        gateway.into_iter().chain(router).collect()
+    }
+
+    /// Checks that this host supports the configured `fan_out`, by sending a probe if it is
+    /// multicast.
+    ///
+    /// # Errors
+    /// Why multicast does not work here, and what to do about it.
+    pub fn fan_out_works(&self) -> Result<(), fan_out::ProbeError> {
+        match self.fan_out {
+            FanOut::Auto => self.request_fan_out().probe(fan_out::PROBE_PATIENCE),
+            FanOut::Unicast => Ok(()),
+        }
+    }
+
+    /// Largest internal datagram, in bytes of UDP payload.
+    pub fn packet_max(&self) -> usize {
+        let default = if self.leaves_this_machine() { Self::PACKET_MAX_NETWORK } else { Self::PACKET_MAX_LOOPBACK };
+        self.limits.packet_max.unwrap_or(default)
+    }
+
+    /// Whether internal messages cross a network that other machines can reach.
+    pub(crate) fn leaves_this_machine(&self) -> bool {
+        let peers = self.nodes.iter().any(|entry| {
+            !entry.peers.ip().is_loopback() || entry.listen.is_some_and(|listen| !listen.ip().is_loopback())
+        });
+        let group = self.fan_out == FanOut::Auto
+            && match self.interface() {
+                Interface::Loopback => false,
+                Interface::Toward(_) => true,
+                Interface::Address(address) => !address.is_loopback(),
+                // An interface that does not exist exposes nothing; no node starts with it.
+                named @ Interface::Named(_) => named.resolve().is_ok_and(|interface| !interface.loopback),
+            };
+        let aggregator = self.aggregator().is_some_and(|address| !address.ip().is_loopback());
+        peers || group || aggregator
+    }
+
+    /// Largest datagram between clients and nodes, in bytes of UDP payload. The first request of a
+    /// client cannot wait for a probe, so between machines it is what every tunnel carries.
+    fn client_packet_max(&self) -> usize {
+        let ceiling = if self.leaves_this_machine() { BASE_PACKET_MAX } else { HEADER_LEN + PAYLOAD_MAX };
+        let routes = self.remote_nodes().filter_map(|at| Route::to(at).ok());
+        routes.map(|route| route.packet_max.max(512)).fold(ceiling.min(self.packet_max()), usize::min)
+    }
+
+    /// The known addresses of nodes that are not on loopback.
+    fn remote_nodes(&self) -> impl Iterator<Item = Address> {
+        self.nodes.iter().map(|entry| entry.peers).filter(|at| !at.ip().is_loopback() && !host::is_placeholder(*at))
+    }
+
+    fn interface(&self) -> Interface {
+        if self.interface == "auto" {
+            return self.remote_nodes().next().map_or(Interface::Loopback, Interface::Toward);
+        }
+        self.interface.parse().unwrap_or_else(|never| match never {})
+    }
+
+    fn group_at(&self, address: Address, member: impl Fn(&NodeEntry) -> Option<Address>) -> Group {
+        match self.fan_out {
+            FanOut::Auto => Group::Multicast { address, interface: self.interface() },
+            FanOut::Unicast => Group::Unicast { members: self.nodes.iter().filter_map(member).collect() },
+        }
+    }
+}
+
+/// The configurations of nodes, clients and network roles.
+impl ClusterConfig {
+    /// Initial members of the group: all nodes without `join = true`.
+    pub fn first_membership(&self) -> Membership {
+        let first = self.nodes.iter().filter(|entry| !entry.join);
+        Membership::of_voters(first.map(|entry| (entry.member(), entry.addresses())))
+    }
+
+    /// Configuration of a member's node core.
+    ///
+    /// `boot_id` is drawn at random for each store, or for each process without a store.
+    /// `membership` is the one with which the member's log begins.
+    pub fn node_config(&self, me: MemberId, boot_id: u64, membership: Membership) -> NodeConfig {
+        // Behind a router, each node is a group of its own.
+        let alone = self.mode == Mode::Unreplicated && self.router.is_some();
+        let addresses = alone.then(|| membership.get(me).map(|member| member.addresses)).flatten();
+        let membership = addresses.map_or(membership, |addresses| Membership::of_voters([(me, addresses)]));
+        NodeConfig {
+            group: GroupId(self.group),
+            boot_id,
+            addresses: self.entry(me.node()).map(NodeEntry::addresses),
+            forwarders: self.forwarders(),
+            registers: self.router.is_some(),
+            mode: self.mode,
+            durable: self.durability != Durability::Memory,
+            settings: self.settings(),
+            // Clients of a router have no sessions.
+            sessionless_clients: self.sessionless_clients || self.router.is_some(),
+            seed: boot_id,
+            aggregator: self.aggregator(),
+            unicast: self.fan_out == FanOut::Unicast,
+            timing: self.timing.timing(),
+            limits: self.limits.limits(self.packet_max() - self.seal_len()),
+            replier_choice: self.replier_choice,
+            ..NodeConfig::new(me, membership)
+        }
+    }
+
+    /// Configuration of a node's applier.
+    pub fn applier_config(&self, node: NodeId) -> ApplierConfig {
+        ApplierConfig {
+            packet_max: self.client_packet_max(),
+            forwarders: self.forwarders(),
+            settings: self.settings(),
+            ..ApplierConfig::new(node)
+        }
+    }
+
+    /// Bytes that sealing adds to each datagram.
+    pub(crate) fn seal_len(&self) -> usize {
+        if self.insecure { 0 } else { r2p2::wire::SEAL_LEN }
+    }
+
+    /// Settings with which a new cluster begins.
+    fn settings(&self) -> Settings {
+        Settings {
+            sessions: SessionLimits {
+                sessions_max: self.limits.sessions_max,
+                session_expiry: Duration::from_secs(self.timing.session_expiry_s),
+                cache_bytes_max: self.limits.reply_cache_bytes_max,
+                ..SessionLimits::default()
+            },
+            reply_max: self.limits.reply_max,
+            request_max: self.limits.request_max,
+            seed: u64::from(self.group).rotate_left(32),
+            history: History::default().with_lease_wait_s(self.timing.lease_wait_s),
+            ..Settings::default()
+        }
+    }
+
+    /// Options with which a client connects to this group.
+    pub fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            nodes: self.nodes.iter().map(|entry| (entry.node(), entry.requests)).collect(),
+            group: match self.frontend() {
+                Some(frontend) => Group::Unicast { members: vec![frontend] },
+                None => self.request_fan_out(),
+            },
+            frontend: match (&self.gateway, &self.router) {
+                (Some(_), _) => Frontend::Gateway,
+                (None, Some(_)) => Frontend::Router,
+                (None, None) => Frontend::Nodes,
+            },
+            ttl: self.ttl,
+            names: self.names.clone(),
+            packet_max: self.client_packet_max(),
+            mode: self.mode,
+            direct_reads: self.client.direct_reads,
+            trace_one_in: self.telemetry.trace_one_in,
+            give_up: Duration::from_millis(self.client.operation_timeout_ms),
+            session_expiry: None,
+            acts_for: crate::client::ActsFor::Itself,
+            outstanding_max: ClientConfig::default().outstanding_max,
+            request_max: self.limits.request_max,
+            reply_max: self.limits.reply_max,
+            spin: self.spin(),
+            digest_key: r2p2::DigestKey::default(),
+            keys: self.key_source(),
+            keeps_session: true,
+            seed: None,
+        }
+    }
+
+    /// Description of this group for an aggregator.
+    ///
+    /// The aggregator must also receive the messages that nodes send to all nodes
+    /// ([`ClusterConfig::peer_fan_out`]). Without multicast, the nodes send it a copy of them.
+    pub fn aggregated_group(&self) -> aggregator::GroupConfig {
+        aggregator::GroupConfig {
+            group: GroupId(self.group),
+            nodes: self.nodes.iter().map(|entry| entry.peers).collect(),
+            multicast: (self.fan_out == FanOut::Auto).then_some(self.peer_group),
+        }
+    }
+
+    /// Configuration of the gateway core, or `None` without a gateway.
+    pub fn gateway_config(&self) -> Option<GatewayConfig> {
+        let section = self.gateway?;
+        Some(GatewayConfig {
+            receivers: self.request_fan_out().receivers().into(),
+            nodes: self.nodes.iter().map(|entry| entry.requests).collect(),
+            in_flight_max: section.in_flight_max,
+            delay_target: section.delay_target_us.map(Duration::from_micros),
+            ..GatewayConfig::default()
+        })
+    }
+
+    /// Configuration of the router core, or `None` without a router.
+    pub fn router_config(&self) -> Option<RouterConfig> {
+        let (section, default) = (self.router.as_ref()?, RouterConfig::default());
+        Some(RouterConfig {
+            choice: section.choice.into(),
+            servers: section.servers.clone(),
+            bound: section.bound,
+            permitted: Some(self.nodes.iter().map(|entry| entry.requests).collect()),
+            silence: self.timing.stretch(default.silence),
+            waiting_age_max: self.timing.stretch(default.waiting_age_max),
+            ..default
+        })
+    }
+
+    /// Time for which idle threads poll for work before they block.
+    pub fn spin(&self) -> Duration {
+        Duration::from_micros(self.spin_us)
+    }
+}
+
+/// Checks that `address` can be the address of a socket on one host.
+fn check_host(field: &str, address: Address) -> Result<(), ConfigError> {
+    let ip = address.ip();
+    let why = if address.port() == 0 {
+        "but others cannot send to port 0"
+    } else if ip.is_multicast() {
+        "a multicast address"
+    } else if !address.is_host() {
+        "which is not the address of one host; write the address at which others reach the node, and for the address \
+         of its sockets `listen = \"0.0.0.0\"`"
+    } else {
+        return Ok(());
+    };
+    Err(ConfigError::NotAHost { field: field.to_owned(), address, why })
+}
+
+/// Returns the error for a host name without an address.
+fn unknown(name: &str) -> ConfigError {
+    // The resolver remembers its answer while a file is read.
+    let why = host::look_up(name).err().unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
+    ConfigError::LookUp(format!("{why}; check it with `getent hosts`"))
 }

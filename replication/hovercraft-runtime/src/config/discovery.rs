@@ -10,42 +10,37 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
-use super::cluster::ClusterConfig;
-use super::node_entry::{NODES_MAX, NodeEntry, Written};
-use crate::network::{NodeNames, host, srv};
+use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
+use crate::network::{Names, NodeNames, host, srv};
 
-impl ClusterConfig {
-    /// Fills `nodes` from their one name, if the file has that.
-    pub(super) fn discover(&mut self) -> Result<(), String> {
-        let Some(name) = &self.names.discovery else { return Ok(()) };
-        let initial = self.initial_nodes.filter(|_| srv::is_service(name));
-        let found: Vec<(u16, Address)> = if let Some(count) = initial {
-            let named = number(&srv::look_up(name)?, count)?;
-            self.names.nodes = named.iter().filter_map(|(id, name)| NodeNames::advertised(NodeId(*id), name)).collect();
-            named.iter().map(|(id, name)| Ok((*id, host::present(name)?))).collect::<Result<_, String>>()?
-        } else {
-            // A node may appear once for each family. These ids are provisional.
-            let all = self.names.discover()?;
-            (1..)
-                .zip(all.iter().copied().filter(|at| at.ip().is_ipv4() == all[0].ip().is_ipv4()))
-                .take(NODES_MAX)
-                .collect()
-        };
-        let has_ipv6 = found.iter().any(|(_, at)| at.ip().is_ipv6() && !host::is_placeholder(*at));
-        let any: IpAddr = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        for (id, at) in found {
-            let listen = initial.filter(|_| !at.ip().is_loopback()).map(|_| Address::new(any, 0));
-            let join = initial.is_some_and(|count| id > count);
-            self.nodes.push(NodeEntry::try_from(Written {
-                id,
-                join,
-                listen,
-                advertise: Some(at),
-                ..Written::default()
-            })?);
-        }
-        Ok(())
-    }
+/// Looks up the nodes behind `name`, the one name that `names` has for all of them.
+///
+/// Also returns the host name of each node, if `name` is that of SRV records and `initial_nodes` is
+/// set. Otherwise the ids are provisional, and only clients can use them.
+pub(super) fn nodes(
+    name: &str,
+    initial_nodes: Option<u16>,
+    names: &Names,
+) -> Result<(Vec<NodeEntry>, Vec<NodeNames>), String> {
+    let initial = initial_nodes.filter(|_| srv::is_service(name));
+    let mut hosts = Vec::new();
+    let found: Vec<(u16, Address)> = if let Some(count) = initial {
+        let named = number(&srv::look_up(name)?, count)?;
+        hosts.extend(named.iter().filter_map(|(id, name)| NodeNames::advertised(NodeId(*id), name)));
+        named.iter().map(|(id, name)| Ok((*id, host::present(name)?))).collect::<Result<_, String>>()?
+    } else {
+        // A node may appear once for each family.
+        let all = names.discover()?;
+        (1..).zip(all.iter().copied().filter(|at| at.ip().is_ipv4() == all[0].ip().is_ipv4())).take(NODES_MAX).collect()
+    };
+    let has_ipv6 = found.iter().any(|(_, at)| at.ip().is_ipv6() && !host::is_placeholder(*at));
+    let any: IpAddr = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    let entry = |(id, at): (u16, Address)| {
+        let listen = initial.filter(|_| !at.ip().is_loopback()).map(|_| Address::new(any, 0));
+        let join = initial.is_some_and(|count| id > count);
+        NodeEntry::try_from(NodeSection { id: Some(id), join, listen, advertise: Some(at), ..NodeSection::default() })
+    };
+    Ok((found.into_iter().map(entry).collect::<Result<_, _>>()?, hosts))
 }
 
 /// Gives each target the id with which its first label ends. Initial nodes without a record get the
@@ -71,6 +66,7 @@ fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::ClusterConfig;
 
     #[test]
     fn nodes_that_see_different_records_agree_on_the_first_members() {

@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 
 use fan_out::GroupError;
-use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
 use super::node_entry::NODES_MAX;
@@ -98,14 +97,6 @@ pub enum ConfigError {
          replicated group, write [gateway] instead"
     )]
     RouterReplicated,
-    /// The node id is out of range.
-    #[error("nodes[{index}].id is {id}, but must be from 1 to {}", NodeId::MAX)]
-    NodeIdRange {
-        /// Position in the list.
-        index: usize,
-        /// The id.
-        id: u16,
-    },
     /// Two nodes have the same id.
     #[error("node id {id} is used by nodes[{first}] and nodes[{second}]; give each node an id of its own")]
     DuplicateId {
@@ -196,14 +187,16 @@ pub enum ConfigError {
     )]
     RouterServersSealed,
     /// A number is out of range.
-    #[error("{field} is {value}, {why}")]
-    Value {
+    #[error("{field} is {value}, but must be from {range}. {help}")]
+    OutOfRange {
         /// Key of the number.
-        field: &'static str,
+        field: String,
         /// The number.
         value: String,
-        /// The permitted range.
-        why: String,
+        /// The permitted range, as "1 to 255".
+        range: String,
+        /// The meaning of the number, which names the keys that the range depends on.
+        help: String,
     },
     /// The configuration does not list this node.
     #[error(

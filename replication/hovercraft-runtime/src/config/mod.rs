@@ -1,8 +1,9 @@
 //! Configuration of a group: one TOML file, the same for all of its nodes and clients.
 //!
-//! Every key has a default, and an empty file describes three nodes on this machine. An unknown key
-//! is an error that names the nearest valid one. [`ClusterConfig::validate`] names the key of an
-//! invalid value and says what to write instead.
+//! Every field has a default, and an empty file describes three nodes on this machine. An unknown
+//! field is an error that names the nearest valid one. [`ClusterConfig::validate`] names the field
+//! with an invalid value and says what to write instead. Messages and documents for operators call
+//! a field a key, as TOML does; in code, that word is kept for cryptographic keys.
 //!
 //! ```
 //! use hovercraft_runtime::config::{ClusterConfig, FanOut};
@@ -14,19 +15,14 @@
 //! assert!(error.to_string().contains("did you mean `fan_out`?"));
 //! ```
 
-mod addresses;
 mod cluster;
-mod cores;
 mod discovery;
 mod error;
-mod file;
-mod forwarders;
 mod node_entry;
 mod ports;
-mod ranges;
+mod schema;
 mod sections;
 mod unknown_fields;
-mod validate;
 
 #[cfg(test)]
 mod tests;
@@ -36,8 +32,10 @@ pub use crate::network::host::look_up;
 pub use crate::network::resolver::within as limit_look_ups;
 pub use cluster::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
-pub use forwarders::{GatewaySection, RouterChoice, RouterSection};
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;
-pub use sections::{AggregatorSection, ClientSection, FaultsSection, LimitsSection, TelemetrySection, TimingSection};
+pub use sections::{
+    AggregatorSection, ClientSection, FaultsSection, GatewaySection, LimitsSection, RouterChoice, RouterSection,
+    TelemetrySection, TimingSection,
+};

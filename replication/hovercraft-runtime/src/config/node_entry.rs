@@ -5,6 +5,7 @@ use hovercraft_core::membership::Addresses;
 use r2p2::Address;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+use super::schema::section;
 use crate::network::host;
 
 /// Maximum number of nodes in a group.
@@ -12,70 +13,78 @@ pub const NODES_MAX: usize = 9;
 
 /// Identity and addresses of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(try_from = "Written")]
+#[serde(try_from = "NodeSection", into = "NodeSection")]
 pub struct NodeEntry {
     /// Id of the node, from 1 to [`NodeId::MAX`].
     pub id: u16,
     /// Whether the node joins an existing group, either as a new node or after losing its data. If
     /// it starts without data, it asks the members to add it.
-    #[serde(skip_serializing_if = "is_false")]
     pub join: bool,
     /// Whether a node that joins stays a learner, which receives the whole log and never votes.
-    #[serde(skip_serializing_if = "is_false")]
     pub learner: bool,
     /// Whether a memory-mode node may start an empty cluster although some members cannot be asked
     /// whether they still have the state (protocol.md §7.5). An operator decides this for one start
-    /// (`hovercraft node --new`), so the configuration file has no such key.
-    #[serde(skip)]
+    /// (`hovercraft node --new`), so the configuration file has no such field.
     pub new: bool,
     /// Address at which the node opens the socket for `requests`, if others reach it at another
     /// one. The other ports keep their distance to it. With port 0, all ports are those that others
     /// use. `0.0.0.0` means all IPv4 addresses of the machine, and `::` all of both families.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub listen: Option<Address>,
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
     pub requests: Address,
     /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
     /// Without it, they arrive at `requests`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub group_requests: Option<Address>,
     /// Address at which the node receives messages of other nodes, and from which it sends to them.
     pub peers: Address,
     /// Address at which the node serves its metrics over HTTP, under `/metrics`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub metrics: Option<Address>,
 }
 
-/// A node as the file states it. `advertise` is short for `requests`, with `peers` at the next
-/// port.
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Written {
-    pub(super) id: u16,
-    #[serde(default)]
-    pub(super) join: bool,
-    #[serde(default)]
-    pub(super) learner: bool,
-    #[serde(default, deserialize_with = "host::listen")]
-    pub(super) listen: Option<Address>,
-    #[serde(default, deserialize_with = "host::optional")]
-    pub(super) advertise: Option<Address>,
-    #[serde(default, deserialize_with = "host::optional")]
-    pub(super) requests: Option<Address>,
-    #[serde(default, deserialize_with = "host::optional")]
-    pub(super) group_requests: Option<Address>,
-    #[serde(default, deserialize_with = "host::optional")]
-    pub(super) peers: Option<Address>,
-    #[serde(default, deserialize_with = "host::optional")]
-    pub(super) metrics: Option<Address>,
+section! {
+    /// A table `[[nodes]]` as the file states it, from which a [`NodeEntry`] follows.
+    pub(super) struct NodeSection as node {
+        /// Number of the node.
+        pub(super) id: Option<u16> = None, range 1..=NodeId::MAX, common true;
+        /// Address at which others reach the node. It is short for `requests`, with `peers` at the
+        /// next port.
+        pub(super) advertise: Option<Address> = None, read "host::optional", common true;
+        /// Address at which the node opens its sockets, if others reach it at another one. The port
+        /// is optional. `0.0.0.0` means all IPv4 addresses of the machine, `::` all addresses.
+        pub(super) listen: Option<Address> = None, read "host::listen", common true;
+        /// Address at which the node serves its metrics over HTTP, under `/metrics`.
+        pub(super) metrics: Option<Address> = None, read "host::optional", see "operating.md#metrics", common true;
+        /// Marks a node that was not there when the group began, or has lost its data. If it starts
+        /// without data, it asks the members to add it.
+        pub(super) join: bool = false, common true;
+        /// Makes a joining node a permanent learner, which has all data and no vote.
+        pub(super) learner: bool = false;
+        /// Address at which the node receives requests for itself alone, and from which it answers.
+        pub(super) requests: Option<Address> = None, read "host::optional";
+        /// Address at which the node receives requests for all nodes, with `fan_out = "unicast"`.
+        /// Only sessionless clients need it.
+        pub(super) group_requests: Option<Address> = None, read "host::optional";
+        /// Address for other nodes: messages by UDP, and by TCP the connections that show when the
+        /// node's process ends.
+        pub(super) peers: Option<Address> = None, read "host::optional";
+    }
 }
 
-impl TryFrom<Written> for NodeEntry {
+impl From<NodeEntry> for NodeSection {
+    fn from(entry: NodeEntry) -> Self {
+        let NodeEntry { id, join, learner, new: _, listen, requests, group_requests, peers, metrics } = entry;
+        let (id, requests, peers) = (Some(id), Some(requests), Some(peers));
+        Self { id, advertise: None, listen, metrics, join, learner, requests, group_requests, peers }
+    }
+}
+
+impl TryFrom<NodeSection> for NodeEntry {
     type Error = String;
 
-    fn try_from(written: Written) -> Result<Self, String> {
-        let Written { id, join, learner, listen, advertise, requests, group_requests, peers, metrics } = written;
+    fn try_from(written: NodeSection) -> Result<Self, String> {
+        let NodeSection { id, join, learner, listen, advertise, requests, group_requests, peers, metrics } = written;
+        let id = id.ok_or("missing field `id`; give each node a number")?;
         let short = advertise.or(listen.filter(Address::is_host)).filter(|_| requests.is_none());
         if advertise.is_some() && requests.is_some() {
             return Err(format!("node {id} has both `advertise` and `requests`, which mean the same; remove one"));
@@ -107,10 +116,6 @@ pub(super) fn list_or_name<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Nod
         }
     }
     from.deserialize_any(Nodes)
-}
-
-fn is_false(flag: &bool) -> bool {
-    !*flag
 }
 
 impl NodeEntry {

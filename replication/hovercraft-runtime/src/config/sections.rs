@@ -1,67 +1,59 @@
-//! Sections of the configuration that consist mostly of numbers.
+//! The tables of the configuration file, except `[[nodes]]`.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
 use hovercraft_core::log::Retention;
-use hovercraft_core::session::SessionLimits;
+use hovercraft_core::session::{REPLY_COST, SessionLimits};
+use hovercraft_core::settings::LEASE_WAIT_S_MAX;
 use hovercraft_core::unordered::UnorderedLimits;
+use network_roles::gateway::GatewayConfig;
+use network_roles::router::{Choice, RouterConfig};
 use r2p2::Address;
+use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 use serde::{Deserialize, Serialize};
 
+use super::ports::LocalPorts;
+use super::schema::section;
 use crate::network::host;
 
-use super::ports::LocalPorts;
+/// One hour in milliseconds, the upper bound of most times.
+pub(super) const HOUR_MS: u64 = 3_600_000;
 
-/// Sizes of queues, windows and buffers.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct LimitsSection {
-    /// Longest request, in bytes.
-    pub request_max: usize,
-    /// Longest reply, in bytes.
-    pub reply_max: usize,
-    /// Largest internal datagram, in bytes of UDP payload. Default: 1472 if nodes communicate over
-    /// a network, 16384 on one machine.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub packet_max: Option<usize>,
-    /// Maximum number of entries that one replier has not yet reported as applied (B in protocol.md
-    /// §5.3).
-    pub replier_queue_max: usize,
-    /// Maximum size of the received requests that the log does not contain yet, in bytes.
-    pub unordered_bytes_max: usize,
-    /// Maximum number of entries that a node keeps in memory for nodes that are behind.
-    pub log_entries_max: usize,
-    /// Maximum size of these entries and their bodies, in bytes.
-    pub log_bytes_max: usize,
-    /// Growth of the log since the last snapshot after which a durable node takes the next one, in
-    /// bytes.
-    pub snapshot_bytes: usize,
-    /// Maximum number of client sessions. Opening another one ends the least recently used session.
-    pub sessions_max: usize,
-    /// Maximum size of the cached replies to writes, in bytes. They answer retransmissions.
-    pub reply_cache_bytes_max: usize,
-    /// Size of each socket's receive buffer in the kernel, in bytes.
-    pub receive_buffer: usize,
-}
-
-impl Default for LimitsSection {
-    fn default() -> Self {
-        let limits = Limits::default();
-        let sessions = SessionLimits::default();
-        Self {
-            request_max: limits.request_max,
-            reply_max: limits.reply_max,
-            packet_max: None,
-            replier_queue_max: limits.replier_queue_max,
-            unordered_bytes_max: limits.unordered.bytes_max,
-            log_entries_max: limits.retention.entries_max,
-            log_bytes_max: limits.retention.bytes_max,
-            snapshot_bytes: limits.snapshots.after_bytes,
-            sessions_max: sessions.sessions_max,
-            reply_cache_bytes_max: sessions.cache_bytes_max,
-            receive_buffer: 4 << 20,
-        }
+section! {
+    /// Sizes of messages, queues and buffers.
+    #[derive(Copy, Eq)]
+    pub struct LimitsSection as limits {
+        /// Longest request, in bytes.
+        pub request_max: usize = Limits::default().request_max, range 1..=16 << 20, common true;
+        /// Longest reply, in bytes.
+        pub reply_max: usize = Limits::default().reply_max, range 1..=16 << 20;
+        /// Largest datagram, in bytes of UDP payload. Nodes send smaller ones if a path demands it.
+        /// Default: 1472 between machines, 16384 on one machine.
+        pub packet_max: Option<usize> = None, range 512..=DATAGRAM_MAX, see "networks.md#mtu";
+        /// Maximum number of replies that one node may have pending (B in protocol.md §5.3).
+        pub replier_queue_max: usize = Limits::default().replier_queue_max, range 1..=1 << 20;
+        /// Maximum size of the requests that a node has received and that its log does not contain
+        /// yet, in bytes. At least `request_max`.
+        pub unordered_bytes_max: usize = UnorderedLimits::default().bytes_max, range limits.request_max..=1 << 36;
+        /// Maximum number of log entries that a node keeps in memory for nodes that are behind.
+        pub log_entries_max: usize = Retention::default().entries_max,
+            range Limits::default().window_entries_max..=1 << 30;
+        /// Maximum size of the log that a node keeps in memory, in bytes. A leader keeps up to four
+        /// times as much while another node receives a snapshot.
+        pub log_bytes_max: usize = Retention::default().bytes_max, range Limits::default().window_bytes_max..=1 << 40;
+        /// Growth of the log after which a durable node takes a snapshot, in bytes. An entry counts
+        /// as its request and 80 bytes. The log takes about twice this size on disk.
+        pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
+        /// Maximum number of client sessions. Opening another one ends the least recently used.
+        pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
+        /// Maximum size of the replies that are kept to answer retransmissions, in bytes. At least
+        /// `reply_max` + 128.
+        pub reply_cache_bytes_max: usize = SessionLimits::default().cache_bytes_max,
+            range limits.reply_max.saturating_add(REPLY_COST)..=1 << 36;
+        /// Kernel memory for the received datagrams of each socket, in bytes.
+        pub receive_buffer: usize = SocketOptions::default().receive_buffer, range 4096..=1 << 30;
     }
 }
 
@@ -88,38 +80,32 @@ impl LimitsSection {
     }
 }
 
-/// Intervals and timeouts.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TimingSection {
-    /// Interval of the Raft clock, in milliseconds. The leader sends a heartbeat every 2 ticks. A
-    /// follower starts an election after 20 to 40 ticks without one.
-    pub tick_ms: u64,
-    /// Maximum time since a node's last acknowledgement for the leader to choose it as a replier,
-    /// in milliseconds (R in protocol.md §5.3).
-    pub acknowledged_within_ms: u64,
-    /// Time after which a leader whose disk or service hangs transfers leadership, in milliseconds.
-    pub hang_timeout_ms: u64,
-    /// Time for which a node tries to join the group before it gives up, in milliseconds.
-    pub join_timeout_ms: u64,
-    /// Time after which an unused session ends, in seconds of log time.
-    pub session_expiry_s: u64,
-    /// Shortest time for which services grant no lease after a restore, a recovery or an empty
-    /// start, in seconds (protocol.md §3.7).
-    pub lease_wait_s: u64,
-}
-
-impl Default for TimingSection {
-    fn default() -> Self {
-        let timing = Timing::default();
-        Self {
-            tick_ms: millis(timing.tick),
-            acknowledged_within_ms: millis(timing.fresh),
-            hang_timeout_ms: millis(timing.stuck_after),
-            join_timeout_ms: 10_000,
-            session_expiry_s: SessionLimits::default().session_expiry.as_secs(),
-            lease_wait_s: 0,
-        }
+section! {
+    /// Intervals and timeouts.
+    #[derive(Copy, Eq)]
+    pub struct TimingSection as timing {
+        /// Interval of the Raft clock, in milliseconds. The leader sends a heartbeat every 2 ticks.
+        /// A follower starts an election after 12 to 80 ticks without one. At most half of
+        /// `acknowledged_within_ms`.
+        pub tick_ms: u64 = millis(Timing::default().tick),
+            range 1..=(timing.acknowledged_within_ms / Timing::HEARTBEAT_TICKS as u64).clamp(1, 10_000);
+        /// Longest silence of a healthy node, in milliseconds (R in protocol.md §5.3). The leader
+        /// chooses only repliers that have acknowledged within this time. Raise it for distant or
+        /// stalling nodes; the leader and a router then also wait longer before they give up on a
+        /// node or on a request. At least 2 ticks.
+        pub acknowledged_within_ms: u64 = millis(Timing::default().fresh),
+            range timing.tick_ms.saturating_mul(Timing::HEARTBEAT_TICKS as u64)..=HOUR_MS;
+        /// Time after which a leader whose disk or service hangs transfers leadership, in
+        /// milliseconds.
+        pub hang_timeout_ms: u64 = millis(Timing::default().stuck_after), range 1..=HOUR_MS;
+        /// Time for which a node tries to join the group before it gives up, in milliseconds.
+        pub join_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
+        /// Time after which an unused session ends, in seconds of log time. It must exceed the idle
+        /// minute after which clients replace their session.
+        pub session_expiry_s: u64 = SessionLimits::default().session_expiry.as_secs(), range 120..=1 << 32;
+        /// Shortest time for which services grant no lock or lease after a restore, a recovery or
+        /// an empty start, in seconds.
+        pub lease_wait_s: u64 = 0, range 0..=LEASE_WAIT_S_MAX, see "operating.md#locks";
     }
 }
 
@@ -157,76 +143,135 @@ impl TimingSection {
     }
 }
 
-/// The aggregator of mode `hovercraft++` (protocol.md §8).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct AggregatorSection {
-    /// Address at which the aggregator receives, and from which it sends.
-    #[serde(deserialize_with = "host::one")]
-    pub address: Address,
-    /// Address at which the aggregator opens its socket, if that is not `address`. With port 0, the
-    /// port is the same.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::listen")]
-    pub listen: Option<Address>,
-    /// Address at which the aggregator serves its metrics over HTTP, under `/metrics`.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "host::optional")]
-    pub metrics: Option<Address>,
-}
-
-impl Default for AggregatorSection {
-    fn default() -> Self {
-        Self { address: LocalPorts::default().aggregator(), listen: None, metrics: None }
-    }
-}
-
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).expect("default durations fit into 64 bits")
 }
 
-/// Timeouts and limits of clients.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct ClientSection {
-    /// Time after which an operation without an answer ends as `Unknown`, in milliseconds.
-    pub operation_timeout_ms: u64,
-    /// Sends each read to a single node, which answers it without adding an entry to the log
-    /// (protocol.md §5.8).
-    pub direct_reads: bool,
-}
-
-impl Default for ClientSection {
-    fn default() -> Self {
-        Self { operation_timeout_ms: 10_000, direct_reads: false }
+section! {
+    /// The aggregator of mode `hovercraft++` (protocol.md §8).
+    #[derive(Copy, Eq)]
+    pub struct AggregatorSection as _aggregator {
+        /// Address at which the aggregator receives, and from which it sends.
+        pub address: Address = LocalPorts::default().aggregator(), read "host::one";
+        /// Address at which the aggregator opens its socket, if that is not `address`. The port is
+        /// optional.
+        pub listen: Option<Address> = None, read "host::listen";
+        /// Address at which the aggregator serves its metrics over HTTP, under `/metrics`.
+        pub metrics: Option<Address> = None, read "host::optional";
     }
 }
 
-/// Reports about single operations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TelemetrySection {
-    /// Duration from which a node logs an operation with the time of each stage, in milliseconds.
-    pub slow_operation_ms: u64,
-    /// Nodes and clients trace one in so many operations; with 0, none.
-    pub trace_one_in: u64,
-}
-
-impl Default for TelemetrySection {
-    fn default() -> Self {
-        Self { slow_operation_ms: 100, trace_one_in: 0 }
+section! {
+    /// The gateway, which limits the load on the group (protocol.md §9).
+    ///
+    /// If the configuration has this section, clients send their requests to the gateway.
+    #[derive(Copy, Eq)]
+    pub struct GatewaySection as gateway {
+        /// Address at which the gateway receives, and from which it sends. Nodes accept the client
+        /// address that a request from there names.
+        pub address: Address = LocalPorts::default().gateway(), read "host::one";
+        /// Address at which the gateway opens its socket, if that is not `address`. The port is
+        /// optional.
+        pub listen: Option<Address> = None, read "host::listen";
+        /// Address at which the gateway serves its metrics over HTTP, under `/metrics`.
+        pub metrics: Option<Address> = None, read "host::optional";
+        /// Maximum number of admitted requests without an answer.
+        pub in_flight_max: usize = GatewayConfig::default().in_flight_max, range 1..=1 << 20;
+        /// If set, the gateway admits only as many requests as the nodes can answer within this
+        /// time, in microseconds. It estimates that number from their recent rate of answers.
+        pub delay_target_us: Option<u64> = None, range 1..=1000 * HOUR_MS;
     }
 }
 
-/// Faults injected into every node.
-///
-/// They apply to all datagrams that a node receives and to its answers to clients, so each datagram
-/// is exposed once.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct FaultsSection {
-    /// Probability that a datagram is lost, from 0 to 1.
-    pub loss: f64,
-    /// Probability that a datagram is duplicated, from 0 to 1.
-    pub duplicate: f64,
+section! {
+    /// The router, which balances load over independent servers (protocol.md §9).
+    ///
+    /// Its workers are the nodes, each of which works alone in mode `unreplicated`, or plain R2P2
+    /// servers.
+    #[derive(Eq)]
+    pub struct RouterSection as router {
+        /// Address at which the router receives, and from which it sends. Nodes accept the client
+        /// address that a request from there names.
+        pub address: Address = Address::v4(Ipv4Addr::LOCALHOST, LocalPorts::BASE_DEFAULT + 7), read "host::one";
+        /// Address at which the router opens its socket, if that is not `address`. The port is
+        /// optional.
+        pub listen: Option<Address> = None, read "host::listen";
+        /// Address at which the router serves its metrics over HTTP, under `/metrics`.
+        pub metrics: Option<Address> = None, read "host::optional";
+        /// Plain R2P2 servers that are the workers instead of the nodes. They answer clients
+        /// directly, which requires a raw socket in the router.
+        pub servers: Vec<Address> = Vec::new(), read "host::list",
+            see "wire-compatibility.md#plain-servers-behind-the-router";
+        /// How the router chooses a worker.
+        pub choice: RouterChoice = RouterChoice::default();
+        /// Maximum number of requests at one worker, with `choice = "jbsq"`. Further requests wait
+        /// in the router.
+        pub bound: usize = RouterConfig::default().bound, range 1..=1 << 16;
+    }
+}
+
+/// How a router chooses a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RouterChoice {
+    /// Sends at most `bound` requests to one worker. The others wait in the router for the first
+    /// worker that has room (join-bounded-shortest-queue).
+    #[default]
+    Jbsq,
+    /// Sends each request at once to the worker with the fewest unanswered requests.
+    ShortestQueue,
+    /// Sends requests to the workers in turn.
+    RoundRobin,
+    /// Sends each request to a worker drawn at random.
+    Random,
+}
+
+impl From<RouterChoice> for Choice {
+    fn from(choice: RouterChoice) -> Self {
+        match choice {
+            RouterChoice::Jbsq => Self::Jbsq,
+            RouterChoice::ShortestQueue => Self::ShortestQueue,
+            RouterChoice::RoundRobin => Self::RoundRobin,
+            RouterChoice::Random => Self::Random,
+        }
+    }
+}
+
+section! {
+    /// Behaviour of clients.
+    #[derive(Copy, Eq)]
+    pub struct ClientSection as client {
+        /// Time after which an operation without an answer ends as `Unknown`, in milliseconds.
+        pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
+        /// Sends each read to a single node, which answers it without adding an entry to the log.
+        pub direct_reads: bool = false, see "operating.md#direct-reads";
+    }
+}
+
+section! {
+    /// Log lines and traces of single operations.
+    #[derive(Copy, Eq)]
+    pub struct TelemetrySection as telemetry {
+        /// Duration from which a node logs an operation with the time of each stage, in
+        /// milliseconds.
+        pub slow_operation_ms: u64 = 100, range 1..=HOUR_MS, see "monitoring.md#latency-by-stage";
+        /// Number of operations of which nodes and clients trace one. With 0 they trace none.
+        pub trace_one_in: u64 = 0, range 0..=1 << 32, see "monitoring.md#tracing";
+    }
+}
+
+section! {
+    /// Faults injected into every node, for tests and demonstrations.
+    ///
+    /// They apply to all datagrams that a node receives and to its answers to clients, so each
+    /// datagram is exposed once.
+    #[derive(Copy)]
+    pub struct FaultsSection as faults {
+        /// Probability that a datagram is lost; for one percent write 0.01.
+        pub loss: f64 = 0.0, range 0.0..=1.0;
+        /// Probability that a datagram arrives twice; for one percent write 0.01.
+        pub duplicate: f64 = 0.0, range 0.0..=1.0;
+    }
 }
 
 impl FaultsSection {

@@ -30,6 +30,9 @@ fn a_written_configuration_is_read_back_unchanged() {
     config.nodes[4].group_requests = None;
     config.nodes[3].join = true;
     assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
+    // A section that has only defaults still has its effect.
+    let config = ClusterConfig { gateway: Some(GatewaySection::default()), ..ClusterConfig::default() };
+    assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
 }
 
 #[test]
@@ -124,6 +127,7 @@ fn an_invalid_value_is_reported_with_its_line() {
     assert_parse_error("[limits]\nrequest_max = \"much\"", "line 2");
     assert_parse_error("request_group = \"localhost:1\"", "line 1");
     assert_parse_error("group = ", "line 1");
+    assert_parse_error("[[nodes]]\nadvertise = \"127.0.0.1:1\"", "missing field `id`");
     assert_parse_error("durability = \"disk\"", "memory");
     assert_parse_error("durability = \"sync\"", "data_dir");
     assert_parse_error("mode = \"unreplicated\"\ndurability = \"os\"\ndata_dir = \"x\"", "no log");

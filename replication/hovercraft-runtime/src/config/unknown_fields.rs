@@ -1,32 +1,11 @@
-//! Detection of unknown keys.
+//! Finds the fields of a file that do not exist, or no longer exist.
 
-use std::net::Ipv4Addr;
-
-use r2p2::Address;
 use toml::{Table, Value};
 
-use super::cluster::ClusterConfig;
 use super::error::ConfigError;
-use super::forwarders::{GatewaySection, RouterSection};
-use super::sections::{AggregatorSection, LimitsSection};
+use super::schema::Section;
 
-/// Returns an error for the first key of `table` that no configuration has.
-pub(super) fn check(table: &Table) -> Result<(), ConfigError> {
-    let has = |key: &str| match key.split_once('.') {
-        None => table.contains_key(key),
-        Some((section, key)) => match table.get(section) {
-            Some(Value::Array(nodes)) => nodes.iter().any(|node| node.get(key).is_some()),
-            section => section.is_some_and(|section| section.get(key).is_some()),
-        },
-    };
-    let removed: Vec<String> = REMOVED.split_whitespace().filter(|key| has(key)).map(str::to_owned).collect();
-    if !removed.is_empty() {
-        return Err(ConfigError::RemovedKeys(removed));
-    }
-    check_table(table, &complete(), "")
-}
-
-/// The keys that only earlier versions had. `snapshots` was a whole section.
+/// The fields that only earlier versions had. `snapshots` was a whole section.
 const REMOVED: &str = "
     early_commit seed snapshots nodes.incarnation client.outstanding_max faults.seed
     limits.window_entries_max limits.window_bytes_max limits.batch_entries_max limits.in_step_entries_max
@@ -37,75 +16,53 @@ const REMOVED: &str = "
     gateway.credit_deadline_ms gateway.remember_ms gateway.remembered_max
     router.waiting_max router.waiting_age_max_ms router.credit_deadline_ms router.worker_timeout_ms";
 
-const EXAMPLE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
-
-/// Returns a configuration that contains every valid key.
-fn complete() -> Table {
-    let mut config = ClusterConfig {
-        key_file: Some("somewhere".into()),
-        runtime_dir: Some("somewhere".into()),
-        data_dir: Some("somewhere".into()),
-        workers: Some(1),
-        initial_nodes: Some(1),
-        limits: LimitsSection { packet_max: Some(1), ..LimitsSection::default() },
-        aggregator: AggregatorSection { listen: Some(EXAMPLE), metrics: Some(EXAMPLE), ..AggregatorSection::default() },
-        gateway: Some(GatewaySection {
-            listen: Some(EXAMPLE),
-            metrics: Some(EXAMPLE),
-            delay_target_us: Some(1),
-            ..GatewaySection::default()
-        }),
-        router: Some(RouterSection {
-            listen: Some(EXAMPLE),
-            metrics: Some(EXAMPLE),
-            servers: vec![EXAMPLE],
-            ..RouterSection::default()
-        }),
-        ..ClusterConfig::default()
+/// Returns an error that lists all removed fields of `file`, or else one for its first field that
+/// `schema` does not have.
+pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), ConfigError> {
+    let has = |path: &str| match path.split_once('.') {
+        None => file.contains_key(path),
+        Some((section, name)) => tables(file, section).iter().any(|(_, table)| table.contains_key(name)),
     };
-    for entry in &mut config.nodes {
-        (entry.join, entry.learner, entry.metrics) = (true, true, Some(EXAMPLE));
-        entry.listen = Some(EXAMPLE);
+    let removed: Vec<String> = REMOVED.split_whitespace().filter(|path| has(path)).map(str::to_owned).collect();
+    if !removed.is_empty() {
+        return Err(ConfigError::RemovedKeys(removed));
     }
-    let mut table = Table::try_from(config).expect("every configuration can be written as a TOML table");
-    // This key is read, but written as `requests` and `peers`.
-    if let Value::Table(node) = &mut table["nodes"][0] {
-        node.insert("advertise".to_owned(), EXAMPLE.to_string().into());
-    }
-    table
-}
-
-fn check_table(found: &Table, known: &Table, path: &str) -> Result<(), ConfigError> {
-    for (key, value) in found {
-        let full = format!("{path}{key}");
-        let Some(example) = known.get(key) else {
-            let nearest = known.keys().min_by_key(|candidate| distance(key, candidate));
-            return Err(ConfigError::UnknownKey {
-                key: full,
-                nearest: nearest.filter(|candidate| is_near(key, candidate)).cloned(),
-                known: known.keys().map(String::as_str).collect::<Vec<_>>().join(", "),
-            });
-        };
-        match (value, example) {
-            (Value::Table(found), Value::Table(known)) => check_table(found, known, &format!("{full}."))?,
-            (Value::Array(found), Value::Array(known)) => {
-                let Some(Value::Table(known)) = known.first() else { continue };
-                for (index, element) in found.iter().enumerate() {
-                    if let Value::Table(found) = element {
-                        check_table(found, known, &format!("{full}[{index}]."))?;
-                    }
-                }
+    for section in schema {
+        let mut known: Vec<&str> = section.field_names().collect();
+        if section.name().is_empty() {
+            known.extend(schema.iter().map(Section::name).filter(|name| !name.is_empty()));
+        }
+        known.sort_unstable();
+        for (prefix, table) in tables(file, section.name()) {
+            if let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) {
+                let nearest = known.iter().min_by_key(|candidate| distance(name, candidate));
+                let nearest = nearest.filter(|candidate| is_near(name, candidate)).map(ToString::to_string);
+                return Err(ConfigError::UnknownKey {
+                    key: format!("{prefix}{name}"),
+                    nearest,
+                    known: known.join(", "),
+                });
             }
-            // Parsing the values reports a wrong type, with its line.
-            _ => {}
         }
     }
     Ok(())
 }
 
-/// Whether `key` is probably a misspelling of `candidate`.
-fn is_near(key: &str, candidate: &str) -> bool {
-    distance(key, candidate) <= key.len().max(candidate.len()) / 2
+/// Returns the tables that `file` has for a section, each with the prefix of its fields in
+/// messages. A value of another type yields none: parsing reports it later, with its line.
+fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
+    let element = |(index, value): (usize, &'a Value)| Some((format!("{section}[{index}]."), value.as_table()?));
+    match file.get(section) {
+        _ if section.is_empty() => vec![(String::new(), file)],
+        Some(Value::Table(table)) => vec![(format!("{section}."), table)],
+        Some(Value::Array(list)) => list.iter().enumerate().filter_map(element).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Whether `name` is probably a misspelling of `candidate`.
+fn is_near(name: &str, candidate: &str) -> bool {
+    distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 
 /// Levenshtein distance: the number of letters to add, remove or replace to get from one string to
@@ -127,12 +84,6 @@ fn distance(from: &str, to: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::fs;
-    use std::path::Path;
-
-    use hovercraft_core::config::Mode;
-
     use super::*;
 
     #[test]
@@ -147,141 +98,5 @@ mod tests {
         ] {
             assert_eq!(distance(from, to), expected, "{from} {to}");
         }
-    }
-
-    #[test]
-    fn a_configuration_with_all_keys_is_accepted() {
-        check(&complete()).unwrap();
-    }
-
-    #[test]
-    fn the_documentation_lists_every_key_and_no_other() {
-        let rows = documentation();
-        let listed: BTreeSet<_> = rows.iter().map(|row| row.key.clone()).collect();
-        let known: BTreeSet<_> = flattened(&complete(), "").into_keys().collect();
-        let missing: Vec<_> = known.difference(&listed).collect();
-        let unknown: Vec<_> = listed.difference(&known).collect();
-        assert!(missing.is_empty() && unknown.is_empty(), "missing: {missing:?}, unknown: {unknown:?}");
-        assert_eq!(listed.len(), rows.len(), "a key is listed twice");
-    }
-
-    #[test]
-    fn the_documentation_states_the_defaults() {
-        let config = ClusterConfig {
-            gateway: Some(GatewaySection::default()),
-            router: Some(RouterSection::default()),
-            ..ClusterConfig::default()
-        };
-        let defaults = flattened(&Table::try_from(config).expect("defaults can be written as TOML"), "");
-        for Row { key, default, .. } in documentation() {
-            let listed = (!default.is_empty()).then(|| {
-                let line: Table = format!("value = {default}").parse().unwrap_or_else(|_| panic!("{key}: {default}"));
-                line["value"].clone()
-            });
-            // `false` and an empty list are left out when a configuration is written.
-            let left_out = [Value::Boolean(false), Value::Array(Vec::new())];
-            let listed = listed.filter(|value| defaults.contains_key(&key) || !left_out.contains(value));
-            assert_eq!(listed.as_ref(), defaults.get(&key), "default of {key}");
-        }
-    }
-
-    #[test]
-    fn the_documentation_states_the_bounds_of_numbers() {
-        let is_accepted =
-            |key: &str, number: i64| changed(key, Value::Integer(number)).is_ok_and(|config| config.validate().is_ok());
-        let mut checked = 0;
-        for Row { key, values, .. } in documentation() {
-            let Some((min, max)) = values.split_once(" to ") else { continue };
-            let [min, max] = [min, max].map(|bound| bound.parse::<i64>().expect("bounds are numbers"));
-            assert!(is_accepted(&key, min), "{key} = {min}");
-            assert!(!is_accepted(&key, min - 1), "{key} = {min} - 1");
-            assert!(is_accepted(&key, max), "{key} = {max}");
-            // TOML has no number beyond i64::MAX.
-            assert!(!max.checked_add(1).is_some_and(|above| is_accepted(&key, above)), "{key} = {max} + 1");
-            checked += 1;
-        }
-        assert!(checked > 28, "only {checked} keys have bounds");
-    }
-
-    #[test]
-    fn the_documentation_lists_every_choice() {
-        let mut checked = 0;
-        for Row { key, values, .. } in documentation() {
-            if !values.contains('"') {
-                continue;
-            }
-            let error = changed(&key, Value::String("?".to_owned())).expect_err("no choice has this name").to_string();
-            // The second line names the key.
-            let expected = error.lines().next().and_then(|line| line.split_once("expected"));
-            let (_, expected) = expected.expect("the error lists the choices");
-            assert_eq!(quoted(&values), quoted(expected), "choices of {key}");
-            checked += 1;
-        }
-        assert!(checked > 4, "only {checked} keys have choices");
-    }
-
-    /// The text between backticks, without quotation marks.
-    fn quoted(text: &str) -> BTreeSet<&str> {
-        text.split('`').skip(1).step_by(2).map(|word| word.trim_matches('"')).collect()
-    }
-
-    /// A row of a table in docs/configuration.md.
-    struct Row {
-        key: String,
-        /// TOML, or nothing.
-        default: String,
-        values: String,
-    }
-
-    fn documentation() -> Vec<Row> {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR"))
-            .ancestors()
-            .map(|directory| directory.join("docs/configuration.md"))
-            .find(|file| file.is_file())
-            .expect("the repository has docs/configuration.md");
-        let text = fs::read_to_string(file).expect("the documentation is readable text");
-        let rows = text.lines().filter(|line| line.starts_with("| `"));
-        let rows = rows.map(|line| {
-            let mut cells = line.split('|').skip(1).map(str::trim);
-            let mut next = || cells.next().expect("a row has the cells key, default, values and meaning");
-            let [key, default] = [next(), next()].map(|cell| cell.trim_matches('`').to_owned());
-            Row { key, default, values: next().to_owned() }
-        });
-        rows.collect()
-    }
-
-    /// The values of a configuration by their full keys; of the nodes, those of the first.
-    fn flattened(table: &Table, path: &str) -> BTreeMap<String, Value> {
-        let mut all = BTreeMap::new();
-        for (key, value) in table {
-            let key = format!("{path}{key}");
-            match (value, value.get(0)) {
-                (Value::Table(section), _) | (_, Some(Value::Table(section))) => {
-                    all.extend(flattened(section, &format!("{key}.")));
-                }
-                _ => _ = all.insert(key, value.clone()),
-            }
-        }
-        all
-    }
-
-    /// The default configuration with one other value.
-    fn changed(key: &str, value: Value) -> Result<ClusterConfig, toml::de::Error> {
-        let mut config = ClusterConfig::default();
-        if key.starts_with("gateway.") {
-            config.gateway = Some(GatewaySection::default());
-        } else if key.starts_with("router.") {
-            config.mode = Mode::Unreplicated;
-            config.router = Some(RouterSection::default());
-        }
-        let mut table = Table::try_from(config).expect("defaults can be written as TOML");
-        let (section, key) = key.split_once('.').unwrap_or(("", key));
-        let section = match section {
-            "" => &mut table,
-            "nodes" => table["nodes"][0].as_table_mut().expect("a node is a table"),
-            _ => table[section].as_table_mut().expect("a section is a table"),
-        };
-        section.insert(key.to_owned(), value);
-        table.try_into()
     }
 }
