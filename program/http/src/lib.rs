@@ -36,7 +36,7 @@ mod sites;
 mod state;
 mod tls;
 mod tokens;
-mod watched;
+mod trusted_file;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

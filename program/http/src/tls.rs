@@ -1,21 +1,22 @@
 //! The certificate of the server.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
+use hovercraft_runtime::file_watch::FileWatch;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
 use tokio_rustls::TlsAcceptor;
 
-use crate::watched::{self, Watched};
+use crate::trusted_file;
 
 /// The files of a certificate and its private key. They are read again when one of them changes.
 #[derive(Debug)]
 pub(crate) struct Tls {
-    files: [PathBuf; 2],
-    watched: Watched,
+    chain: FileWatch,
+    key: FileWatch,
     /// Whether the last attempt to read the files has failed. The cause may lie outside them, as
     /// with the permissions of their directory, so the server tries again.
     is_outdated: bool,
@@ -31,17 +32,18 @@ pub(crate) struct Certified {
 
 impl Tls {
     pub(crate) fn load(chain: &Path, key: &Path) -> Result<Self, String> {
-        let watched = Watched::new(&[chain, key]);
-        let present = Arc::new(Certified::read(chain, key)?);
-        Ok(Self { files: [chain, key].map(Path::to_owned), watched, present, is_outdated: false })
+        let (chain, key) = (FileWatch::new(chain), FileWatch::new(key));
+        let present = Arc::new(Certified::read(chain.path(), key.path())?);
+        Ok(Self { chain, key, present, is_outdated: false })
     }
 
     /// The certificate for a new connection. The two files are never replaced at the same moment,
     /// so the old certificate stays in use until they fit together again.
     pub(crate) fn present(&mut self) -> Arc<Certified> {
-        let has_changed = self.watched.has_changed();
+        // Not `||`: each watch must take note of its own change.
+        let has_changed = self.chain.has_changed() | self.key.has_changed();
         if has_changed || self.is_outdated {
-            let read = Certified::read(&self.files[0], &self.files[1]);
+            let read = Certified::read(self.chain.path(), self.key.path());
             self.is_outdated = read.is_err();
             match read {
                 Ok(new) => {
@@ -58,7 +60,7 @@ impl Tls {
 
 impl Certified {
     fn read(chain_path: &Path, key_path: &Path) -> Result<Self, String> {
-        let (chain, key) = (watched::read(chain_path, false)?, watched::read(key_path, true)?);
+        let (chain, key) = (trusted_file::read(chain_path, false)?, trusted_file::read(key_path, true)?);
         let (chain_path, key_path) = (chain_path.display(), key_path.display());
         let chain: Vec<_> = CertificateDer::pem_slice_iter(chain.as_bytes())
             .collect::<Result<_, _>>()

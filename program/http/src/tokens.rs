@@ -1,9 +1,10 @@
 //! Bearer tokens, each of which stands for a client key.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
+use hovercraft_runtime::file_watch::FileWatch;
 use hovercraft_runtime::keys::KeySource;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
@@ -11,7 +12,7 @@ use hyper::{HeaderMap, StatusCode};
 use crate::caller::Caller;
 use crate::problem::Problem;
 use crate::secret::Fingerprint;
-use crate::watched::{self, Watched};
+use crate::trusted_file;
 
 /// Minimum length of a token. Nothing slows down a stranger's guesses, so it has to be long.
 const TOKEN_LEN_MIN: usize = 16;
@@ -22,8 +23,7 @@ type Table = BTreeMap<Fingerprint, Arc<Path>>;
 /// The file of tokens. It is read again when it changes.
 #[derive(Debug)]
 pub(crate) struct Tokens {
-    path: PathBuf,
-    watched: Watched,
+    file: FileWatch,
     keys_max: usize,
     /// `None` while the file is unusable. The old tokens do not count then, because the change may
     /// have been meant to remove one.
@@ -33,12 +33,12 @@ pub(crate) struct Tokens {
 impl Tokens {
     /// Reads the file, which may name `keys_max` key files, and checks these.
     pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, String> {
-        let watched = Watched::new(&[path]);
+        let file = FileWatch::new(path);
         let table = read(path, keys_max)?;
         for key in table.values() {
             KeySource::File(key.to_path_buf()).load().map_err(|error| error.to_string())?;
         }
-        Ok(Self { path: path.to_owned(), watched, keys_max, table: Some(table) })
+        Ok(Self { file, keys_max, table: Some(table) })
     }
 
     /// Returns the caller whose token is in these headers.
@@ -68,14 +68,14 @@ impl Tokens {
     }
 
     fn table(&mut self) -> Option<&Table> {
-        if self.watched.has_changed() {
-            self.table = read(&self.path, self.keys_max)
+        if self.file.has_changed() {
+            self.table = read(self.file.path(), self.keys_max)
                 .inspect(|table| tracing::info!(tokens = table.len(), "the file of tokens was read again"))
                 .inspect_err(|error| tracing::error!("no token is accepted until this is corrected: {error}"))
                 .ok();
         } else if self.table.is_none() {
             // The cause may lie outside the file, as with the permissions of its directory.
-            self.table = read(&self.path, self.keys_max).ok();
+            self.table = read(self.file.path(), self.keys_max).ok();
         }
         self.table.as_ref()
     }
@@ -83,7 +83,7 @@ impl Tokens {
 
 fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
     let directory = path.parent().unwrap_or(Path::new(""));
-    parse(&watched::read(path, true)?, directory, keys_max).map_err(|why| format!("{}: {why}", path.display()))
+    parse(&trusted_file::read(path, true)?, directory, keys_max).map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Parses lines of a token and a key file. No error quotes a line, because it has a secret.

@@ -10,6 +10,7 @@ mod bind;
 pub mod client;
 pub mod config;
 mod entropy;
+pub mod file_watch;
 pub mod handoff;
 pub mod keys;
 pub mod local_user;

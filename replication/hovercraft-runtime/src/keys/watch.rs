@@ -1,20 +1,12 @@
 //! Notices that a key file was replaced while a process runs.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-
 use super::{KeyError, KeySource, Keys};
-
-/// Device, inode, time of the last change and length of a file. Each way to replace the file
-/// changes one of them, and so does `chmod`.
-type Version = (u64, u64, i64, i64, u64);
+use crate::file_watch::FileWatch;
 
 /// Notices that a key file was replaced.
 #[derive(Debug)]
 pub struct KeyWatch {
-    path: PathBuf,
-    version: Option<Version>,
+    file: FileWatch,
     /// Whether the last attempt to read the file has failed. The cause may lie outside the file, as
     /// with the permissions of its directory, so the watch tries again.
     is_outdated: bool,
@@ -26,11 +18,11 @@ impl KeyWatch {
     /// # Errors
     /// Why the key file cannot be used.
     pub fn load(source: &KeySource) -> Result<Option<(Self, Keys)>, KeyError> {
-        // The version comes first, so that no change is missed. But loading may create the file.
-        let before = source.path().and_then(version);
-        let watch =
-            |path: &Path| Self { path: path.to_owned(), version: before.or_else(|| version(path)), is_outdated: false };
-        Ok(source.load()?.map(|keys| (watch(&keys.path), keys)))
+        // The watch comes first, so that no change is missed. But loading may create the file.
+        let before = source.path().map(FileWatch::new).filter(FileWatch::is_regular);
+        let Some(keys) = source.load()? else { return Ok(None) };
+        let file = before.unwrap_or_else(|| FileWatch::new(&keys.path));
+        Ok(Some((Self { file, is_outdated: false }, keys)))
     }
 
     /// Returns the keys if the file has changed since the last call, and what `adopt` makes of them.
@@ -38,12 +30,11 @@ impl KeyWatch {
     ///
     /// A file that cannot be read or adopted is logged once, and the caller keeps its old keys.
     pub fn replaced<T>(&mut self, adopt: impl FnOnce(&Keys) -> Result<T, KeyError>) -> Option<(Keys, T)> {
-        let path = &self.path;
-        let present = version(path)?;
-        let has_changed = self.version.replace(present) != Some(present);
-        if !has_changed && !self.is_outdated {
+        let has_changed = self.file.has_changed();
+        if !self.file.is_regular() || !(has_changed || self.is_outdated) {
             return None;
         }
+        let path = self.file.path();
         let adopted = Keys::read(path).and_then(|keys| adopt(&keys).map(|adopted| (keys, adopted)));
         self.is_outdated = adopted.is_err();
         match &adopted {
@@ -53,10 +44,4 @@ impl KeyWatch {
         }
         adopted.ok()
     }
-}
-
-/// `None` for a missing file, and for a pipe, which can be read only once.
-fn version(path: &Path) -> Option<Version> {
-    let file = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-    Some((file.dev(), file.ino(), file.ctime(), file.ctime_nsec(), file.len()))
 }
