@@ -3,7 +3,7 @@
 //! `hovercraft bench` drives this crate. The deciding modules are sans-IO: they take time, seeds
 //! and samples as arguments.
 //! - [`arrivals`] and [`load`] decide when each operation is sent.
-//! - [`workload`] and [`keys`] decide what each operation requests.
+//! - [`workload`] and [`popularity`] decide what each operation requests.
 //! - [`latencies`] and [`samples`] hold the measured values.
 //! - [`statistics`] and [`verdict`] decide whether a run is valid.
 //! - [`knee`] chooses the next rate to measure.
@@ -18,12 +18,12 @@ pub mod arrivals;
 pub mod chart;
 pub mod floor;
 pub mod generator;
-pub mod keys;
 pub mod knee;
 pub mod latencies;
 pub mod load;
 pub mod machine;
 pub mod outage;
+pub mod popularity;
 pub mod process;
 pub mod samples;
 pub mod statistics;

@@ -3,7 +3,7 @@
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::keys::{Keys, Popularity, THETA_DEFAULT};
+use crate::popularity::{Keys, Popularity, THETA_DEFAULT};
 
 /// Distribution of the computing time of a synthetic operation, in microseconds.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]

@@ -43,7 +43,7 @@ pub struct Connection {
 }
 
 impl ClusterArgs {
-    /// Reads the configuration.
+    /// Reads the configuration that `--config` names, or that of the cluster started by `up`.
     ///
     /// # Errors
     /// There is no cluster, or its configuration is invalid.

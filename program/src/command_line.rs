@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use clap::ArgMatches;
 
 use crate::catalog::{CATALOG, Catalog, catalog};
+use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
-use crate::words::{self, program_name};
 use crate::{call, cluster, demo, doctor, key, node, processes, roles, status, up};
 
 /// Name and version of this library, as `--version` prints them.
@@ -96,7 +96,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
 pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
     let commands = all_commands(std::mem::take(&mut catalog.commands));
     assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
-    words::set_program_name(name);
+    naming::set_program_name(name);
     processes::die_with_parent();
     let result = match definition(&commands).try_get_matches_from(arguments) {
         Ok(matches) => dispatch(&commands, &matches),
@@ -127,7 +127,7 @@ fn definition(commands: &[Command]) -> clap::Command {
     if let Some(about) = &catalog.about {
         command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
     }
-    words::own_help(command.after_help(examples()))
+    naming::own_help(command.after_help(examples()))
 }
 
 /// The end of the help.

@@ -55,7 +55,7 @@ impl LocalFrontEnd {
         Ok(())
     }
 
-    /// Command line of a client.
+    /// Returns the command line of a client that connects to this front end, for `up` to suggest.
     pub(crate) fn client(&self) -> String {
         (self.kind.client)(self.address.port())
     }

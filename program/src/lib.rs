@@ -9,7 +9,7 @@
 //! own, which uses the public modules of this crate and offers one [`Command`]. This crate is the
 //! same with and without them, so adding one does not rebuild it.
 //!
-//! All texts call the program `hovercraft`. Module [`words`] replaces that by the name of the
+//! All texts call the program `hovercraft`. Module [`naming`] replaces that by the name of the
 //! program before a user reads them.
 
 pub mod any_app;
@@ -26,6 +26,7 @@ pub mod health;
 mod key;
 pub mod local;
 pub mod logging;
+pub mod naming;
 pub mod node;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
@@ -39,7 +40,6 @@ pub mod signals;
 pub mod status;
 pub mod up;
 mod watchdog;
-pub mod words;
 
 pub use self::any_app::AnyApp;
 pub use self::catalog::Catalog;

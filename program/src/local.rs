@@ -12,10 +12,10 @@ use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
+use crate::naming::program_name;
 use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
-use crate::words::program_name;
 
 /// Time limit for a new cluster to elect a leader.
 const START_PATIENCE: Duration = Duration::from_secs(15);

@@ -11,7 +11,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use hovercraft_runtime::log_output;
 use hovercraft_runtime::telemetry::TRACE_TARGET;
 
-use crate::words::own;
+use crate::naming::own;
 
 /// Starts logging. The variable `RUST_LOG` sets the levels, such as `debug` or
 /// `info,hovercraft_core=trace`. A value that cannot be used never keeps a process from starting.

@@ -21,7 +21,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::words::program_name;
+use crate::naming::program_name;
 
 /// Maximum number of spans that wait for the collector. Further ones are dropped and counted.
 const QUEUE_MAX: usize = 4096;
@@ -35,7 +35,8 @@ static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 enum Item {
     Span(Fields),
-    /// The exporting thread drops the sender when it has sent all earlier spans.
+    /// Asks the exporting thread to send all earlier spans. The thread drops the enclosed sender
+    /// when it has done so.
     Flush {
         _done: SyncSender<()>,
     },

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hovercraft_runtime::log_output;
 
-use crate::words::own;
+use crate::naming::own;
 
 /// Exit code of a command or a check that failed.
 pub const EXIT_FAILED: u8 = 1;
@@ -35,14 +35,14 @@ impl Failure {
         Self { code: EXIT_USAGE, ..Self::new(what) }
     }
 
-    /// Adds what it means for the user.
+    /// Adds the consequence of the failure, such as whether the command was executed.
     #[must_use]
     pub fn means(mut self, means: impl fmt::Display) -> Self {
         self.means = Some(means.to_string());
         self
     }
 
-    /// Adds what the user can do.
+    /// Adds the advice that the message of the failure ends with.
     #[must_use]
     pub fn todo(mut self, todo: impl fmt::Display) -> Self {
         self.todo = Some(todo.to_string());
@@ -164,8 +164,8 @@ pub(crate) fn wrapped(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// Byte positions of a text and the columns in which they appear. Terminals do not show escape
-/// sequences.
+/// Returns the byte position and the column of each visible character of a line. Escape sequences
+/// are left out, because terminals do not show them.
 fn visible(line: &str) -> impl Iterator<Item = (usize, usize, char)> {
     let (mut column, mut is_escape) = (0, false);
     line.char_indices().filter_map(move |(at, c)| {

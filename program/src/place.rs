@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 
 use hovercraft_runtime::trusted::{self, own_uid};
 
+use crate::naming::program_name;
 use crate::output::Failure;
-use crate::words::program_name;
 
 /// File name of the configuration.
 const CONFIG_NAME: &str = "default.toml";

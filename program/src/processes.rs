@@ -13,10 +13,10 @@ use r2p2_udp::Clock;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
+use crate::naming::program_name;
 use crate::output::{Failure, tell};
 use crate::place;
 use crate::signals::is_ignored;
-use crate::words::program_name;
 
 /// Time limit for a process to stop after SIGTERM.
 const STOP_PATIENCE: Duration = Duration::from_secs(3);

@@ -7,21 +7,21 @@ use signal_hook::iterator::Signals;
 
 use crate::output::Failure;
 
-/// Signals that ask a process to stop. They are received from the start on, so that the process can
-/// be stopped at any time.
+/// The signals that ask a process to stop. A signal that arrives between `listen` and `forward` is
+/// kept, so the process can be stopped while it starts.
 #[derive(Debug)]
 pub struct StopSignals(Signals);
 
 impl StopSignals {
-    /// Begins to receive the signals.
+    /// Installs the handlers for the signals that ask this process to stop.
     pub fn listen() -> Result<Self, Failure> {
         Signals::new([SIGINT, SIGTERM, SIGHUP]).map(Self).map_err(cannot)
     }
 
     /// Calls `stop` for each signal that asks the process to stop.
     ///
-    /// SIGHUP does not: it arrives when the terminal is closed in which the process was started,
-    /// and some tools send it after they have rotated log files.
+    /// SIGHUP does not stop the process. It arrives when the terminal is closed in which the
+    /// process was started, and some tools send it after they have rotated log files.
     pub fn forward(mut self, stop: impl Fn() + Send + 'static) -> Result<(), Failure> {
         let forward = move || {
             for signal in self.0.forever() {

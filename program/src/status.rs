@@ -244,7 +244,7 @@ fn table(nodes: &[(u16, Result<StatusReport, String>)]) -> Table {
     table
 }
 
-/// Progress of the other nodes, as reported by the leader.
+/// Describes the replication progress of each follower, as the leader reports it.
 fn peers(reports: &[StatusReport]) -> Option<String> {
     let leader = reports.iter().filter(|report| report.role == "leader").max_by_key(|report| report.term)?;
     let describe = |peer: &PeerStatus| {

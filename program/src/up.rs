@@ -14,11 +14,11 @@ use crate::any_app::AnyApp;
 use crate::front_end::LocalFrontEnd;
 use crate::local::{self, LocalCluster};
 use crate::logging;
+use crate::naming::program_name;
 use crate::node::ServiceArgs;
 use crate::output::{Failure, LAST_LINES_PATIENCE, say, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
-use crate::words::program_name;
 
 /// Start a cluster on this machine, and keep it running until Ctrl-C.
 ///

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_runtime::client::Kind;
-use measure::keys::{Popularity, THETA_DEFAULT};
+use measure::popularity::{Popularity, THETA_DEFAULT};
 use measure::process;
 use measure::workload::{Mix, Operation, Operations, ServiceTime, Ycsb};
 use rand::rngs::SmallRng;

@@ -8,7 +8,8 @@ use crate::events::event;
 
 /// Maximum number of messages that a session keeps.
 const MESSAGES_MAX: usize = 1024;
-/// Maximum size of these messages in bytes. The newest one is always kept.
+/// Maximum total size of the messages that a session keeps, in bytes. The newest message is kept
+/// even if it is larger.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The newest messages of a session. A successful write to a connection does not prove that the

@@ -8,7 +8,8 @@ use crate::secret::Fingerprint;
 /// The key file with which the server acts for a caller. `None` is the server's own key.
 pub(crate) type KeyFile = Option<Arc<Path>>;
 
-/// The sender of an HTTP request. On a server without tokens, all callers are the default one.
+/// The sender of an HTTP request. A server without tokens cannot tell senders apart, and uses
+/// `Caller::default()` for all of them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Caller {
     token: Option<Fingerprint>,

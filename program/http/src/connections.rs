@@ -1,4 +1,4 @@
-//! The room for connections. When it is full, a new connection displaces an idle one. So
+//! The limit on open connections. At the limit, a new connection displaces an idle one. So
 //! connections that send nothing, or send slowly, keep no caller out.
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::lock;
 /// Time after which the server looks again for a connection to displace.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// The connections that are no streams.
+/// The open connections, except those that carry an event stream.
 #[derive(Debug)]
 pub(crate) struct Connections {
     max: usize,
@@ -32,7 +32,7 @@ struct Idle {
     displaced: u64,
 }
 
-/// The place of an open connection. Dropping it makes room for another.
+/// An open connection's share of the limit. Dropping it makes room for another connection.
 #[derive(Debug)]
 pub(crate) struct Connection {
     of: Arc<Connections>,
@@ -42,7 +42,8 @@ pub(crate) struct Connection {
 
 #[derive(Debug)]
 enum Place {
-    /// Among the connections, with its last number in [`Idle`].
+    /// The connection counts towards the limit of connections, not towards that of streams. It
+    /// remembers the last number that it had in [`Idle`].
     Ordinary {
         _room: OwnedSemaphorePermit,
         number: u64,
@@ -61,7 +62,8 @@ impl Connections {
         Arc::new(Self { max, room: Arc::new(Semaphore::new(max)), idle: Mutex::default() })
     }
 
-    /// Finds a place for a new connection.
+    /// Waits until a new connection fits into the limit, and displaces an idle connection if
+    /// necessary.
     pub(crate) async fn admit(self: &Arc<Self>) -> Connection {
         let room = loop {
             if self.room.available_permits() == 0 {
@@ -77,9 +79,9 @@ impl Connections {
         connection
     }
 
-    /// Tells the connection that has been idle longest to close. Unproved connections go first, but
-    /// keep a quarter of the room. Otherwise new connections would displace each other before their
-    /// first requests.
+    /// Tells the connection that has been idle longest to close. Connections without an admitted
+    /// request ("unproved") go first, but may keep a quarter of the limit. Otherwise new
+    /// connections would displace each other before their first requests.
     fn displace_one(&self) {
         let mut idle = lock(&self.idle);
         let is_crowded = idle.unproved.len() > self.max / 4;
@@ -119,7 +121,8 @@ impl Connection {
         *lock(&self.place) = Place::Stream { _slot: slot };
     }
 
-    /// Makes the connection the newest idle one, proved or not. With `None` it is not idle.
+    /// Makes the connection the newest idle one. `is_proved` says whether the server has admitted
+    /// one of its requests. With `None`, the connection stops being idle.
     fn set_idle(&self, is_proved: Option<bool>) {
         let Place::Ordinary { number, .. } = &mut *lock(&self.place) else { return };
         let Idle { unproved, proved, newest, .. } = &mut *lock(&self.of.idle);

@@ -18,7 +18,7 @@ use crate::state::State;
 
 /// Interval of the comments that show whether the HTTP client is still there.
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
-/// A line that clients ignore.
+/// A comment line of server-sent events, which HTTP clients ignore.
 pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Returns a stream of the event `first`, and then those of `reader`. The session `held` ends with

@@ -24,13 +24,15 @@ const EACH_MAX: usize = 1024;
 /// The limits that fit into a limit of open files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Limits {
-    /// Connections that are no streams.
+    /// Maximum number of connections that carry no event stream.
     pub(crate) connections: usize,
-    /// Calls in flight. They occupy at most half of the connections, so a new connection has room.
+    /// Maximum number of calls in flight. Calls occupy at most half of the connections, so a new
+    /// connection always has room.
     pub(crate) calls: usize,
     pub(crate) streams: usize,
     pub(crate) sessions: usize,
-    /// Key files of tokens. Each has a client for its calls.
+    /// Maximum number of key files that tokens stand for. Each key file needs a client of the
+    /// cluster.
     pub(crate) keys: usize,
 }
 
@@ -76,7 +78,8 @@ impl Slots {
         Arc::new(Self { name, max, taken: Mutex::default() })
     }
 
-    /// Takes a slot. The key of a token gets at most half of the slots that other keys leave.
+    /// Takes a slot for a caller with this key file. The key of a token gets at most half of the
+    /// slots that other keys leave free, so that one caller cannot exclude the others.
     pub(crate) fn take(self: &Arc<Self>, key: &KeyFile) -> Result<Slot, Problem> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);

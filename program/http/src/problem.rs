@@ -18,7 +18,8 @@ pub(crate) enum Executed {
 }
 
 impl Executed {
-    /// The state of a request that was sent, and has no reply. A read leaves no trace.
+    /// Returns what is known about a request that was sent and has no reply. A read changes
+    /// nothing, so it counts as not executed.
     pub(crate) fn without_reply(kind: Kind) -> Self {
         if kind == Kind::Read { Self::No } else { Self::Perhaps }
     }

@@ -25,7 +25,8 @@ use crate::tls::Certified;
 
 /// Expiry time of a session whose caller has chosen none, and of the session of a stream.
 const EXPIRY_DEFAULT: Duration = Duration::from_secs(10);
-/// The expiry times in seconds that a caller can choose. No cluster has less than the longest one.
+/// The expiry times of a session that a caller can choose, in seconds. Every cluster permits the
+/// longest of them.
 const EXPIRY_RANGE: std::ops::RangeInclusive<f64> = 1.0..=120.0;
 
 type Answer = Result<Response<Body>, Problem>;
@@ -37,7 +38,7 @@ pub(crate) struct Peer {
     /// Address at which the connection has arrived.
     pub(crate) local: IpAddr,
     pub(crate) tls: Option<Arc<Certified>>,
-    /// Whether the server serves only its own user, and this is another one.
+    /// Whether the connection comes from another user although the server serves only its own user.
     pub(crate) is_other_user: bool,
 }
 
@@ -60,7 +61,8 @@ pub(crate) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Inc
     response
 }
 
-/// Tells a browser which requests a permitted page may send. It asks without the token.
+/// Answers a CORS preflight, which tells a browser which requests a permitted page may send.
+/// Browsers send preflights without the token.
 fn preflight() -> Response<Body> {
     let mut response = no_content();
     for (name, value) in [
@@ -74,7 +76,8 @@ fn preflight() -> Response<Body> {
     response
 }
 
-/// Finds the caller, and answers its request. The body of a stranger is never read.
+/// Authenticates the caller, and answers its request. The server never reads the body of a request
+/// that it has not admitted.
 async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> Answer {
     if peer.is_other_user {
         let detail =

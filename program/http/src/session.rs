@@ -28,9 +28,9 @@ use crate::state::State;
 /// The sign of life that a session needs from its caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Lifetime {
-    /// A request in each expiry time.
+    /// The caller must send at least one request per expiry time.
     Requests,
-    /// The connection of its only stream.
+    /// The caller must keep the connection of the session's only stream open.
     Connection,
 }
 
@@ -53,7 +53,7 @@ pub(crate) enum End {
 }
 
 impl End {
-    /// A word for programs, and a sentence for people.
+    /// Returns the reason twice: as a word for programs, and as a sentence for people.
     fn explain(self) -> (&'static str, String) {
         let (reason, detail) = match self {
             Self::Closed => ("closed", "the caller has closed the session"),
@@ -68,7 +68,7 @@ impl End {
         (reason, detail.to_owned())
     }
 
-    /// The last event of a stream.
+    /// Returns the event `end`, which tells the caller why its stream ends.
     pub(crate) fn event(self) -> Bytes {
         let (reason, detail) = self.explain();
         event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes())
@@ -83,7 +83,7 @@ impl End {
 #[derive(Debug, Default)]
 struct Progress {
     backlog: Backlog,
-    /// Number of streams so far. Only the newest one continues.
+    /// Number of streams that the session has had. Only the newest stream continues.
     streams: u64,
     end: Option<End>,
     /// Whether the cluster has confirmed the end in time, once that is known.
@@ -100,7 +100,8 @@ pub(crate) struct Session {
     /// Time of the caller's last request.
     heard: Mutex<Instant>,
     progress: watch::Sender<Progress>,
-    /// It accounts for the open files of the client, so it lives as long.
+    /// The session's share of the open files. It is held for as long as the session's client
+    /// exists.
     _slot: Arc<Slot>,
 }
 
@@ -108,12 +109,12 @@ pub(crate) struct Session {
 #[derive(Debug)]
 pub(crate) struct Held(Arc<Session>);
 
-/// The place of a stream in the events of its session.
+/// The position of a stream in the events of its session.
 #[derive(Debug)]
 pub(crate) struct Reader {
     progress: watch::Receiver<Progress>,
     number: u64,
-    /// Id of the last event.
+    /// Id of the last event that the stream has delivered.
     last: u64,
 }
 
@@ -270,7 +271,7 @@ impl Session {
         self.progress.borrow().end.map_or(Ok(()), |end| Err(end.problem()))
     }
 
-    /// Ends the session, unless it has ended. Returns the reason that counts.
+    /// Ends the session, unless it has already ended. Returns the reason that was recorded first.
     fn end(&self, mut end: End) -> End {
         self.progress.send_modify(|progress| end = *progress.end.get_or_insert(end));
         end

@@ -28,7 +28,8 @@ impl Sessions {
         secret
     }
 
-    /// Finds a session of this caller, for which that counts as a sign of life.
+    /// Finds the session with this secret, if it belongs to the caller. The lookup counts as the
+    /// caller's sign of life.
     pub(crate) fn find(&self, secret: &str, caller: &Caller) -> Result<Arc<Session>, Problem> {
         let session = lock(&self.0).get(&Fingerprint::of(secret)).map(|held| Arc::clone(held.session()));
         session.filter(|session| session.belongs_to(caller)).inspect(|session| session.hear()).ok_or_else(|| {

@@ -21,7 +21,7 @@ use crate::sessions::Sessions;
 use crate::sites::Sites;
 use crate::tokens::Tokens;
 
-/// The room of a server for each kind of work.
+/// The server's separate limits for each kind of work.
 #[derive(Debug)]
 pub(crate) struct Room {
     pub(crate) connections: Arc<Connections>,
@@ -110,7 +110,7 @@ impl State {
         Ok(client)
     }
 
-    /// The limits and their use.
+    /// Returns the body of `GET /limits`: each limit of the server, and how much of it is in use.
     pub(crate) fn report(&self) -> Value {
         let Room { connections, calls, streams, sessions } = &self.room;
         json!({

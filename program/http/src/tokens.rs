@@ -25,13 +25,14 @@ type Table = BTreeMap<Fingerprint, Arc<Path>>;
 pub(crate) struct Tokens {
     file: FileWatch,
     keys_max: usize,
-    /// `None` while the file is unusable. The old tokens do not count then, because the change may
-    /// have been meant to remove one.
+    /// The valid tokens, or `None` while the file is unusable. The old tokens do not count then,
+    /// because the change may have been meant to remove one.
     table: Option<Table>,
 }
 
 impl Tokens {
-    /// Reads the file, which may name `keys_max` key files, and checks these.
+    /// Reads the file of tokens, and checks that each key file that it names can be loaded. It may
+    /// name at most `keys_max` key files.
     pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, String> {
         let file = FileWatch::new(path);
         let table = read(path, keys_max)?;

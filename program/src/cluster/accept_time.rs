@@ -68,7 +68,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether no node refuses a jump, and a majority has executed a time that is near their clocks.
+/// Whether the cluster has accepted the new time: no node refuses a jump of its clock, and the log
+/// time of a majority is near their clocks.
 fn is_accepted(reports: &[StatusReport]) -> bool {
     let is_near = |report: &&StatusReport| {
         report.unready().is_none()

@@ -11,7 +11,8 @@ use super::contact::{Contact, Options, explain, parse_node};
 use super::members;
 use crate::output::{Failure, say, tell};
 
-/// Time for which the node must know the same leader, or none, before it gets the command.
+/// Time for which the node's view of the leader must stay unchanged before `recover` sends its
+/// command. Knowing no leader counts as a view.
 const STEADY: Duration = Duration::from_secs(1);
 
 /// LAST RESORT: continue with a single node after a majority was lost for good.

@@ -111,7 +111,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The latest backup. Among several histories only the operator can choose, by `takes_last`.
+/// Chooses the latest backup. If the backups belong to several histories, it fails unless the
+/// operator has passed `--latest` (`takes_last`).
 fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     let candidates = latest(all);
     let has_times = candidates.iter().all(|backup| backup.label.is_some());
@@ -132,7 +133,8 @@ fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     }
 }
 
-/// Loads a backup into the service `name`, or with `None` into any. Returns its name.
+/// Loads a backup into the service `name`, or with `None` into the first service that accepts it.
+/// Returns the name of that service.
 fn load(
     name: Option<&str>,
     config: &ClusterConfig,

@@ -27,7 +27,7 @@ pub(super) struct Args {
     options: Options,
 }
 
-/// Timeout of a single member.
+/// Time limit for the status report of one member.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {

@@ -15,7 +15,8 @@ use crate::health::Severity::{self, Advice, Critical, Warning};
 use crate::health::{Finding, SYNC_MAX, is_nearly_full};
 use crate::output::{short_bytes, short_time};
 
-/// Limits of the measurement, because a running node shares the disk.
+/// Maximum number of syncs that `doctor` times. The measurement is short, because a running node
+/// shares the disk.
 const SYNCS_MAX: usize = 15;
 const TIME_MAX: Duration = Duration::from_secs(1);
 

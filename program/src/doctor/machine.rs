@@ -57,7 +57,8 @@ pub(super) fn limits(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-/// The lowest limit of this process's control group and its parents.
+/// Returns the lowest value of the limit in `file` among this process's control group and its
+/// parents.
 fn of_cgroup(file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);

@@ -140,7 +140,7 @@ fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure
     Ok(findings)
 }
 
-/// Nodes that run with another configuration than this one.
+/// Reports the nodes whose configuration differs from `config`.
 fn differences(config: &ClusterConfig, interval: &Interval) -> impl Iterator<Item = Finding> {
     interval.nodes.iter().filter_map(|node| {
         let (id, mode, durability) = (node.now.node, &node.now.mode, &node.now.durability);

@@ -47,7 +47,8 @@ fn paths(config: &ClusterConfig) -> Vec<Finding> {
     findings
 }
 
-/// `None` in a container that hides the limits.
+/// Checks the system's limits for socket buffers. Returns `None` in a container that hides these
+/// limits.
 fn buffers(config: &ClusterConfig) -> Option<Finding> {
     let sizes = BufferSizes {
         receive_wanted: config.limits.receive_buffer,

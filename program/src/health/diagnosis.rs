@@ -1,4 +1,5 @@
-//! The rules that name causes. Their thresholds are those of the alerts.
+//! The rules that find the causes of a cluster's problems. Their thresholds are those of the
+//! Prometheus alerts.
 
 use std::time::Duration;
 
@@ -13,9 +14,10 @@ use crate::output::{counted, short_bytes, short_time};
 
 /// Longest median time of a sync on a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-/// Longest median wait for a log entry without overload.
+/// Longest median time for which requests wait to be ordered in a cluster that is not overloaded.
 const ORDER_MAX: Duration = Duration::from_millis(50);
-/// Fewest missed requests from which their share says anything.
+/// Minimum number of missed requests for a finding. With fewer, their share of all requests may be
+/// chance.
 const MISSED_MIN: u64 = 3;
 /// Largest harmless difference between two clocks, in seconds.
 const SKEW_MAX: f64 = 2.0;
@@ -25,7 +27,8 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
     available < size / 10
 }
 
-/// Returns what is wrong, the most urgent first. Empty for a healthy cluster.
+/// Returns the problems of the cluster during `interval`, the most urgent first. A healthy cluster
+/// has none.
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));

@@ -9,22 +9,22 @@ use crate::status::counter;
 pub struct Interval {
     /// The nodes that have answered, by id.
     pub nodes: Vec<Activity>,
-    /// Ids of the others.
+    /// Ids of the nodes that have not answered.
     pub silent: Vec<u32>,
-    /// Aggregator, gateway and router, with the number of requests that each has refused. `None` if
-    /// it has not answered.
+    /// The names of aggregator, gateway and router, each with the number of requests that it has
+    /// refused. The number is `None` if that process has not answered.
     pub roles: Vec<(&'static str, Option<u64>)>,
 }
 
-/// The activity of one node.
+/// The activity of one node between two of its status reports.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
     /// The node's report at the start of the interval. It is empty if the node has restarted.
     pub before: StatusReport,
     /// The node's report at the end of the interval.
     pub now: StatusReport,
-    /// Seconds by which the node's clock is at least ahead of that of this machine; negative if it
-    /// is behind.
+    /// Lower bound on the seconds by which the node's clock is ahead of this machine's. It is
+    /// negative if the node's clock is behind.
     pub clock_ahead: f64,
 }
 
@@ -47,7 +47,7 @@ impl Interval {
         self.nodes.iter().map(|node| node.increase(name)).sum()
     }
 
-    /// New durations of a histogram on all nodes together.
+    /// Returns the durations that all nodes together have added to a histogram during the interval.
     pub fn histogram(&self, name: &str) -> Histogram {
         let mut sum = Histogram::default();
         self.nodes.iter().for_each(|node| sum.add(&node.histogram(name)));
@@ -56,7 +56,8 @@ impl Interval {
 }
 
 impl Activity {
-    /// Without an earlier report, no counter has increased. After a restart, they have begun at 0.
+    /// Compares two reports of a node. Without the report `before`, no counter counts as increased.
+    /// If the node has restarted in between, its counters count from 0.
     pub fn new(before: Option<&StatusReport>, now: StatusReport, clock_ahead: f64) -> Self {
         let before = before.unwrap_or(&now);
         let has_restarted = counter(&now, UPTIME) < counter(before, UPTIME);
@@ -90,7 +91,7 @@ impl Activity {
         }
     }
 
-    /// New durations of a histogram.
+    /// Returns the durations that the node has added to a histogram during the interval.
     pub fn histogram(&self, name: &str) -> Histogram {
         let find = |report: &StatusReport| report.histograms.iter().find(|found| found.name == name).cloned();
         let mut new = find(&self.now).unwrap_or_default();

@@ -22,7 +22,8 @@ pub struct Observer {
     options: ClientOptions,
     /// A connection for each node, so that a silent one delays no other.
     nodes: BTreeMap<u32, (Address, Operator)>,
-    /// Name, address and refused requests so far.
+    /// Aggregator, gateway and router: the name, the address, and the number of requests that each
+    /// had refused by its last report.
     roles: Vec<(&'static str, Address, Option<u64>)>,
     /// Epoch of the membership in `nodes`; 0 for that of the configuration.
     epoch: u64,
@@ -39,7 +40,7 @@ impl Observer {
         Ok(observer)
     }
 
-    /// Returns the activity since the last call.
+    /// Asks all processes for their reports, and returns their activity since the last call.
     pub fn observe(&mut self) -> Result<Interval, Failure> {
         let mut interval = self.ask()?;
         if self.learn_members(&interval) {
@@ -58,7 +59,8 @@ impl Observer {
         Ok(())
     }
 
-    /// Asks for the members if they may have changed or moved. Returns whether they have.
+    /// Asks for the membership if the reports suggest that members have changed or moved. Returns
+    /// whether the observer now has other members or addresses.
     fn learn_members(&mut self, interval: &Interval) -> bool {
         let Some(leader) = interval.leader().filter(|leader| !leader.voters.is_empty()) else { return false };
         let is_reached_by_leader = |id: &u32| leader.peers.iter().any(|peer| peer.node == *id && peer.in_step);
@@ -77,7 +79,8 @@ impl Observer {
         connected.ne(self.options.nodes.iter().map(|(node, address)| (u32::from(node.0), *address)))
     }
 
-    /// Fails if the nodes refuse the key, because silent nodes would then be invented.
+    /// Asks every process for its report once. Fails if the nodes refuse this client's key, because
+    /// running nodes would otherwise be shown as silent.
     fn ask(&mut self) -> Result<Interval, Failure> {
         let (mut interval, last) = (Interval::default(), &self.last);
         let (mut answers, mut forbidden) = (BTreeMap::new(), None);

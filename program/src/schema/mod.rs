@@ -19,7 +19,7 @@ use self::node::{Node, Variant};
 
 /// Maximum number of passes over a type. A type with more variants gets an incomplete schema.
 const PASSES_MAX: usize = 1000;
-/// Maximum number of types within each other. A type that has no finite value exceeds it.
+/// Maximum depth to which types are nested. A recursive type that has no finite value exceeds it.
 const DEPTH_MAX: usize = 64;
 
 /// Returns the schema of the JSON from which `T` can be deserialized. A part of `T` that refuses
@@ -37,13 +37,14 @@ pub(crate) fn of<T: DeserializeOwned>() -> Value {
     node.schema()
 }
 
-/// Surroundings of a part of the type.
+/// The types that enclose the part that is being traced.
 #[derive(Clone, Copy)]
 struct Around<'a> {
     /// The innermost named type.
     named: Option<&'a Named<'a>>,
     depth: usize,
-    /// Whether a type around the part contains itself there. Its value must then end soon.
+    /// Whether the part lies within a recursive occurrence of an enclosing type. The invented value
+    /// must then end soon.
     is_recursive: bool,
 }
 
@@ -67,7 +68,7 @@ impl Around<'_> {
     }
 }
 
-/// The type has refused an invented value, or has no finite value.
+/// The error of a pass: the type has refused an invented value, or has no finite value.
 #[derive(Debug)]
 struct Refused;
 
@@ -92,7 +93,8 @@ struct Tracer<'a> {
 }
 
 impl Tracer<'_> {
-    /// Calls `trace` for a named type, with what is around its parts.
+    /// Calls `trace` for a struct or an enum, and records that type as the one that encloses its
+    /// parts.
     fn named<T>(
         self,
         name: &'static str,

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// Knowledge about a part of the type.
+/// The structure of one part of the traced type, as far as the passes have found it.
 #[derive(Debug)]
 pub(super) enum Node {
     Unknown,
@@ -18,7 +18,7 @@ pub(super) enum Node {
 #[derive(Debug)]
 pub(super) struct Variant {
     pub(super) name: &'static str,
-    /// `None` for a variant without fields.
+    /// The structure of the variant's fields, or `None` for a variant without fields.
     pub(super) content: Option<Node>,
     pub(super) visits: usize,
 }

@@ -10,7 +10,7 @@ use ratatui::termion::event::Key;
 /// Number of throughputs and of events that are kept. No terminal shows more.
 const HISTORY_MAX: usize = 512;
 
-/// Something that a key asks for.
+/// An effect of a key press that the model cannot carry out itself.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Action {
     Quit,
@@ -29,9 +29,10 @@ pub(super) struct Model {
     pub(super) events: VecDeque<String>,
     /// Id of the selected node.
     pub(super) selected: u32,
-    /// If the selected node is open, the number of its counters that are scrolled away.
+    /// The number of counters that are scrolled out of the detail view of the selected node. `None`
+    /// while the overview is shown.
     pub(super) open: Option<usize>,
-    /// The node that becomes the leader if the user confirms it.
+    /// The target of a leader transfer that waits for the user's confirmation.
     pub(super) asks: Option<u32>,
     pub(super) notice: Option<String>,
 }

@@ -75,7 +75,7 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
     frame.render_widget(table("counters", &[("", 0), ("per second", 13), ("value", 21)], counters), lower);
 }
 
-/// The verdict, and the most urgent findings.
+/// Returns the lines about the cluster's health: the verdict, and the most urgent findings.
 fn health(model: &Model) -> Vec<Line<'static>> {
     let worst = model.findings.first().map_or(Severity::Ok, |finding| finding.severity);
     let verdict = format!(" {} ", if worst == Severity::Ok { "HEALTHY" } else { worst.name() });
@@ -135,7 +135,7 @@ fn latencies(histogram: impl Fn(&str) -> Histogram) -> Table<'static> {
     table("latency by stage", &[("", 0), ("p50", 8), ("p99", 8), ("p99.9", 8)], rows)
 }
 
-/// Counters of drops, those that increase first.
+/// Returns the table of the counters of drops. Counters that are increasing come first.
 fn drops(model: &Model) -> Table<'static> {
     let all = model.interval.nodes.iter().flat_map(|node| node.now.counters.iter().map(move |found| (node, found)));
     let mut drops: Vec<_> = all.filter(|(_, found)| found.value > 0 && counts_drops(&found.name)).collect();
@@ -175,7 +175,7 @@ fn table(title: &str, columns: &[(&str, u16)], rows: impl Iterator<Item = Row<'s
     Table::new(rows, widths).header(row(columns.iter().map(|(name, _)| (*name).to_owned())).dim()).block(panel(title))
 }
 
-/// A name, and numbers that are aligned to the right.
+/// Returns a table row whose first cell is a name, and whose other cells are right-aligned numbers.
 fn row(cells: impl IntoIterator<Item = String>) -> Row<'static> {
     let lines = cells.into_iter().map(Line::from).enumerate();
     Row::new(lines.map(|(column, line)| if column == 0 { line } else { line.right_aligned() }))

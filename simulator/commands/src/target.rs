@@ -4,8 +4,8 @@ use std::sync::OnceLock;
 
 use hovercraft_program::AnyApp;
 use hovercraft_program::catalog::{Catalog, catalog};
+use hovercraft_program::naming::program_name;
 use hovercraft_program::output::Failure;
-use hovercraft_program::words::program_name;
 use simulator::Simulation;
 use simulator::swarm::Case;
 

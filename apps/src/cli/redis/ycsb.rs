@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use measure::keys::Popularity;
+use measure::popularity::Popularity;
 use measure::tcp::RequestProtocol;
 use measure::workload::{Mix, Operation, Operations, Ycsb};
 

@@ -1,4 +1,4 @@
-//! Texts that name commands.
+//! The name of this program in texts that quote its commands.
 //!
 //! All texts of this project call the program `hovercraft`, also those of crates that do not know
 //! which program they are part of. Every program has the same commands, but not the same name. So a
@@ -61,7 +61,7 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     renamed.into()
 }
 
-/// Does the same for the help of a command and all of its subcommands.
+/// Puts the name of this program into the help of a command and of all its subcommands.
 pub(crate) fn own_help(mut command: clap::Command) -> clap::Command {
     let own = |text: Option<&clap::builder::StyledStr>| text.map(|text| own(&text.to_string()).into_owned());
     if program_name() == "hovercraft" {
