@@ -94,6 +94,10 @@ pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
 
+/// The crate whose random numbers [`App::requests`] uses.
+#[cfg(feature = "program")]
+pub use rand;
+
 #[cfg(feature = "program")]
 pub use self::{app::App, program::Program, program::main};
 #[doc(inline)]
