@@ -16,9 +16,9 @@ pub struct Disks {
 }
 
 impl Disks {
-    /// Creates a namespace without any file system. Prints a line and returns `None` if the system
-    /// does not permit mounts.
-    pub fn new(test: &str) -> Option<Self> {
+    /// Creates a namespace without any file system. Returns `None` if the system does not permit
+    /// mounts, and the test is [skipped](prerequisites).
+    pub fn new() -> Option<Self> {
         // Without the permission to mount, a process still has it as root of a new user namespace.
         let found = [true, false].into_iter().find_map(|has_users| {
             let mut command = Command::new("unshare");
@@ -35,10 +35,7 @@ impl Disks {
             _ = fs::remove_dir(&probe);
             works.then_some(disks)
         });
-        if found.is_none() {
-            eprintln!("{test} skipped: the system permits no mounts, not even in a new user namespace");
-        }
-        found
+        prerequisites::check("mounts", found.ok_or("the system permits none, not even in a new user namespace"))
     }
 
     /// Mounts an empty file system of `bytes` bytes on a directory, which is created if necessary.

@@ -212,19 +212,13 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
     if is_complete { status } else { ask("5") }
 }
 
-/// Whether multicast works on the loopback interface. Prints a line if it does not.
-pub fn multicast_works(test: &str) -> bool {
+/// Whether multicast works on the loopback interface. If not, the test is [skipped](prerequisites).
+pub fn multicast_works() -> bool {
     let group = Group::Multicast {
         address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
-    match group.probe(PROBE_PATIENCE) {
-        Ok(()) => true,
-        Err(error) => {
-            eprintln!("{test} skipped: {error}");
-            false
-        }
-    }
+    prerequisites::check("multicast", group.probe(PROBE_PATIENCE)).is_some()
 }
 
 /// A directory name that no other test uses.

@@ -234,13 +234,9 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
     });
     config.nodes.truncate(1);
     config.insecure = true;
-    let router = match roles::router(&config) {
-        Ok(router) => router,
-        Err(error) => {
-            assert!(error.to_string().contains("setcap cap_net_raw+ep"), "{error}");
-            return println!("skipped: {error}");
-        }
-    };
+    let router = roles::router(&config)
+        .inspect_err(|error| assert!(error.to_string().contains("setcap cap_net_raw+ep"), "{error}"));
+    let router = prerequisites::require!("raw-sockets", router);
     std::thread::scope(|scope| {
         for server in &servers {
             scope.spawn(|| echo(server));

@@ -27,8 +27,9 @@ use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 /// 3. The page must show the crash, both leaders, and exactly the datagrams that were in flight
 ///    during the period in view.
 #[test]
+#[ignore = "second tier"]
 fn the_page_shows_a_crash_and_the_datagrams_around_it() {
-    let Some(browser) = Browser::find() else { return };
+    let browser = prerequisites::require!("chromium", Browser::find());
     let Scene { recording, crashed, killed_at, from, to } = scene();
     let file = browser.file("crash", &page(&recording, &about("clean")));
 
@@ -100,8 +101,9 @@ fn the_page_shows_a_crash_and_the_datagrams_around_it() {
 
 /// A script in the page uses the functions behind the buttons and reads colours from the canvas.
 #[test]
+#[ignore = "second tier"]
 fn the_page_opens_at_the_failure_and_its_controls_work() {
-    let Some(browser) = Browser::find() else { return };
+    let browser = prerequisites::require!("chromium", Browser::find());
     let Scene { recording, crashed, killed_at, from, to } = scene();
     let answers = browser.ask(
         &page(&recording, &about("liveness")),
@@ -272,29 +274,14 @@ struct Browser {
 }
 
 impl Browser {
-    fn find() -> Option<Self> {
-        let given = std::env::var_os("HOVERCRAFT_CHROMIUM").map(PathBuf::from);
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let names = ["chromium", "chromium-browser", "google-chrome"];
-        let mut candidates = std::env::split_paths(&path).flat_map(|folder| names.map(|name| folder.join(name)));
-        let program = given.or_else(|| candidates.find(|candidate| candidate.is_file()));
-        let Some(program) = program else {
-            eprintln!("SKIPPED: no Chromium on the PATH; install one, or set HOVERCRAFT_CHROMIUM to its path");
-            return None;
-        };
+    /// Returns a browser that has opened an empty page, or the reason why there is none.
+    fn find() -> Result<Self, String> {
+        let browser = Self { program: prerequisites::chromium()? };
         // On some machines the browser cannot start, for lack of a sandbox or of shared memory.
-        let browser = Self { program };
         let empty = browser.file("empty", "<p>nothing</p>");
-        match browser.try_run(&empty, "", "--dump-dom") {
-            Ok(dom) if String::from_utf8_lossy(&dom).contains("nothing") => Some(browser),
-            found => {
-                let found = found.map(|dom| String::from_utf8_lossy(&dom).into_owned());
-                eprintln!(
-                    "SKIPPED: {} cannot open an empty page on this machine: {found:?}",
-                    browser.program.display()
-                );
-                None
-            }
+        match browser.try_run(&empty, "", "--dump-dom").map(|dom| String::from_utf8_lossy(&dom).into_owned()) {
+            Ok(dom) if dom.contains("nothing") => Ok(browser),
+            found => Err(format!("{} cannot open an empty page: {found:?}", browser.program.display())),
         }
     }
 

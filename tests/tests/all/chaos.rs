@@ -10,6 +10,7 @@ use system_tests::chaos::SKIPPED;
 use system_tests::{Scratch, program, signal, until};
 
 #[test]
+#[ignore = "second tier"]
 fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
     let cluster = ["--durability", "memory", "--fan-out", "multicast", "--mode", "hovercraft++", "--gateway", "true"];
     let faults = ["--seed", "2", "--network", "vxlan", "--only", "kill,pause,loss,move,aggregator,gateway"];
@@ -17,6 +18,7 @@ fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn short_run_on_disk_with_unicast() {
     short_run(&["--seed", "3", "--network", "nat", "--durability", "os", "--fan-out", "unicast", "--mode", "raft"]);
 }
@@ -41,6 +43,7 @@ fn short_run(arguments: &[&str]) {
 
 /// Ctrl-C ends the faults. The history until then is checked.
 #[test]
+#[ignore = "second tier"]
 fn ctrl_c_ends_the_faults_and_checks_the_history() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
@@ -57,6 +60,7 @@ fn ctrl_c_ends_the_faults_and_checks_the_history() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn killing_chaos_ends_all_its_processes() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
@@ -70,6 +74,7 @@ fn killing_chaos_ends_all_its_processes() {
 
 /// Node 2 panics at every start. The run must report it and keep all files that show the cause.
 #[test]
+#[ignore = "second tier"]
 fn a_panic_is_reported_and_the_files_are_kept() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
@@ -96,6 +101,7 @@ fn a_panic_is_reported_and_the_files_are_kept() {
 
 /// Nodes wrongly lose their data at every start, and all of them are killed at once.
 #[test]
+#[ignore = "second tier"]
 fn lost_writes_are_reported() {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
@@ -126,13 +132,14 @@ fn start(directory: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Output of a run. Prints the reason and returns `None` if such runs are not possible here.
+/// Output of a run. Returns `None` if such runs are not possible here, and the test is skipped.
 fn finish(child: Child) -> Option<Output> {
     let output = child.wait_with_output().expect("the output can be read");
-    if output.status.code() == Some(SKIPPED.into()) {
-        eprint!("{}", String::from_utf8_lossy(&output.stderr));
-        return None;
-    }
+    let is_possible = output.status.code() != Some(SKIPPED.into());
+    prerequisites::check(
+        "namespaces",
+        prerequisites::holds(is_possible, String::from_utf8_lossy(&output.stderr).trim()),
+    )?;
     Some(output)
 }
 

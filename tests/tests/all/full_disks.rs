@@ -29,8 +29,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(test: &str, change: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
-        let disks = Disks::new(test)?;
+    fn new(change: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
+        let disks = Disks::new()?;
         let mut cluster = Self { nodes: Nodes::new(config(change)), disks };
         for id in 1..=3 {
             cluster.disks.mount(&cluster.disk(id), DISK);
@@ -70,7 +70,7 @@ impl Cluster {
 
 #[test]
 fn full_disks_stop_nodes_and_nothing_is_lost() {
-    let Some(mut cluster) = Cluster::new("full_disks_stop_nodes_and_nothing_is_lost", |_| {}) else { return };
+    let Some(mut cluster) = Cluster::new(|_| {}) else { return };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 8);
     load.answered(100);
     cluster.fill(1);
@@ -105,7 +105,7 @@ fn full_disks_stop_nodes_and_nothing_is_lost() {
 
 #[test]
 fn a_node_without_room_for_a_snapshot_goes_on() {
-    let cluster = Cluster::new("a_node_without_room_for_a_snapshot_goes_on", |config| {
+    let cluster = Cluster::new(|config| {
         // At most 200 entries.
         config.limits.snapshot_bytes = 16_000;
     });

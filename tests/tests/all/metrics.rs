@@ -72,14 +72,20 @@ pub(crate) fn try_metrics(at: Address) -> io::Result<String> {
     }
 }
 
+/// Whether `promtool` is installed. If not, the part of the test that uses it is skipped.
+pub(crate) fn has_promtool() -> bool {
+    let trial = prerequisites::runs("promtool --version");
+    prerequisites::check("promtool", trial.map_err(|why| format!("{why}; the rest of the test runs"))).is_some()
+}
+
 /// Checks metrics with `promtool`, if it is installed.
 fn check(name: &str, metrics: &str) {
+    if !has_promtool() {
+        return;
+    }
     let mut command = Command::new("promtool");
     command.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let Ok(mut promtool) = command.spawn() else {
-        eprintln!("the check of the {name}'s metrics is skipped: promtool is not installed (Debian: prometheus)");
-        return;
-    };
+    let mut promtool = command.spawn().expect("promtool starts");
     let mut input = promtool.stdin.take().expect("the stream is piped");
     input.write_all(metrics.as_bytes()).expect("promtool reads the metrics");
     drop(input);

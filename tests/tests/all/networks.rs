@@ -23,12 +23,11 @@ const CONFIG: &str = "/run/cluster.toml";
 
 /// The configuration has nothing but the name of SRV records. At last the clients move too.
 #[test]
+#[ignore = "second tier"]
 #[expect(clippy::zombie_processes, reason = "the name server ends with the namespace")]
 fn all_addresses_change_under_load_and_a_name_server_follows() {
     let Some(mut site) = Site::enter(Network::Bridge) else { return };
-    if sh("dnsmasq --version").is_err() {
-        return eprintln!("skipped: 'dnsmasq' is missing (package dnsmasq-base)");
-    }
+    prerequisites::require!("dnsmasq", sh("dnsmasq --version"));
     sh(&format!(
         "umount /etc/hosts && echo nameserver {OPERATOR} > /run/dns && mount --bind /run/dns /etc/resolv.conf"
     ))
@@ -52,6 +51,7 @@ fn all_addresses_change_under_load_and_a_name_server_follows() {
 /// Node 3 has no name while the others start. Later the gateway and the aggregator move while they
 /// run.
 #[test]
+#[ignore = "second tier"]
 fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
     let Some(mut site) = Site::enter(Network::NoMulticast) else { return };
     let names = fs::read_to_string(HOSTS).unwrap();
@@ -93,6 +93,7 @@ fn nodes_gateway_and_aggregator_do_without_multicast_and_follow_names() {
 /// The files of nodes 1 and 2 each lack the other one's name. Both move at once, so neither hears
 /// the other.
 #[test]
+#[ignore = "second tier"]
 fn members_find_each_other_by_the_names_in_the_membership() {
     let Some(mut site) = Site::enter(Network::Bridge) else { return };
     let file = |own| {
@@ -117,6 +118,7 @@ fn members_find_each_other_by_the_names_in_the_membership() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_cluster_has_only_ipv6() {
     let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else { return };
     site.start(&nodes(|id| format!("advertise = '[fd77::{id}]:7400'")), &NODES);
@@ -128,6 +130,7 @@ fn a_cluster_has_only_ipv6() {
 
 /// Without node 3, the majority consists of one node of each family.
 #[test]
+#[ignore = "second tier"]
 fn a_cluster_has_both_families() {
     let Some(mut site) = Site::enter(Network::Bridge).filter(|_| has_ipv6()) else { return };
     let host = |id| if id == 1 { "[fd77::1]".to_owned() } else { format!("10.77.0.{id}") };
@@ -140,6 +143,7 @@ fn a_cluster_has_both_families() {
 /// The clients know one name with the addresses of all nodes, and each node sees them at another
 /// port. The nodes advertise second addresses, which their routes would not choose as the source.
 #[test]
+#[ignore = "second tier"]
 fn clients_behind_nat_discover_the_nodes() {
     let Some(mut site) = Site::enter(Network::Nat) else { return };
     sh("for id in 1 2 3; do ip -n n$id addr add 10.77.9.$id/16 dev eth0; done").unwrap();
@@ -157,6 +161,7 @@ fn clients_behind_nat_discover_the_nodes() {
 /// `group_requests`. After a leader transfer the client sends its reads to all nodes, and only the
 /// leader answers.
 #[test]
+#[ignore = "second tier"]
 fn clients_behind_nat_avoid_the_port_for_group_requests() {
     let Some(mut site) = Site::enter(Network::Nat) else { return };
     let ports = nodes(|id| format!("advertise = '10.77.0.{id}:7400'\ngroup_requests = '10.77.0.{id}:7402'"));
@@ -179,6 +184,7 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
 
 /// Later a port of the bridge drops long frames, and no ICMP message tells that.
 #[test]
+#[ignore = "second tier"]
 fn long_messages_cross_tunnels_without_ip_fragments() {
     let Some(mut site) = Site::enter(Network::Vxlan) else { return };
     site.start(&format!("mode = 'raft'{}", named()), &NODES);
@@ -197,6 +203,7 @@ fn long_messages_cross_tunnels_without_ip_fragments() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn up_works_without_any_multicast_route() {
     let Some(_site) = Site::enter(Network::Bridge) else { return };
     sh("ip link del eth0 && test -z \"$(ip route)\"").unwrap();
@@ -221,12 +228,16 @@ impl Site {
             create_cluster(Path::new("/run/key")).unwrap();
             return Some(Self { lab, processes: Vec::new() });
         }
-        let words = namespace_command().inspect_err(|why| eprintln!("skipped: {why}")).ok()?;
+        let words = prerequisites::check("namespaces", namespace_command())?;
         let mut again = Command::new(&words[0]);
         again.args(&words[1..]).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
-        let output = again.args(["--nocapture", "--exact", thread::current().name().unwrap()]).output().unwrap();
-        eprint!("{}", String::from_utf8_lossy(&output.stderr));
-        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"));
+        let output = again
+            .args(["--nocapture", "--include-ignored", "--exact", thread::current().name().unwrap()])
+            .output()
+            .unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        prerequisites::show_skips_in(&stderr);
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{stderr}");
         None
     }
 
@@ -271,7 +282,7 @@ fn named() -> String {
 }
 
 fn has_ipv6() -> bool {
-    sh("ip -n n1 addr | grep -q fd77").inspect_err(|_| eprintln!("skipped: this kernel has no IPv6")).is_ok()
+    prerequisites::check("ipv6", sh("ip -n n1 addr | grep -q fd77").map_err(|_| "this kernel has none")).is_some()
 }
 
 /// Runs `work` on the host of the clients. Its threads and processes stay there.

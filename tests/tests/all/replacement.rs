@@ -15,7 +15,7 @@ fn clients_follow_new_members_with_unicast() {
 
 #[test]
 fn clients_follow_new_members_with_multicast() {
-    if multicast_works("clients_follow_new_members_with_multicast") {
+    if multicast_works() {
         replace_all_nodes(|config| config.fan_out = FanOut::Auto);
     }
 }

@@ -2,31 +2,44 @@
 //! linearizable.
 
 use hovercraft_core::Mode;
+use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 
 #[test]
 fn rolling_restart_with_durability_os() {
-    restart_all_nodes_in_turn(Durability::Os, Mode::Hovercraft);
+    restart_all_nodes_in_turn(Durability::Os, Mode::Hovercraft, Load::pipelined);
 }
 
 #[test]
 fn rolling_restart_with_durability_sync() {
-    restart_all_nodes_in_turn(Durability::Sync, Mode::Hovercraft);
+    restart_all_nodes_in_turn(Durability::Sync, Mode::Hovercraft, Load::pipelined);
 }
 
 #[test]
 fn rolling_restart_in_mode_raft() {
-    restart_all_nodes_in_turn(Durability::Os, Mode::Raft);
+    restart_all_nodes_in_turn(Durability::Os, Mode::Raft, Load::pipelined);
 }
 
 #[test]
 fn rolling_restart_in_memory_rejoins_each_node() {
-    restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft);
+    restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::pipelined);
 }
 
-fn restart_all_nodes_in_turn(durability: Durability, mode: Mode) {
+#[test]
+#[ignore = "second tier"]
+fn rolling_restart_under_saturation() {
+    restart_all_nodes_in_turn(Durability::Os, Mode::Hovercraft, Load::saturating);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn rolling_restart_in_memory_under_saturation() {
+    restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::saturating);
+}
+
+fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(&ClientOptions, u64, usize) -> Load) {
     let ports = LocalPorts::free(3).expect("there are free ports");
     let mut config = ClusterConfig { durability, mode, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
     // Only a busy machine makes operations take this long.
@@ -36,7 +49,7 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode) {
     config.limits.snapshot_bytes = 40_000;
     let mut cluster = Nodes::new(config);
     (1..=3).for_each(|id| cluster.start(id));
-    let load = Load::pipelined(&cluster.config.client_options(), 3, 4);
+    let load = start_load(&cluster.config.client_options(), 3, 4);
     load.answered(50);
     for round in 0..2 {
         for id in 1..=3 {

@@ -120,7 +120,7 @@ fn a_stranger_changes_nothing_and_gets_no_answer() {
 /// Every process of a machine can join a multicast group.
 #[test]
 fn an_eavesdropper_reads_nothing_and_repeats_nothing() {
-    if !multicast_works("an_eavesdropper_reads_nothing_and_repeats_nothing") {
+    if !multicast_works() {
         return;
     }
     let up = Up::start(&[]);
@@ -186,9 +186,7 @@ fn nothing_is_written_through_the_link_of_another_user() {
     let uid = unsafe { libc::getuid() };
     let link = format!("{temporary}/hovercraft-{uid}");
     symlink(&target, &link).expect("the link can be created");
-    if std::os::unix::fs::lchown(&link, Some(uid + 1), None).is_err() {
-        return eprintln!("nothing_is_written_through_the_link_of_another_user is skipped, because it needs root");
-    }
+    prerequisites::require!("root", std::os::unix::fs::lchown(&link, Some(uid + 1), None));
     let path = scratch.path("config.toml");
     let config = ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports"));
     std::fs::write(&path, config.to_toml()).expect("the file can be written");
@@ -342,9 +340,7 @@ fn another_user_needs_the_token_for_metrics() {
     for (path, token, is_refused) in [("metrics", "wrong", true), ("metrics", &token, false), ("livez", "", false)] {
         let own = set_user(65_534);
         let stream = TcpStream::connect(server.address());
-        if set_user(own) == own {
-            return eprintln!("another_user_needs_the_token_for_metrics is skipped, because it needs root");
-        }
+        prerequisites::require!("root", prerequisites::holds(set_user(own) != own, "only root can change its user"));
         let mut stream = stream.unwrap();
         write!(stream, "GET /{path} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n").unwrap();
         let answer = std::io::read_to_string(stream).unwrap();

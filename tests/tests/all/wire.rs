@@ -21,7 +21,7 @@ fn c_request(policy: u8, rid: u16, body: &[u8]) -> Vec<u8> {
 
 #[test]
 fn requests_of_the_c_implementation_are_answered_in_its_format() {
-    if !multicast_works("requests_of_the_c_implementation_are_answered_in_its_format") {
+    if !multicast_works() {
         return;
     }
     let directory = fresh_directory();
@@ -99,7 +99,7 @@ fn garbage_at_every_port_is_counted_and_ignored() {
     const AT_A_TIME: usize = 20;
     const ENOUGH: u64 = 300;
     for fan_out in ["multicast", "unicast"] {
-        if fan_out == "multicast" && !multicast_works("garbage_at_every_port_is_counted_and_ignored") {
+        if fan_out == "multicast" && !multicast_works() {
             continue;
         }
         let up = Up::start(&["--fan-out", fan_out]);

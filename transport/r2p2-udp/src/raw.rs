@@ -116,9 +116,8 @@ mod tests {
 
     #[test]
     fn a_raw_socket_receives_nothing() {
-        let (Ok(raw), Ok(sender)) = (raw_socket(), raw_socket()) else {
-            return println!("skipped: this process may not create a raw socket");
-        };
+        let raw = prerequisites::require!("raw-sockets", raw_socket());
+        let sender = raw_socket().expect("the first raw socket was permitted");
         let mut stray =
             write_datagram(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1), SocketAddrV4::new(Ipv4Addr::LOCALHOST, 2), b"")
                 .to_vec();
@@ -133,10 +132,7 @@ mod tests {
 
     #[test]
     fn the_receiver_sees_the_stated_sender() {
-        let raw = match raw_socket() {
-            Ok(raw) => raw,
-            Err(error) => return println!("skipped: this process may not create a raw socket: {error}"),
-        };
+        let raw = prerequisites::require!("raw-sockets", raw_socket());
         let receiver = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback can be bound");
         // The timeout only prevents a hanging test.
         receiver.set_read_timeout(Some(Duration::from_secs(60))).expect("the timeout is valid");

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prerequisites::{holds, require};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, TransmitBatch};
 use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
 
@@ -37,10 +38,7 @@ fn each_member_receives_a_run_as_one_buffer() {
     };
     let (mut members, ids) = open((0..3).map(|_| join(&group)).collect());
     let (mut sending, sender) = open(vec![group.sender_socket(TTL_DEFAULT).expect("loopback can be bound")]);
-    if !sending.capabilities().segmentation_offload {
-        println!("skipped: this kernel does not support runs (UDP_SEGMENT)");
-        return;
-    }
+    require!("udp-segment", holds(sending.capabilities().segmentation_offload, "this kernel sends no runs"));
     let mut batch = TransmitBatch::new();
     for i in 0..20 {
         batch.push_many(sender[0], group.receivers(), Bytes::from(vec![i; 30]));
@@ -186,13 +184,7 @@ fn groups_print_on_one_line() {
 fn loopback_group(ip: Ipv4Addr) -> Option<Group> {
     let address = Address::new(ip, free_addresses(1)[0].port());
     let group = Group::Multicast { address, interface: Interface::Loopback };
-    match group.probe(PROBE_PATIENCE) {
-        Ok(()) => Some(group),
-        Err(error) => {
-            println!("skipped: {error}");
-            None
-        }
-    }
+    prerequisites::check("multicast", group.probe(PROBE_PATIENCE)).map(|()| group)
 }
 
 fn join(group: &Group) -> UdpSocket {

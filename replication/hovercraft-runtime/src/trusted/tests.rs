@@ -57,9 +57,8 @@ fn each_component_counts_also_behind_a_link() {
 fn nothing_of_another_user_is_read_or_written() {
     let shared = Shared::new();
     symlink("own", shared.0.join("link")).unwrap();
-    if own_uid() != 0 || lchown(shared.0.join("link"), Some(STRANGER), None).is_err() {
-        return eprintln!("nothing_of_another_user_is_read_or_written is skipped, because it needs root");
-    }
+    let is_root = own_uid() == 0 && lchown(shared.0.join("link"), Some(STRANGER), None).is_ok();
+    prerequisites::require!("root", prerequisites::holds(is_root, "only root can give a file to another user"));
     assert_eq!(shared.culprit(create_directory, "link/new/newer").unwrap(), "link");
     assert_eq!(shared.culprit(|path| write(path, ""), "link/new").unwrap(), "link");
     assert!(!shared.0.join("own/new").exists());

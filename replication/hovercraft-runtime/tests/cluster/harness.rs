@@ -32,10 +32,7 @@ impl Cluster {
     }
 
     pub(crate) fn start_multicast(nodes: usize, adapt: impl FnOnce(&mut ClusterConfig)) -> Option<Self> {
-        if let Err(error) = config(nodes).fan_out_works() {
-            println!("skipped: {error}");
-            return None;
-        }
+        prerequisites::check("multicast", config(nodes).fan_out_works())?;
         Some(Self::start(nodes, adapt))
     }
 

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use prerequisites::{holds, require, runs};
 use serde_json::json;
 use system_tests::{Scratch, Up, run};
 
@@ -87,9 +88,8 @@ print(tls.recv(4096))"#;
         command.args(options.split(' ')).args(["subjectAltName=DNS:api.example", "-out", &chain, "-keyout", &key]);
         command.output().is_ok_and(|output| output.status.success())
     };
-    if !issue() || Command::new("python3").args(["-c", "import ssl"]).status().is_err() {
-        return eprintln!("skipped: this test needs openssl and python3");
-    }
+    require!("python3", runs("python3 -m ssl"));
+    require!("openssl", holds(issue(), "`openssl req` cannot issue a certificate"));
     let server = Server::with(&up, "counter", 4096, &["--tls-cert", &chain, "--tls-key", &key]);
     let is_served = |trusted: &str| {
         let output = Command::new("python3").args(["-c", CLIENT, &server.address, trusted]).output();

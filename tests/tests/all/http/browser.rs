@@ -64,14 +64,9 @@ fn serve(mut stream: TcpStream, page: &str, rebound: &str, report: &Sender<Strin
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_foreign_page_can_neither_write_nor_read() {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let names = ["chromium", "chromium-browser", "google-chrome"];
-    let mut candidates = std::env::split_paths(&path).flat_map(|folder| names.map(|name| folder.join(name)));
-    let given = std::env::var_os("HOVERCRAFT_CHROMIUM").map(Into::into);
-    let Some(browser) = given.or_else(|| candidates.find(|candidate| candidate.is_file())) else {
-        return eprintln!("SKIPPED: no Chromium on the PATH; install one, or set HOVERCRAFT_CHROMIUM to its path");
-    };
+    let browser = prerequisites::require!("chromium", prerequisites::chromium());
     let (up, scratch) = (Up::start(&["--app", "counter"]), Scratch::new());
     let listener = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
     let origin = format!("http://page.example:{}", listener.local_addr().expect("it is bound").port());

@@ -68,8 +68,6 @@ fn the_python_client_in_the_documentation_works() {
     let up = Up::start(&["--app", "counter"]);
     let server = Server::start(&up, "counter");
     let client = client.replace("localhost:8080", &server.address);
-    match Command::new("python3").args(["-c", &client]).output() {
-        Ok(output) => assert_eq!(String::from_utf8_lossy(&output.stdout), "5\n", "{output:?}"),
-        Err(error) => eprintln!("skipped: cannot start python3: {error}"),
-    }
+    let output = prerequisites::require!("python3", Command::new("python3").args(["-c", &client]).output());
+    assert_eq!(String::from_utf8_lossy(&output.stdout), "5\n", "{output:?}");
 }

@@ -130,7 +130,7 @@ fn two_python_programs_hold_a_lock_one_after_the_other() {
         Some((process, lines))
     };
     let token = |line: Option<String>| line?.strip_prefix("held with token ")?.parse::<u64>().ok();
-    let Some((mut first, mut first_says)) = start() else { return eprintln!("skipped: cannot start python3") };
+    let (mut first, mut first_says) = prerequisites::require!("python3", start().ok_or("it cannot be started"));
     let first_token = token(first_says.next()).expect("the first program gets the lock");
     let (_second, mut second_says) = start().expect("Python has started before");
     until("the second program waits", || first_lock(&server)["waiting"] == 1);

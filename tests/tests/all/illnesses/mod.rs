@@ -18,18 +18,17 @@ use system_tests::multicast_works;
 
 use self::patient::{Flaw, Patient};
 
-/// Returns a command prefix, if it works on this machine.
-fn wrapper(test: &str, command: &str) -> Option<Vec<OsString>> {
+/// Returns the words of a command prefix, or `None` if its `tool` does not work on this machine.
+fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
     let words: Vec<OsString> = command.split(' ').map(OsString::from).collect();
     let trial = Command::new(&words[0]).args(&words[1..]).arg("true").output();
+    // A library that cannot be preloaded only causes a warning.
     let works = trial.is_ok_and(|output| output.status.success() && output.stderr.is_empty());
-    if !works {
-        eprintln!("{test} skipped: `{command}` does not work here");
-    }
-    works.then_some(words)
+    prerequisites::check(tool, works.then_some(words).ok_or(format!("`{command}` does not work here")))
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_dead_node_and_then_a_lost_majority() {
     let patient = Patient::of_processes();
     patient.nodes.signal(3, libc::SIGKILL);
@@ -39,17 +38,19 @@ fn a_dead_node_and_then_a_lost_majority() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_slow_disk() {
     let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=70000";
-    let Some(strace) = wrapper("a_slow_disk", strace) else { return };
+    let Some(strace) = wrapper("strace", strace) else { return };
     let mut patient = Patient::of_processes();
     patient.restart_n3(&strace, |_| {});
     patient.suffers_from("DiskSlow", "n3", &["OperationsSlow"]);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_nearly_full_disk() {
-    let Some(disks) = Disks::new("a_nearly_full_disk") else { return };
+    let Some(disks) = Disks::new() else { return };
     let mut patient = Patient::of_processes();
     let small = patient.nodes.directory().join("small");
     disks.mount(&small, 256 << 20);
@@ -61,8 +62,9 @@ fn a_nearly_full_disk() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_deaf_node() {
-    if !multicast_works("a_deaf_node") {
+    if !multicast_works() {
         return;
     }
     let mut patient = Patient::of_processes();
@@ -73,6 +75,7 @@ fn a_deaf_node() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_lossy_link() {
     let mut patient = Patient::of_processes();
     patient.restart_n3(&[], |config| config.faults.loss = 0.1);
@@ -80,9 +83,10 @@ fn a_lossy_link() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_wrong_clock() {
     let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
-    let Some(faketime) = wrapper("a_wrong_clock", faketime) else { return };
+    let Some(faketime) = wrapper("faketime", faketime) else { return };
     let mut patient = Patient::of_processes();
     patient.restart_n3(&faketime, |_| {});
     patient.suffers_from("ClockSkew", "n3 is 20.0 s ahead", &[]);
@@ -90,9 +94,10 @@ fn a_wrong_clock() {
 
 /// The clock of n3 jumps by a day while the node runs, until an operator confirms that.
 #[test]
+#[ignore = "second tier"]
 fn a_clock_that_jumps() {
     let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1";
-    let Some(mut faketime) = wrapper("a_clock_that_jumps", faketime) else { return };
+    let Some(mut faketime) = wrapper("faketime", faketime) else { return };
     let mut patient = Patient::of_processes();
     let (file, next) = (patient.nodes.directory().join("offset"), patient.nodes.directory().join("next"));
     let set_clock = |offset| fs::write(&next, offset).and_then(|()| fs::rename(&next, &file)).unwrap();
@@ -108,6 +113,7 @@ fn a_clock_that_jumps() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_wrong_key() {
     let mut patient = Patient::of_processes();
     let key = patient.nodes.directory().join("other-key");
@@ -117,6 +123,7 @@ fn a_wrong_key() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn overload() {
     let patient = Patient::of_threads();
     patient.infect(&[1, 2, 3], Flaw::Slow);
@@ -125,6 +132,7 @@ fn overload() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_diverged_replica() {
     let patient = Patient::of_threads();
     patient.infect(&[3], Flaw::Miscounts);
@@ -132,6 +140,7 @@ fn a_diverged_replica() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_service_that_panics() {
     let patient = Patient::of_threads();
     patient.infect(&[3], Flaw::Panics);

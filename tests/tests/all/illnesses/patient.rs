@@ -19,13 +19,15 @@ use system_tests::nodes::Nodes;
 use system_tests::{fresh_directory, run, until};
 
 use super::prometheus::{firing, scrape};
-use crate::metrics::free_tcp_ports;
+use crate::metrics::{free_tcp_ports, has_promtool};
 
 pub(super) struct Patient {
     /// Sets the number of operations in flight. Dropping it ends the load.
     load: Sender<usize>,
     /// The nodes that run in this process.
     threads: Vec<(RunningNode, Arc<Mutex<Option<Flaw>>>)>,
+    /// Whether promtool is installed. Without it, only `doctor` examines the cluster.
+    checks_alerts: bool,
     pub(super) nodes: Nodes,
 }
 
@@ -71,7 +73,7 @@ impl Patient {
                 client.poll().expect("the socket works");
             }
         });
-        Self { load, threads: Vec::new(), nodes }
+        Self { load, threads: Vec::new(), checks_alerts: has_promtool(), nodes }
     }
 
     pub(super) fn keep_in_flight(&self, operations: usize) {
@@ -121,7 +123,7 @@ impl Patient {
             assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
             are_right(&causes)
                 && report.to_string().contains(detail)
-                && firing(&before, &after, self.nodes.directory()).as_ref().is_none_or(&are_right)
+                && (!self.checks_alerts || are_right(&firing(&before, &after, self.nodes.directory())))
         });
     }
 }

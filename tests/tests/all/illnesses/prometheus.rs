@@ -34,8 +34,8 @@ pub(super) fn scrape(config: &ClusterConfig) -> Scrape {
     config.nodes.iter().flat_map(of_node).collect()
 }
 
-/// Names of the alerts that fire if the cluster goes on like this. `None` without `promtool`.
-pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> Option<BTreeSet<String>> {
+/// Names of the alerts that fire if the cluster goes on like this.
+pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> BTreeSet<String> {
     let rules = fs::read_to_string(RULES).expect("the rules can be read");
     let used = after.iter().filter(|(series, _)| series.split('{').next().is_some_and(|name| rules.contains(name)));
     let series = used.map(|(series, &(time, value))| {
@@ -55,14 +55,11 @@ pub(super) fn firing(before: &Scrape, after: &Scrape, directory: &Path) -> Optio
     let test = json!({ "interval": "1m", "input_series": series.collect::<Vec<_>>(), "promql_expr_test": [question] });
     let file = directory.join("alerts.test.yml");
     fs::write(&file, json!({ "rule_files": [RULES], "tests": [test] }).to_string()).unwrap();
-    let Ok(output) = Command::new("promtool").args(["test", "rules"]).arg(file).output() else {
-        eprintln!("the check of the alerts is skipped: promtool is not installed (Debian: prometheus)");
-        return None;
-    };
+    let output = Command::new("promtool").args(["test", "rules"]).arg(file).output().expect("promtool starts");
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     let names = text.split("alertname=\"Hovercraft").skip(1).filter_map(|rest| rest.split('"').next());
     let names: BTreeSet<String> = names.map(str::to_owned).collect();
     assert_eq!(output.status.success(), names.is_empty(), "{text}");
     eprintln!("alerts: {names:?}");
-    Some(names)
+    names
 }

@@ -16,10 +16,9 @@ pub(super) struct Cluster {
 impl Cluster {
     /// Returns `None` if Redis is not installed.
     pub(super) fn start(options: &[&str]) -> Option<Self> {
-        if ["redis-server", "valkey-server"].iter().all(|name| Command::new(name).arg("--version").output().is_err()) {
-            eprintln!("SKIPPED: neither redis-server nor valkey-server is installed");
-            return None;
-        }
+        let trial =
+            prerequisites::runs("valkey-server --version").or_else(|_| prerequisites::runs("redis-server --version"));
+        prerequisites::check("redis", trial)?;
         Some(Self { up: Up::start(&[&["--app", "redis"], options].concat()), others: Vec::new() })
     }
 

@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use prerequisites::{holds, require};
 
 use super::*;
 use crate::{DATAGRAM_MAX, SocketOptions};
@@ -87,10 +88,7 @@ fn runs_are_invisible_to_receivers() {
             (builder.build().expect("the sockets are valid"), id)
         };
         let ((mut left, a), (mut right, b)) = (make(sends), make(receives));
-        if left.capabilities().segmentation_offload != sends {
-            println!("skipped: this kernel does not support runs (UDP_SEGMENT)");
-            return;
-        }
+        require!("udp-segment", holds(left.capabilities().segmentation_offload == sends, "this kernel sends no runs"));
         // The last datagram of the run is shorter, and the next one is longer again.
         let lens = [[100; 63].as_slice(), &[7], &[100; 10], &[0]].concat();
         let contents: Vec<Bytes> = lens.iter().enumerate().map(|(i, &len)| Bytes::from(vec![i as u8; len])).collect();
@@ -253,10 +251,7 @@ fn refusals_on_a_connected_socket_lose_no_other_datagrams() {
 fn kernel_drops_are_counted() {
     let Pair { mut left, mut right, a, b } =
         pair(SocketOptions { receive_buffer: 8192, runs: false, ..SocketOptions::default() });
-    if !right.capabilities().kernel_drops {
-        println!("skipped: this kernel does not report drops (SO_MEMINFO)");
-        return;
-    }
+    require!("so-meminfo", holds(right.capabilities().kernel_drops, "this kernel does not report drops"));
     assert_eq!(right.counters(b).datagrams_dropped_kernel, 0);
     let sent = 500;
     send(&mut left, a, right.local_address(b), sent, 1000);
