@@ -1,13 +1,13 @@
 //! The front end that `up` starts beside the nodes: see [`FrontEnd`].
 
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use crate::any_app::FrontEnd;
+use crate::local;
 use crate::output::Failure;
 use crate::place::ClusterFiles;
-use crate::processes::{self, Event, Events, NodeProcess};
+use crate::processes::{self, Event, Events, Process, Role};
 
 /// Interval between two attempts to connect to a front end that starts.
 const PACE: Duration = Duration::from_millis(5);
@@ -16,21 +16,22 @@ const PACE: Duration = Duration::from_millis(5);
 pub(crate) struct LocalFrontEnd {
     kind: FrontEnd,
     pub(crate) address: SocketAddr,
-    pub(crate) process: NodeProcess,
+    pub(crate) process: Process,
 }
 
 impl LocalFrontEnd {
     /// Starts a front end at `port`, or at any free port if that is 0 or in use.
     pub(crate) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
         let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
-        let address = free(port).or_else(|_| free(0)).map_err(cannot_start)?;
+        let cannot = |error| Failure::new(format!("cannot start the process of the front end: {error}"));
+        let address = free(port).or_else(|_| free(0)).map_err(cannot)?;
         Self::spawn(kind, address, files)
     }
 
     fn spawn(kind: FrontEnd, address: SocketAddr, files: &ClusterFiles) -> Result<Self, Failure> {
-        let process =
-            NodeProcess::spawn_front_end(kind.command, &files.config(), &address.to_string(), files.front_end_log());
-        Ok(Self { kind, address, process: process.map_err(cannot_start)? })
+        let (role, mut command) = (Role::FrontEnd(kind.command), processes::this_program());
+        command.args(role.arguments(&files.config())).args(["--listen", &address.to_string()]);
+        Ok(Self { kind, address, process: local::launch(role, &mut command, files)? })
     }
 
     /// Waits until the front end listens. Returns false if this program is asked to end.
@@ -49,7 +50,7 @@ impl LocalFrontEnd {
     }
 
     pub(crate) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
-        if self.process.needs_replacement() {
+        if self.process.needs_replacement(Role::FrontEnd(self.kind.command)) {
             *self = Self::spawn(self.kind, self.address, files)?;
         }
         Ok(())
@@ -59,8 +60,4 @@ impl LocalFrontEnd {
     pub(crate) fn client(&self) -> String {
         (self.kind.client)(self.address.port())
     }
-}
-
-fn cannot_start(error: io::Error) -> Failure {
-    Failure::new(format!("cannot start the process of the front end: {error}"))
 }

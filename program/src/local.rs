@@ -1,8 +1,10 @@
 //! A whole cluster on this machine: its directory, its configuration, and one process per node.
 
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
@@ -15,7 +17,7 @@ use r2p2_udp::Clock;
 use crate::naming::program_name;
 use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
-use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
+use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
 /// Time limit for a new cluster to elect a leader.
 const START_PATIENCE: Duration = Duration::from_secs(15);
@@ -28,12 +30,12 @@ const PACE: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub struct LocalCluster {
     // Fields are dropped in this order: the processes before the directory.
-    /// The processes of the nodes, including those that have ended.
-    pub nodes: Vec<NodeProcess>,
+    /// The processes of the nodes by their ids, including those that have ended.
+    pub nodes: BTreeMap<u16, Process>,
     /// Present in mode `hovercraft++`.
-    pub aggregator: Option<NodeProcess>,
+    pub aggregator: Option<Process>,
     /// Present if the configuration has a gateway.
-    pub(crate) gateway: Option<NodeProcess>,
+    pub(crate) gateway: Option<Process>,
     pub(crate) files: ClusterFiles,
     /// The configuration that all processes have read.
     pub config: ClusterConfig,
@@ -61,7 +63,7 @@ impl LocalCluster {
             },
         )?;
         let mut cluster =
-            Self { nodes: Vec::new(), aggregator: None, gateway: None, files, config, node, _ports: ports };
+            Self { nodes: BTreeMap::new(), aggregator: None, gateway: None, files, config, node, _ports: ports };
         cluster.start_roles()?;
         cluster.start_missing()?;
         Ok(cluster)
@@ -70,32 +72,26 @@ impl LocalCluster {
     /// Starts a process for every node without a running one. With durability `memory` the node
     /// rejoins as its next incarnation.
     pub fn start_missing(&mut self) -> Result<(), Failure> {
-        self.nodes.retain(NodeProcess::alive);
-        for entry in &self.config.nodes {
-            if self.nodes.iter().any(|node| node.id() == entry.id) {
-                continue;
+        for id in self.config.nodes.iter().map(|entry| entry.id) {
+            if !self.nodes.get(&id).is_some_and(Process::alive) {
+                let node = launch(Role::Node(id), &mut self.node.command(id, &self.files.config()), &self.files);
+                let stopped = |failure: Failure| failure.means("The processes that were already running are stopped.");
+                self.nodes.insert(id, node.map_err(stopped)?);
             }
-            let log = self.files.log(entry.id);
-            let node = NodeProcess::spawn(entry.id, &self.files.config(), &self.node, log).map_err(|error| {
-                Failure::new(format!("cannot start the process of node {}: {error}", entry.id))
-                    .means("The processes that were already running are stopped.")
-            })?;
-            self.nodes.push(node);
         }
-        self.nodes.sort_by_key(NodeProcess::id);
         Ok(())
     }
 
     /// Starts the aggregator and the gateway, if the configuration has them and they are not
     /// running. They keep no durable state, so a new process can replace an old one.
     pub fn start_roles(&mut self) -> Result<(), Failure> {
-        let runs = |role: &Option<NodeProcess>| role.as_ref().is_some_and(NodeProcess::alive);
-        let config = self.files.config();
-        if self.config.aggregator().is_some() && !runs(&self.aggregator) {
-            self.aggregator = Some(start_role(processes::AGGREGATOR, &config, self.files.aggregator_log())?);
-        }
-        if self.config.gateway.is_some() && !runs(&self.gateway) {
-            self.gateway = Some(start_role(processes::GATEWAY, &config, self.files.gateway_log())?);
+        let aggregator = self.config.aggregator().map(|_| (Role::Aggregator, &mut self.aggregator));
+        let gateway = self.config.gateway.as_ref().map(|_| (Role::Gateway, &mut self.gateway));
+        for (role, process) in aggregator.into_iter().chain(gateway) {
+            if !process.as_ref().is_some_and(Process::alive) {
+                let mut command = processes::this_program();
+                *process = Some(launch(role, command.args(role.arguments(&self.files.config())), &self.files)?);
+            }
         }
         Ok(())
     }
@@ -105,13 +101,13 @@ impl LocalCluster {
     pub fn wait_ready(&mut self, events: &Events) -> Result<Option<u16>, Failure> {
         let clock = Clock::new();
         let mut deadline = clock.now() + START_PATIENCE;
-        let ids: Vec<u16> = self.nodes.iter().map(NodeProcess::id).collect();
+        let ids: Vec<u16> = self.nodes.keys().copied().collect();
         // The newest report of each node. A report has many packets, so with loss all of them
         // rarely arrive in the same round.
         let mut reports: Vec<StatusReport> = Vec::new();
         loop {
             self.expect_all_alive("while the cluster was starting")?;
-            for report in self.ask(&ids) {
+            for report in self.reports() {
                 let older = reports.iter().find(|older| older.node == report.node);
                 if let Some(index) = report.halted.filter(|_| older.is_none_or(|older| older.halted.is_none())) {
                     tell(format_args!(
@@ -139,7 +135,7 @@ impl LocalCluster {
                 } else {
                     format!("These nodes do not answer: {silent:?}.")
                 };
-                let logs: Vec<_> = self.nodes.iter().map(NodeProcess::log_tail).collect();
+                let logs: Vec<_> = self.nodes.values().map(Process::log_tail).collect();
                 return Err(Failure::new(format!("the cluster was not ready within {START_PATIENCE:?}"))
                     .means(format!("{why} The nodes' logs end with:\n{}", logs.join("\n")))
                     .todo("Try again if this machine is very busy. Try --fan-out unicast if a firewall filters multicast on loopback."));
@@ -153,10 +149,9 @@ impl LocalCluster {
     /// Fails if a node or the aggregator has ended since the last call. `when` completes the
     /// sentence of the error.
     pub fn expect_all_alive(&mut self, when: &str) -> Result<(), Failure> {
-        for node in self.nodes.iter_mut().chain(&mut self.aggregator) {
+        for (role, node) in self.processes().filter(|(role, _)| *role != Role::Gateway) {
             if let Some(status) = node.just_ended() {
-                let name = processes::name(node.id());
-                return Err(Failure::new(format!("{name} {} {when}", processes::describe(status)))
+                return Err(Failure::new(format!("{role} {} {when}", processes::describe(status)))
                     .means(format!("Its log ends with:\n{}", node.log_tail()))
                     .todo("The whole cluster is stopped. Fix the cause, then start it again."));
             }
@@ -164,38 +159,40 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Status reports of those nodes of `ids` that answer in time.
-    pub fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
-        let options = self.status_options();
-        ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
+    /// Status reports of the nodes that are not known to have ended, and that answer in time.
+    pub fn reports(&self) -> Vec<StatusReport> {
+        let alive: Vec<u16> = self.nodes.iter().filter(|(_, node)| node.alive()).map(|(id, _)| *id).collect();
+        self.ask(&alive)
     }
 
-    fn status_options(&self) -> ClientOptions {
-        ClientOptions { give_up: STATUS_PATIENCE, ..self.config.client_options() }
+    /// Status reports of those nodes of `ids` that answer in time.
+    pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
+        let options = ClientOptions { give_up: STATUS_PATIENCE, ..self.config.client_options() };
+        ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
     }
 
     /// The current leader. `None` if no running node reports itself as the leader.
     pub fn leader(&self) -> Option<u16> {
-        let alive: Vec<u16> = self.nodes.iter().filter(|node| node.alive()).map(NodeProcess::id).collect();
-        leader_of(&self.ask(&alive))
+        leader_of(&self.reports())
     }
 
-    /// Returns the process of the node with this id.
-    pub fn node_mut(&mut self, id: u16) -> Option<&mut NodeProcess> {
-        self.nodes.iter_mut().find(|node| node.id() == id)
+    /// All processes with their roles, including those that have ended.
+    pub fn processes(&mut self) -> impl Iterator<Item = (Role, &mut Process)> {
+        let nodes = self.nodes.iter_mut().map(|(id, node)| (Role::Node(*id), node));
+        let aggregator = self.aggregator.as_mut().map(|process| (Role::Aggregator, process));
+        nodes.chain(aggregator).chain(self.gateway.as_mut().map(|process| (Role::Gateway, process)))
     }
 
-    /// Stops all processes gracefully. Returns the ids of those that had to be killed.
-    pub fn stop(&mut self, events: &Events) -> Vec<u16> {
-        let mut all: Vec<&mut NodeProcess> =
-            self.nodes.iter_mut().chain(&mut self.aggregator).chain(&mut self.gateway).collect();
-        processes::stop_all(&mut all, events)
+    /// Stops all processes gracefully. Returns the roles of those that had to be killed.
+    pub fn stop(&mut self, events: &Events) -> Vec<Role> {
+        processes::stop_all(self.processes().collect(), events)
     }
 }
 
-fn start_role(id: u16, config: &Path, log: PathBuf) -> Result<NodeProcess, Failure> {
-    let cannot = |error| Failure::new(format!("cannot start the process of {}: {error}", processes::name(id)));
-    NodeProcess::spawn_role(id, config, log).map_err(cannot)
+/// Starts a process of the cluster whose files these are.
+pub(crate) fn launch(role: Role, command: &mut Command, files: &ClusterFiles) -> Result<Process, Failure> {
+    Process::launch(role, command, files.directory())
+        .map_err(|error| Failure::new(format!("cannot start the process of {role}: {error}")))
 }
 
 /// Requests the status of several nodes in parallel.

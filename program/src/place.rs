@@ -11,6 +11,7 @@ use hovercraft_runtime::trusted::{self, own_uid};
 
 use crate::naming::program_name;
 use crate::output::Failure;
+use crate::processes::Role;
 
 /// File name of the configuration.
 const CONFIG_NAME: &str = "default.toml";
@@ -64,21 +65,9 @@ impl ClusterFiles {
         self.path.join(CONFIG_NAME)
     }
 
-    /// Path of the log file of a node.
-    pub fn log(&self, node: u16) -> PathBuf {
-        self.path.join(format!("node-{node}.log"))
-    }
-
-    pub(crate) fn aggregator_log(&self) -> PathBuf {
-        self.path.join("aggregator.log")
-    }
-
-    pub(crate) fn gateway_log(&self) -> PathBuf {
-        self.path.join("gateway.log")
-    }
-
-    pub(crate) fn front_end_log(&self) -> PathBuf {
-        self.path.join("front-end.log")
+    /// The directory, which also has the [logs](Role::log).
+    pub(crate) fn directory(&self) -> &Path {
+        &self.path
     }
 
     /// Directory for the boot markers of the nodes.
@@ -89,12 +78,10 @@ impl ClusterFiles {
     /// Removes only the files of a cluster: the directory may contain others.
     fn remove_files(&self) {
         _ = fs::remove_file(self.config());
-        _ = fs::remove_file(self.aggregator_log());
-        _ = fs::remove_file(self.gateway_log());
-        _ = fs::remove_file(self.front_end_log());
         _ = fs::remove_dir_all(self.runtime_dir());
-        for node in 1..=u16::from(u8::MAX) {
-            _ = fs::remove_file(self.log(node));
+        let nodes = (1..=u16::from(u8::MAX)).map(Role::Node);
+        for role in nodes.chain([Role::Aggregator, Role::Gateway, Role::FrontEnd("")]) {
+            _ = fs::remove_file(role.log(&self.path));
         }
     }
 }
@@ -158,7 +145,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("hovercraft-test-place-{}", std::process::id()));
         let place = ClusterFiles::take(&path).expect("free");
         fs::write(place.config(), "").expect("write");
-        fs::write(place.log(3), "").expect("write");
+        fs::write(Role::Node(3).log(&path), "").expect("write");
         let refused = ClusterFiles::take(&path).expect_err("taken").to_string();
         assert!(refused.contains("already running"), "{refused}");
         drop(place);

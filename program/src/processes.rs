@@ -1,13 +1,15 @@
-//! Processes of a local cluster. They run this same program and never outlive it.
+//! The launcher of local clusters: [`Process`], the [`Role`] that it takes, and the signals that
+//! report its end.
 
-use std::ffi::OsString;
-use std::fs;
-use std::io;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
+use std::{fmt, io};
 
 use r2p2_udp::Clock;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
@@ -15,7 +17,6 @@ use signal_hook::iterator::Signals;
 
 use crate::naming::program_name;
 use crate::output::{Failure, tell};
-use crate::place;
 use crate::signals::is_ignored;
 
 /// Time limit for a process to stop after SIGTERM.
@@ -23,80 +24,97 @@ const STOP_PATIENCE: Duration = Duration::from_secs(3);
 /// Number of bytes shown from the end of a process's log.
 const LOG_TAIL: usize = 2000;
 
-/// Id of the aggregator's process; no node has it.
-pub(crate) const AGGREGATOR: u16 = 0;
-/// Id of the gateway's process; no node has it.
-pub(crate) const GATEWAY: u16 = u16::MAX;
-/// Id of the front end's process; no node has it.
-const FRONT_END: u16 = u16::MAX - 1;
+/// The task of a process in a cluster. It displays as a name such as "node 3" or "the aggregator".
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Role {
+    /// The node with this id.
+    Node(u16),
+    /// The aggregator of mode `hovercraft++`.
+    Aggregator,
+    /// The gateway.
+    Gateway,
+    /// A front end, with the name of the command that runs it.
+    FrontEnd(&'static str),
+}
 
-/// Name of a process, such as "node 3" or "the aggregator".
-pub(crate) fn name(id: u16) -> String {
-    match id {
-        AGGREGATOR => "the aggregator".to_owned(),
-        GATEWAY => "the gateway".to_owned(),
-        FRONT_END => "the front end".to_owned(),
-        _ => format!("node {id}"),
+impl Role {
+    /// The arguments that make the program `hovercraft` take this role in the cluster of `config`.
+    pub fn arguments(self, config: &Path) -> Vec<OsString> {
+        let words = match self {
+            Self::Node(id) => &format!("node --id {id}"),
+            Self::Aggregator => "aggregator",
+            Self::Gateway => "gateway",
+            Self::FrontEnd(command) => command,
+        };
+        words.split(' ').chain(["--config"]).map(OsString::from).chain([config.into()]).collect()
+    }
+
+    /// Path of the log of this role's processes in `directory`.
+    pub fn log(self, directory: &Path) -> PathBuf {
+        directory.join(match self {
+            Self::Node(id) => format!("node-{id}.log"),
+            Self::Aggregator => "aggregator.log".to_owned(),
+            Self::Gateway => "gateway.log".to_owned(),
+            Self::FrontEnd(_) => "front-end.log".to_owned(),
+        })
     }
 }
 
-/// A process of a cluster: a node, the aggregator or the gateway. Killed when dropped.
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(id) => write!(f, "node {id}"),
+            Self::Aggregator => f.write_str("the aggregator"),
+            Self::Gateway => f.write_str("the gateway"),
+            Self::FrontEnd(_) => f.write_str("the front end"),
+        }
+    }
+}
+
+/// A child process that never outlives this program. Dropping it kills the process.
+///
+/// All local clusters consist of these: those of `up`, `demo` and the benchmarks, and those of the
+/// system tests.
 #[derive(Debug)]
-pub struct NodeProcess {
-    id: u16,
+pub struct Process {
     child: Child,
-    log: PathBuf,
+    /// Path of the log, and its length when this process started.
+    log: Option<(PathBuf, u64)>,
     ended: Option<ExitStatus>,
 }
 
-impl NodeProcess {
-    /// Starts a node with its output in `log`.
+impl Process {
+    /// Starts a process with the standard streams that `command` has chosen. It gets a process
+    /// group of its own, so Ctrl-C in a terminal reaches only this program.
     ///
-    /// Must be called from a thread that lives as long as the program. The kernel kills the node
-    /// when that thread ends, so that no process remains even after `kill -9` of this program.
-    pub fn spawn(id: u16, config: &Path, node: &NodeCommand, log: PathBuf) -> io::Result<Self> {
-        Self::spawn_with(id, node.command(id, config), log)
+    /// The kernel kills the process when the calling thread ends, so that no process remains even
+    /// after `kill -9` of this program. So call this from a thread that outlives the process.
+    ///
+    /// # Errors
+    /// The program of `command` cannot be started.
+    pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        die_with_us(command.process_group(0));
+        Ok(Self { child: command.spawn()?, log: None, ended: None })
     }
 
-    /// Starts `hovercraft aggregator` or `hovercraft gateway`, depending on the id. Otherwise like
-    /// [`Self::spawn`].
-    pub(crate) fn spawn_role(id: u16, config: &Path, log: PathBuf) -> io::Result<Self> {
-        let mut command = this_program();
-        command.arg(if id == AGGREGATOR { "aggregator" } else { "gateway" }).arg("--config").arg(config);
-        Self::spawn_with(id, command, log)
-    }
-
-    /// Starts the command `name` of this program as a front end. Otherwise like [`Self::spawn`].
-    pub(crate) fn spawn_front_end(name: &str, config: &Path, listen: &str, log: PathBuf) -> io::Result<Self> {
-        let mut command = this_program();
-        command.args([name, "--listen", listen, "--config"]).arg(config);
-        Self::spawn_with(FRONT_END, command, log)
-    }
-
-    fn spawn_with(id: u16, mut command: Command, log: PathBuf) -> io::Result<Self> {
-        // Without room for a log, the process runs without one.
-        let (output, errors) = match place::create_private(&log).and_then(|log| Ok((log.try_clone()?, log))) {
-            Ok((output, errors)) => (output.into(), errors.into()),
+    /// Starts a process of a cluster like [`spawn`](Self::spawn), and appends its output to the
+    /// [log of its role](Role::log) in `directory`. Without room for a log, it runs without one.
+    ///
+    /// # Errors
+    /// The program of `command` cannot be started.
+    pub fn launch(role: Role, command: &mut Command, directory: &Path) -> io::Result<Self> {
+        let path = role.log(directory);
+        let log = File::options().create(true).append(true).mode(0o600).open(&path);
+        let (output, errors, begin) = match log.and_then(|log| Ok((log.try_clone()?, log.metadata()?.len(), log))) {
+            Ok((output, begin, errors)) => (output.into(), errors.into(), begin),
             Err(error) => {
-                tell(format_args!("{} runs without a log: cannot create {}: {error}", name(id), log.display()));
-                (Stdio::null(), Stdio::null())
+                tell(format_args!("{role} runs without a log: cannot create {}: {error}", path.display()));
+                (Stdio::null(), Stdio::null(), 0)
             }
         };
-        command
-            .env(PARENT, std::process::id().to_string())
-            .stdin(Stdio::null())
-            .stdout(output)
-            .stderr(errors)
-            // With a process group of its own, the process gets no Ctrl-C from the terminal; this
-            // program stops it.
-            .process_group(0);
-        die_with_us(&mut command);
-        Ok(Self { id, child: command.spawn()?, log, ended: None })
-    }
-
-    /// The node's id in the configuration.
-    pub fn id(&self) -> u16 {
-        self.id
+        let mut process = Self::spawn(command.stdin(Stdio::null()).stdout(output).stderr(errors))?;
+        process.log = Some((path, begin));
+        Ok(process)
     }
 
     /// The process id.
@@ -104,11 +122,32 @@ impl NodeProcess {
         self.child.id()
     }
 
-    pub(crate) fn alive(&self) -> bool {
+    /// Takes the pipe to the standard input, if the command has asked for one.
+    pub fn take_stdin(&mut self) -> Option<ChildStdin> {
+        self.child.stdin.take()
+    }
+
+    /// Takes the pipe from the standard output, if the command has asked for one.
+    pub fn take_stdout(&mut self) -> Option<ChildStdout> {
+        self.child.stdout.take()
+    }
+
+    /// Takes the pipe from the standard error, if the command has asked for one.
+    pub fn take_stderr(&mut self) -> Option<ChildStderr> {
+        self.child.stderr.take()
+    }
+
+    /// Whether no method has noticed the end of the process yet. Asks the kernel nothing.
+    pub fn alive(&self) -> bool {
         self.ended.is_none()
     }
 
-    /// Exit status of the process, if it has ended since the last call.
+    /// Returns the exit status if the process has ended, without waiting.
+    pub fn status(&mut self) -> Option<ExitStatus> {
+        self.just_ended().or(self.ended)
+    }
+
+    /// Returns the exit status if this call is the first to notice that the process has ended.
     pub fn just_ended(&mut self) -> Option<ExitStatus> {
         if self.ended.is_some() {
             return None;
@@ -117,30 +156,27 @@ impl NodeProcess {
         self.ended
     }
 
-    /// Reports if the process has just ended, and returns whether it was killed. One that ended
-    /// with an exit code would do so again, so it stays down.
-    pub(crate) fn needs_replacement(&mut self) -> bool {
-        let Some(status) = self.just_ended() else { return false };
-        let next = match status.code() {
-            Some(_) => format!("the cluster continues without it; its log ends with:\n{}", self.log_tail()),
-            None => "starting a new one".to_owned(),
-        };
-        tell(format_args!("{} (pid {}) {}; {next}", name(self.id), self.pid(), describe(status)));
-        status.code().is_none()
+    /// Waits until the process has ended. Returns `None` only if the kernel does not report how.
+    pub fn wait(&mut self) -> Option<ExitStatus> {
+        self.ended = self.child.wait().ok();
+        self.ended
     }
 
     /// Sends SIGKILL, and waits until the process is gone.
     pub fn kill(&mut self) {
-        if self.ended.is_none() {
-            _ = self.child.kill();
-            self.ended = self.child.wait().ok();
-        }
+        self.signal(libc::SIGKILL);
+        self.wait();
+    }
+
+    /// Sends a signal. Returns false if the process is known to have ended.
+    pub fn signal(&self, signal: libc::c_int) -> bool {
+        // SAFETY: the process was not waited for, so the kernel cannot have reused its id.
+        self.ended.is_none() && unsafe { libc::kill(self.child.id() as libc::pid_t, signal) } == 0
     }
 
     /// Sends SIGSTOP, and waits until no thread of the process runs.
     pub fn pause(&self) {
-        self.signal(libc::SIGSTOP);
-        if self.ended.is_none() {
+        if self.signal(libc::SIGSTOP) {
             // SAFETY: an all-zero `siginfo_t` is valid, and the kernel writes only into this one.
             // With WNOWAIT the process can still be waited for afterwards.
             unsafe {
@@ -151,9 +187,11 @@ impl NodeProcess {
         }
     }
 
-    /// The last lines of its log.
+    /// The last lines that this process has written to its log; empty without a log.
     pub fn log_tail(&self) -> String {
-        let bytes = fs::read(&self.log).unwrap_or_default();
+        let Some((path, begin)) = &self.log else { return String::new() };
+        let log = fs::read(path).unwrap_or_default();
+        let bytes = log.get(*begin as usize..).unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(LOG_TAIL)..]).into_owned();
         let whole_lines = match text.split_once('\n') {
             Some((_, rest)) if bytes.len() > LOG_TAIL && !rest.is_empty() => rest,
@@ -162,30 +200,38 @@ impl NodeProcess {
         whole_lines.trim_end().to_owned()
     }
 
-    /// Path of its log.
-    pub fn log(&self) -> &Path {
-        &self.log
-    }
-
-    /// Sends a signal, unless the process has ended.
-    pub fn signal(&self, signal: libc::c_int) {
-        if self.ended.is_none() {
-            // SAFETY: the process was not waited for, so the kernel cannot have reused its id.
-            unsafe { libc::kill(self.child.id() as libc::pid_t, signal) };
-        }
+    /// Tells the user if the process has just ended, and returns whether a signal has ended it. A
+    /// process that ended with an exit code would do so again, so it stays down.
+    pub(crate) fn needs_replacement(&mut self, role: Role) -> bool {
+        let Some(status) = self.just_ended() else { return false };
+        let next = match status.code() {
+            Some(_) => format!("the cluster continues without it; its log ends with:\n{}", self.log_tail()),
+            None => "starting a new one".to_owned(),
+        };
+        tell(format_args!("{role} (pid {}) {}; {next}", self.pid(), describe(status)));
+        status.code().is_none()
     }
 }
 
-impl Drop for NodeProcess {
+impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
     }
 }
 
-/// This very program, even if its file was replaced.
-fn this_program() -> Command {
+/// Returns a command that runs this very program, even if its file was replaced.
+pub(crate) fn this_program() -> Command {
     let mut command = Command::new("/proc/self/exe");
-    command.arg0(program_name());
+    command.arg0(program_name()).env(PARENT, std::process::id().to_string());
+    command
+}
+
+/// Returns a command that runs `program` through a `wrapper`, such as `ip netns exec n1`. The
+/// wrapper may be empty.
+pub fn wrapped(wrapper: &[impl AsRef<OsStr>], program: &Path) -> Command {
+    let mut words = wrapper.iter().map(AsRef::as_ref).chain([program.as_os_str()]);
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words);
     command
 }
 
@@ -215,12 +261,12 @@ impl NodeCommand {
         Ok(Self::Other(words))
     }
 
-    fn command(&self, id: u16, config: &Path) -> Command {
-        let id = id.to_string();
+    /// Returns the command that starts the node `id` of the cluster of `config`.
+    pub(crate) fn command(&self, id: u16, config: &Path) -> Command {
         match self {
             Self::Own(app) | Self::Recording(app) => {
                 let mut command = this_program();
-                command.args(["node", "--id", &id, "--app", app, "--config"]).arg(config);
+                command.args(Role::Node(id).arguments(config)).args(["--app", app]);
                 if matches!(self, Self::Recording(_)) {
                     command.arg("--record");
                 }
@@ -229,12 +275,12 @@ impl NodeCommand {
             Self::Other(words) => {
                 let fill = |word: &String| {
                     let parts: Vec<OsString> =
-                        word.replace("{id}", &id).split("{config}").map(OsString::from).collect();
+                        word.replace("{id}", &id.to_string()).split("{config}").map(OsString::from).collect();
                     parts.join(config.as_os_str())
                 };
                 let mut words = words.iter().map(fill);
                 let mut command = Command::new(words.next().expect("`parse` refuses an empty command"));
-                command.args(words);
+                command.args(words).env(PARENT, std::process::id().to_string());
                 command
             }
         }
@@ -274,29 +320,22 @@ pub fn die_with_us(command: &mut Command) {
     }
 }
 
-/// Asks all processes to stop, waits, and kills those that exceed the time limit. Returns the ids
+/// Asks all processes to stop, waits, and kills those that exceed the time limit. Returns the roles
 /// of the killed ones.
-pub(crate) fn stop_all(nodes: &mut [&mut NodeProcess], events: &Events) -> Vec<u16> {
-    for node in nodes.iter() {
-        node.signal(SIGTERM);
-    }
+pub(crate) fn stop_all(mut processes: Vec<(Role, &mut Process)>, events: &Events) -> Vec<Role> {
+    processes.retain(|(_, process)| process.signal(SIGTERM));
     let clock = Clock::new();
     let deadline = clock.now() + STOP_PATIENCE;
-    let all_ended = |nodes: &mut [&mut NodeProcess]| {
-        for node in nodes.iter_mut() {
-            node.just_ended();
+    loop {
+        processes.retain_mut(|(_, process)| process.status().is_none());
+        if processes.is_empty() || clock.now() >= deadline {
+            break;
         }
-        !nodes.iter().any(|node| node.alive())
-    };
-    while !all_ended(nodes) && clock.now() < deadline {
         // An event arrives when a child ends.
         events.wait(deadline.since(clock.now()).min(Duration::from_millis(100)));
     }
-    let late = nodes.iter().filter(|node| node.alive()).map(|node| node.id()).collect();
-    for node in nodes {
-        node.kill();
-    }
-    late
+    processes.iter_mut().for_each(|(_, process)| process.kill());
+    processes.into_iter().map(|(role, _)| role).collect()
 }
 
 /// Describes how a process ended.
@@ -369,6 +408,21 @@ mod tests {
         let command = NodeCommand::parse(text).expect("a command").command(3, Path::new("/tmp/a b.toml"));
         let words = [command.get_program()].into_iter().chain(command.get_args());
         words.map(|word| word.to_string_lossy().into_owned()).collect()
+    }
+
+    #[test]
+    fn the_tail_of_a_log_has_only_the_lines_of_its_own_process() {
+        let files = crate::place::ClusterFiles::take(
+            &std::env::temp_dir().join(format!("hovercraft-test-launch-{}", std::process::id())),
+        );
+        let files = files.expect("the directory is free");
+        for word in ["first", "second"] {
+            let mut echo = wrapped(&["env"], Path::new("echo"));
+            let mut process = Process::launch(Role::Node(1), echo.arg(word), files.directory()).expect("`env` exists");
+            assert!(process.wait().is_some_and(|status| status.success()) && !process.signal(SIGTERM));
+            assert_eq!(process.log_tail(), word);
+        }
+        assert_eq!(fs::read_to_string(Role::Node(1).log(files.directory())).expect("a log"), "first\nsecond\n");
     }
 
     #[test]

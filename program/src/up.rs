@@ -18,7 +18,7 @@ use crate::naming::program_name;
 use crate::node::ServiceArgs;
 use crate::output::{Failure, LAST_LINES_PATIENCE, say, tell};
 use crate::place::{self, ClusterFiles};
-use crate::processes::{self, Event, Events, NodeCommand, NodeProcess};
+use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 
 /// Start a cluster on this machine, and keep it running until Ctrl-C.
 ///
@@ -271,21 +271,21 @@ fn ready_line(
         cluster.config.entry(hovercraft_core::NodeId(id)).map_or_else(String::new, |entry| entry.requests.to_string())
     };
     if args.json {
-        let node = |node: &NodeProcess| json!({ "id": node.id(), "pid": node.pid(), "requests": address(node.id()) });
+        let node = |(&id, node): (&u16, &Process)| json!({ "id": id, "pid": node.pid(), "requests": address(id) });
         return json!({
             "ready": true,
             "mode": mode,
             "app": app,
             "leader": leader,
             "config": config,
-            "aggregator": cluster.aggregator.as_ref().map(NodeProcess::pid),
-            "gateway": cluster.gateway.as_ref().map(NodeProcess::pid),
+            "aggregator": cluster.aggregator.as_ref().map(Process::pid),
+            "gateway": cluster.gateway.as_ref().map(Process::pid),
             "front_end": front_end.map(|it| json!({ "pid": it.process.pid(), "address": it.address.to_string() })),
             "nodes": cluster.nodes.iter().map(node).collect::<Vec<_>>(),
         })
         .to_string();
     }
-    let node = |node: &NodeProcess| format!("n{} {} pid {}", node.id(), address(node.id()), node.pid());
+    let node = |(&id, node): (&u16, &Process)| format!("n{id} {} pid {}", address(id), node.pid());
     let mut nodes: Vec<_> = cluster.nodes.iter().map(node).collect();
     if let (Some(process), Some(address)) = (&cluster.aggregator, cluster.config.aggregator()) {
         nodes.push(format!("aggregator {address} pid {}", process.pid()));
@@ -306,25 +306,20 @@ fn ready_line(
 /// Restarts the aggregator or the gateway if it was killed.
 fn replace_roles(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let mut killed = false;
-    for role in cluster.aggregator.iter_mut().chain(&mut cluster.gateway) {
-        killed |= role.needs_replacement();
+    for (role, process) in cluster.processes().filter(|(role, _)| !matches!(role, Role::Node(_))) {
+        killed |= process.needs_replacement(role);
     }
     if killed { cluster.start_roles() } else { Ok(()) }
 }
 
 /// Prints which nodes have died. Returns the number of running nodes.
 fn report_dead(cluster: &mut LocalCluster) -> usize {
-    let dead: Vec<_> = cluster
-        .nodes
-        .iter_mut()
-        .filter_map(|node| node.just_ended().map(|status| (node.id(), node.pid(), status)))
-        .collect();
-    let alive = cluster.nodes.iter().filter(|node| node.alive()).count();
-    for (id, pid, status) in dead {
-        let note = local::majority_note(alive, cluster.nodes.len());
-        tell(format_args!("node {id} (pid {pid}) {}; {note}", processes::describe(status)));
-        let failed = status.code().is_some_and(|code| code != 0);
-        if let (Some(node), true) = (cluster.node_mut(id), failed) {
+    let dead: Vec<_> = cluster.nodes.iter_mut().filter_map(|(id, node)| Some((*id, node.just_ended()?))).collect();
+    let alive = cluster.nodes.values().filter(|node| node.alive()).count();
+    for (id, status) in dead {
+        let (node, note) = (&cluster.nodes[&id], local::majority_note(alive, cluster.nodes.len()));
+        tell(format_args!("node {id} (pid {}) {}; {note}", node.pid(), processes::describe(status)));
+        if status.code().is_some_and(|code| code != 0) {
             tell(format_args!("the log of node {id} ends with:\n{}", node.log_tail()));
         }
     }
@@ -332,8 +327,8 @@ fn report_dead(cluster: &mut LocalCluster) -> usize {
 }
 
 fn stop(cluster: &mut LocalCluster, events: &Events) -> ExitCode {
-    for id in cluster.stop(events) {
-        tell(format_args!("{} did not stop in time and was killed", processes::name(id)));
+    for role in cluster.stop(events) {
+        tell(format_args!("{role} did not stop in time and was killed"));
     }
     ExitCode::SUCCESS
 }

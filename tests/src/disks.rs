@@ -5,13 +5,15 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use crate::Process;
 
 /// File systems in a mount namespace, which a process of its own keeps alive. They are removed when
 /// this value is dropped.
 #[derive(Debug)]
 pub struct Disks {
-    keeper: Child,
+    keeper: Process,
     has_users: bool,
 }
 
@@ -26,9 +28,10 @@ impl Disks {
                 command.args(["--user", "--map-root-user"]);
             }
             command.args(["--mount", "sh", "-c", "echo ready; exec cat"]);
-            let mut keeper = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().ok()?;
+            let mut keeper =
+                Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null())).ok()?;
             let mut line = String::new();
-            _ = BufReader::new(keeper.stdout.take()?).read_line(&mut line);
+            _ = BufReader::new(keeper.take_stdout()?).read_line(&mut line);
             let disks = Self { keeper, has_users };
             let probe = crate::fresh_directory();
             let works = line == "ready\n" && fs::create_dir(&probe).is_ok() && disks.try_mount(&probe, 1 << 20);
@@ -66,13 +69,13 @@ impl Disks {
         if self.has_users {
             words.extend(["--user", "--preserve-credentials"].map(OsString::from));
         }
-        words.extend(["--target".into(), self.keeper.id().to_string().into(), "--".into()]);
+        words.extend(["--target".into(), self.keeper.pid().to_string().into(), "--".into()]);
         words
     }
 
     /// Path under which this process finds a file of the namespace.
     pub fn inside(&self, path: &Path) -> PathBuf {
-        let root = PathBuf::from(format!("/proc/{}/root", self.keeper.id()));
+        let root = PathBuf::from(format!("/proc/{}/root", self.keeper.pid()));
         root.join(path.strip_prefix("/").expect("the path is absolute"))
     }
 
@@ -106,12 +109,5 @@ impl Disks {
 
     fn ballast(&self, mounted: &Path) -> PathBuf {
         self.inside(mounted).join("ballast")
-    }
-}
-
-impl Drop for Disks {
-    fn drop(&mut self) {
-        _ = self.keeper.kill();
-        _ = self.keeper.wait();
     }
 }

@@ -13,13 +13,15 @@ use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Read};
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use fan_out::{Group, Interface, PROBE_PATIENCE};
+pub use hovercraft_program::processes::Process;
+use hovercraft_program::processes::Role;
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
@@ -259,21 +261,10 @@ impl Drop for Scratch {
     }
 }
 
-/// A process that is killed when dropped, so that a failed test does not slow down later ones.
-#[derive(Debug)]
-pub struct KillOnDrop(pub Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
-
 /// A running `hovercraft up` that is ready. Dropping it kills the process and all its nodes.
 #[derive(Debug)]
 pub struct Up {
-    child: Child,
+    child: Process,
     lines: Receiver<String>,
     stderr: Option<std::thread::JoinHandle<String>>,
     /// Directory for its files.
@@ -328,20 +319,16 @@ impl Up {
 
     #[track_caller]
     fn spawn(mut command: Command, directory: PathBuf) -> Self {
-        let mut child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("the program can be started");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = Process::spawn(&mut command).expect("the program can be started");
         let (sender, lines) = mpsc::channel();
-        let stdout = BufReader::new(child.stdout.take().expect("the stream is piped"));
+        let stdout = BufReader::new(child.take_stdout().expect("the stream is piped"));
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
                 _ = sender.send(line);
             }
         });
-        let mut stderr = child.stderr.take().expect("the stream is piped");
+        let mut stderr = child.take_stderr().expect("the stream is piped");
         let stderr = std::thread::spawn(move || {
             let mut text = String::new();
             _ = stderr.read_to_string(&mut text);
@@ -351,7 +338,7 @@ impl Up {
         match up.lines.recv_timeout(HANG) {
             Ok(line) => up.ready = serde_json::from_str(&line).expect("the ready line is JSON"),
             Err(error) => {
-                _ = up.child.kill();
+                up.child.kill();
                 panic!("the cluster did not become ready ({error}): {}", up.stderr_text());
             }
         }
@@ -393,6 +380,13 @@ impl Up {
         let pid = self.pid(id);
         assert!(signal(pid, libc::SIGKILL), "node {id} does not run");
         until("the node has ended", || !alive(pid));
+    }
+
+    /// Returns the command that starts a node again, for [`Process::spawn`]. `up` never does that.
+    pub fn node_command(&self, id: u16) -> Command {
+        let mut command = Command::new(program());
+        command.args(Role::Node(id).arguments(&self.config_path()));
+        command
     }
 
     /// Runs `hovercraft kv`.
@@ -437,12 +431,12 @@ impl Up {
 
     /// Process id of `up` itself.
     pub fn own_pid(&self) -> u32 {
-        self.child.id()
+        self.child.pid()
     }
 
     /// Waits until `up` has ended. Returns its exit status and its standard error.
     pub fn ended(mut self) -> (ExitStatus, String) {
-        let guard = HangGuard::new(self.child.id());
+        let guard = HangGuard::new(self.child.pid());
         let status = self.child.wait().expect("the process can be waited for");
         drop(guard);
         (status, self.stderr_text())
@@ -460,8 +454,7 @@ impl Up {
 
 impl Drop for Up {
     fn drop(&mut self) {
-        _ = self.child.kill();
-        _ = self.child.wait();
+        self.child.kill();
         _ = std::fs::remove_dir_all(&self.directory);
     }
 }

@@ -1,17 +1,19 @@
 //! Node processes that share a configuration. Each one can be started, killed and stopped
 //! separately.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use hovercraft_core::NodeId;
+use hovercraft_program::processes::{Process, Role, wrapped};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 
-use crate::{Finished, fresh_directory, long_timeout, program, run, signal, status_of, until};
+use crate::{Finished, fresh_directory, long_timeout, program, run, status_of, until};
 
 /// Node processes. Dropping this value kills them.
 #[derive(Debug)]
@@ -19,7 +21,7 @@ pub struct Nodes {
     /// Common configuration. Only the directory for data may differ between nodes.
     pub config: ClusterConfig,
     directory: PathBuf,
-    running: Vec<(u16, Child)>,
+    running: BTreeMap<u16, Process>,
 }
 
 impl Nodes {
@@ -39,7 +41,7 @@ impl Nodes {
             config.key_file = Some(key);
         }
         config.validate().expect("the configuration is valid");
-        let nodes = Self { config, directory, running: Vec::new() };
+        let nodes = Self { config, directory, running: BTreeMap::new() };
         fs::write(nodes.path(), nodes.config.to_toml()).expect("the file can be written");
         nodes
     }
@@ -63,62 +65,45 @@ impl Nodes {
     /// Starts a node with further options, such as `--new`.
     #[track_caller]
     pub fn start_with_options(&mut self, id: u16, options: &str) {
-        // The shell appends the options to the usual arguments.
-        let wrapper = ["sh", "-c", &format!("exec \"$0\" \"$@\" {options}")].map(OsString::from);
-        self.start_by(id, &wrapper, &self.path());
+        self.launch(id, node_command(id, &[], &self.path()).args(options.split(' ')));
     }
 
     /// Starts a node with a command prefix and its own configuration file.
     #[track_caller]
     pub fn start_by(&mut self, id: u16, wrapper: &[OsString], config: &Path) {
+        self.launch(id, &mut node_command(id, wrapper, config));
+    }
+
+    #[track_caller]
+    fn launch(&mut self, id: u16, command: &mut Command) {
         assert!(!self.is_running(id), "node {id} runs already");
-        let log = File::options().create(true).append(true).open(self.log_path(id)).expect("the file can be written");
-        self.start_with(id, wrapper, config, log.into(), "info");
+        let node = Process::launch(Role::Node(id), command, &self.directory);
+        self.running.insert(id, node.expect("the process can be started"));
     }
 
     /// Starts a node with its standard error connected to `log`. `level` is the value of
     /// `RUST_LOG`.
     #[track_caller]
     pub fn start_with(&mut self, id: u16, wrapper: &[OsString], config: &Path, log: Stdio, level: &str) {
-        let mut words: Vec<OsString> = wrapper.to_vec();
-        words.push(program().into());
-        let id_text = id.to_string();
-        words.extend(["node", "--id", &id_text, "--config"].map(OsString::from));
-        words.push(config.into());
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).env("RUST_LOG", level);
-        let node = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
-        self.running.retain(|(node, _)| *node != id);
-        self.running.push((id, node.expect("the process can be started")));
-    }
-
-    fn log_path(&self, id: u16) -> PathBuf {
-        self.directory.join(format!("node-{id}.log"))
+        let mut command = node_command(id, wrapper, config);
+        command.env("RUST_LOG", level).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        self.running.insert(id, Process::spawn(&mut command).expect("the process can be started"));
     }
 
     /// Complete log of a node.
     pub fn log(&self, id: u16) -> String {
-        fs::read_to_string(self.log_path(id)).unwrap_or_default()
+        fs::read_to_string(Role::Node(id).log(&self.directory)).unwrap_or_default()
     }
 
     /// Whether the process of this node runs.
-    ///
-    /// # Panics
-    /// If the system does not report its state.
     pub fn is_running(&mut self, id: u16) -> bool {
-        let node = self.running.iter_mut().find(|(node, _)| *node == id);
-        node.is_some_and(|(_, process)| process.try_wait().expect("the process state can be read").is_none())
+        self.running.get_mut(&id).is_some_and(|node| node.status().is_none())
     }
 
     /// Kills all nodes at once with SIGKILL, and returns when they have ended.
-    #[track_caller]
     pub fn kill_all(&mut self) {
-        for (_, node) in &self.running {
-            signal(node.id(), libc::SIGKILL);
-        }
-        for (_, mut node) in self.running.drain(..) {
-            node.wait().expect("the process can be waited for");
-        }
+        self.running.values().for_each(|node| _ = node.signal(libc::SIGKILL));
+        self.running.clear();
     }
 
     /// Sends a signal to the process of a node.
@@ -127,8 +112,7 @@ impl Nodes {
     /// If the node was not started or has ended.
     #[track_caller]
     pub fn signal(&self, id: u16, number: libc::c_int) {
-        let (_, node) = self.running.iter().find(|(node, _)| *node == id).expect("the node was started");
-        assert!(signal(node.id(), number), "node {id} has ended");
+        assert!(self.running[&id].signal(number), "node {id} has ended");
     }
 
     /// Stops a node with SIGTERM, and returns when it has ended successfully.
@@ -137,8 +121,7 @@ impl Nodes {
     /// If the node does not run or ends with an error.
     #[track_caller]
     pub fn stop(&mut self, id: u16) {
-        let (_, node) = self.running.iter().find(|(node, _)| *node == id).expect("the node was started");
-        assert!(signal(node.id(), libc::SIGTERM), "node {id} has ended");
+        self.signal(id, libc::SIGTERM);
         assert_eq!(self.ended(id), Some(0), "{}", self.log(id));
     }
 
@@ -148,13 +131,9 @@ impl Nodes {
     /// If the node was not started or does not end.
     #[track_caller]
     pub fn ended(&mut self, id: u16) -> Option<i32> {
-        let (_, node) = self.running.iter_mut().find(|(node, _)| *node == id).expect("the node was started");
-        let mut status = None;
-        until("the node has ended", || {
-            status = node.try_wait().expect("the process state can be read");
-            status.is_some()
-        });
-        status.and_then(|status| status.code())
+        let node = self.running.get_mut(&id).expect("the node was started");
+        until("the node has ended", || node.status().is_some());
+        node.status()?.code()
     }
 
     /// Runs `hovercraft cluster` with these arguments.
@@ -169,7 +148,7 @@ impl Nodes {
 
     /// Output of `hovercraft status --json`.
     pub fn status(&self) -> Value {
-        let processes: Vec<_> = self.running.iter().map(|(id, node)| (*id, node.id())).collect();
+        let processes: Vec<_> = self.running.iter().map(|(id, node)| (*id, node.pid())).collect();
         status_of(&self.path(), &processes)
     }
 
@@ -217,6 +196,12 @@ impl Nodes {
     }
 }
 
+fn node_command(id: u16, wrapper: &[OsString], config: &Path) -> Command {
+    let mut command = wrapped(wrapper, program());
+    command.args(Role::Node(id).arguments(config)).env("RUST_LOG", "info");
+    command
+}
+
 /// Node id of a member.
 ///
 /// # Panics
@@ -227,10 +212,7 @@ pub fn number(member: &Value) -> u64 {
 
 impl Drop for Nodes {
     fn drop(&mut self) {
-        for (_, node) in &mut self.running {
-            _ = node.kill();
-            _ = node.wait();
-        }
+        self.kill_all();
         if std::thread::panicking() {
             for entry in &self.config.nodes {
                 eprintln!("log of n{}:\n{}", entry.id, self.log(entry.id));

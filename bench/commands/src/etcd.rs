@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hovercraft_program::output::Failure;
+use hovercraft_program::processes::Process;
 use measure::tcp::RequestProtocol;
 use r2p2::Address;
 use serde_json::Value;
 
 use super::placement::PlacementArgs;
-use super::servers::{Server, at, exchange, free_ports, wait_until};
+use super::servers::{self, at, exchange, free_ports, wait_until};
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;
@@ -31,7 +32,7 @@ impl Default for Timers {
 /// A running etcd cluster.
 #[derive(Debug)]
 pub(super) struct Etcd<'a> {
-    pub(super) members: Vec<Server>,
+    pub(super) members: Vec<Process>,
     name: &'a str,
     timers: Timers,
     ports: Vec<u16>,
@@ -94,7 +95,7 @@ impl<'a> Etcd<'a> {
         Ok(())
     }
 
-    fn spawn(&self, member: usize) -> Result<Server, Failure> {
+    fn spawn(&self, member: usize) -> Result<Process, Failure> {
         let url = |port: u16| format!("http://127.0.0.1:{port}");
         let all: Vec<String> =
             (0..MEMBERS).map(|member| format!("m{member}={}", url(self.ports[2 * member + 1]))).collect();
@@ -109,7 +110,7 @@ impl<'a> Etcd<'a> {
             .args(["--election-timeout", &self.timers.election.to_string()])
             .args(["--initial-cluster", &all.join(","), "--initial-cluster-state", "new", "--data-dir"])
             .arg(&directory);
-        Server::spawn(command, &directory, self.placement)
+        servers::spawn(command, &directory, self.placement)
     }
 }
 

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hovercraft_program::output::Failure;
-use hovercraft_program::processes::Events;
+use hovercraft_program::processes::{Events, Process};
 use measure::latencies::Summary;
 use measure::process;
 use measure::tcp::{self, RequestProtocol};
@@ -22,7 +22,7 @@ use super::etcd::{Etcd, Puts, Timers};
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 use super::progress::{self, Watch};
-use super::servers::{Scratch, Server, at, exchange, free_ports, installed, wait_until};
+use super::servers::{self, Scratch, at, exchange, free_ports, installed, wait_until};
 
 /// Result for one other system.
 #[derive(Clone, Debug, Serialize)]
@@ -97,7 +97,7 @@ impl Bench<'_> {
             if number > 0 {
                 command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
             }
-            processes.push(Server::spawn(command, &directory, self.placement)?);
+            processes.push(servers::spawn(command, &directory, self.placement)?);
         }
         let server = at(ports[0]);
         let ready = b"*3\r\n$4\r\nWAIT\r\n$1\r\n2\r\n$3\r\n100\r\n";
@@ -120,10 +120,10 @@ impl Bench<'_> {
         name: &str,
         servers: &[Address],
         dialogue: &mut dyn RequestProtocol,
-        processes: &[Server],
+        processes: &[Process],
     ) -> Result<Peer, Failure> {
         let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
-        let used = |server: &Server| process::processor_time(server.pid()).unwrap_or_default();
+        let used = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
         let look = |_, answered| edges.borrow_mut().push((answered, processes.iter().map(used).collect()));
         let bar = progress::bar(name.to_owned());
         let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(look) };

@@ -3,13 +3,12 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hovercraft_program::output::Failure;
-use hovercraft_program::processes;
+use hovercraft_program::processes::Process;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
@@ -20,36 +19,13 @@ const START_PATIENCE: Duration = Duration::from_secs(15);
 /// Interval between two requests to a server that is not ready.
 const PACE: Duration = Duration::from_millis(50);
 
-/// A server process, killed when dropped.
-#[derive(Debug)]
-pub(super) struct Server(Child);
-
-impl Server {
-    /// Starts a server on the cores of the nodes, with a directory for its files.
-    pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Self, Failure> {
-        let program = command.get_program().to_owned();
-        let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
-        hovercraft_runtime::trusted::create_directory(directory).map_err(cannot)?;
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-        processes::die_with_us(&mut command);
-        placement.on_node_cores(|| command.spawn())?.map(Self).map_err(cannot)
-    }
-
-    pub(super) fn pid(&self) -> u32 {
-        self.0.id()
-    }
-
-    /// Sends SIGKILL. The process may exist for a moment longer.
-    pub(super) fn kill(&mut self) {
-        _ = self.0.kill();
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.kill();
-        _ = self.0.wait();
-    }
+/// Starts a server on the cores of the nodes, with a directory for its files.
+pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Process, Failure> {
+    let program = command.get_program().to_owned();
+    let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
+    hovercraft_runtime::trusted::create_directory(directory).map_err(cannot)?;
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    placement.on_node_cores(|| Process::spawn(&mut command))?.map_err(cannot)
 }
 
 /// A temporary directory, removed when dropped.

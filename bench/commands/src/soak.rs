@@ -345,16 +345,15 @@ fn judge(samples: &[Sample], snapshot_mib: u16) -> Vec<Check> {
 }
 
 fn sample(cluster: &LocalCluster, report: &Report, elapsed: Duration, stopped: Duration) -> Sample {
-    let ids: Vec<u16> = cluster.nodes.iter().map(|node| node.id()).collect();
-    let reports = cluster.ask(&ids);
+    let reports = cluster.reports();
     let snapshots = |report: &StatusReport| {
         report.counters.iter().find(|counter| counter.name == "node.snapshots_taken").map_or(0, |counter| counter.value)
     };
-    let nodes = cluster.nodes.iter().map(|node| NodeSample {
-        node: node.id(),
+    let nodes = cluster.nodes.iter().map(|(&id, node)| NodeSample {
+        node: id,
         memory: process::memory(node.pid()).unwrap_or(0),
-        disk: cluster.config.node_dir(NodeId(node.id())).map_or(0, |directory| machine::disk_taken(&directory)),
-        snapshots: reports.iter().find(|report| report.node == u32::from(node.id())).map_or(0, snapshots),
+        disk: cluster.config.node_dir(NodeId(id)).map_or(0, |directory| machine::disk_taken(&directory)),
+        snapshots: reports.iter().find(|report| report.node == u32::from(id)).map_or(0, snapshots),
     });
     let total = &report.measured.total;
     let latency = total.from_due.summary();

@@ -181,7 +181,7 @@ impl System {
         };
         // Processor times are read first, because they must match `answered`.
         let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let times = own.filter_map(|node| Some((node.id(), process::processor_time(node.pid()).ok()?))).collect();
+        let times = own.filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?))).collect();
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();

@@ -3,26 +3,23 @@
 //! The service decides what the clients send, and whether their history is correct:
 //! [`CheckedLoad`].
 
-mod clients;
 mod measures;
 mod report;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_runtime::config::FanOut;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use self::clients::{LoadClient, Recording, Shared};
 use self::measures::Measures;
 use self::report::{Replies, Report};
 use crate::catalog::{catalog, missing_requests};
-use crate::checked::{CheckedLoad, ClientHistory};
+use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, counted, grouped, say, tell};
 use crate::place::ClusterFiles;
@@ -80,6 +77,9 @@ pub(crate) struct Args {
 
 /// Time limit for the cluster to recover from a kill; beyond it the demo fails.
 const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum number of operations of the whole run, which bounds the memory of the history. Clients
+/// slow down to stay below it.
+const OPERATIONS_MAX: f64 = 1e6;
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.mode == ModeArg::Unreplicated {
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let checked = catalog().apps.iter().find_map(|app| Some((app, app.checked.as_ref()?)));
     let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
-    let load = new_load(usize::from(args.clients) * usize::from(args.in_flight));
+    let load = Arc::from(new_load(usize::from(args.clients) * usize::from(args.in_flight)));
     let progress = ProgressLog { clock: Clock::new(), to_stderr: args.json };
     let events = Events::listen()?;
     let (mut config, ports, note) = local::new_config(usize::from(args.nodes), args.fan_out.map(FanOut::from))?;
@@ -104,12 +104,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(leader) = cluster.wait_ready(&events)? else { return Err(interrupted()) };
     progress.tell(format_args!("ready: n{leader} is the leader"));
 
-    let mut run = match Run::under_load(args, &*load, &mut cluster, &events, &progress) {
+    let run = match Run::under_load(args, &load, &mut cluster, &events, &progress) {
         Ok(Some(run)) => run,
         Ok(None) => return Err(interrupted()),
-        Err(failure) => return Err(keep_logs(args, &cluster, failure)),
+        Err(failure) => return Err(keep_logs(args, &mut cluster, failure)),
     };
-    let mut report = run.examine(args, &*load, &mut cluster, &progress)?;
+    let mut report = run.examine(args, &*load, &cluster, &progress);
     cluster.stop(&events);
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
     let html = report.write(&directory).map_err(|error| {
@@ -117,7 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             .todo("Choose another directory with --report DIRECTORY.")
     });
     if !report.passed {
-        copy_logs(&cluster, &directory);
+        copy_logs(&mut cluster, &directory);
     }
     drop(cluster);
     summarize(&report, &progress);
@@ -146,14 +146,21 @@ impl ProgressLog {
     }
 }
 
+/// The load while it runs.
+struct Running {
+    clients: Clients,
+    clock: Clock,
+    start: Instant,
+    /// Planned duration. The load lasts longer if the kills and recoveries take longer.
+    length: Duration,
+}
+
 /// The recorded load, after its end.
 struct Run {
-    shared: Shared,
-    options: hovercraft_runtime::client::ClientOptions,
-    history: ClientHistory,
-    replies: BTreeMap<r2p2::Address, u64>,
-    retransmitted: u64,
-    wrong: Option<String>,
+    clients: Clients,
+    record: Record,
+    start: Instant,
+    end: Instant,
     victim: u16,
     killed: Instant,
     dead: Instant,
@@ -164,92 +171,61 @@ impl Run {
     /// program is asked to end.
     fn under_load(
         args: &Args,
-        load: &dyn CheckedLoad,
+        load: &Arc<dyn CheckedLoad>,
         cluster: &mut LocalCluster,
         events: &Events,
         progress: &ProgressLog,
     ) -> Result<Option<Self>, Failure> {
         let clock = Clock::new();
-        let start = clock.now();
-        let shared = Shared::new(clock, start, start + Duration::from_secs(args.seconds.into()));
-        let options = cluster.config.client_options();
+        let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.config.client_options());
+        let may_submit =
+            move |it: Progress| it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
+        let mut clients = Clients::start(Plan {
+            clock,
+            clients: args.clients.into(),
+            in_flight: args.in_flight.into(),
+            options: Box::new(move |_| Ok(options.clone())),
+            may_submit: Box::new(may_submit),
+            crash_once_in: None,
+            reads_with_new_client: true,
+        });
         progress.tell(format_args!(
             "load: {} with {} in flight each ({})",
             counted(args.clients.into(), "client"),
             counted(args.in_flight.into(), "operation"),
             load.operations()
         ));
-        let (recordings, act) = std::thread::scope(|scope| {
-            let client = |id| {
-                let (shared, options) = (&shared, &options);
-                scope.spawn(move || clients::run(shared, id, options, args.in_flight.into(), load.client(id)))
-            };
-            let clients: Vec<_> = (1..=u64::from(args.clients)).map(client).collect();
-            let act = kill_the_leader(&shared, cluster, events, progress);
-            if !matches!(act, Ok(Some(_))) {
-                shared.give_up();
-            }
-            let recordings: Vec<Result<Recording, Failure>> = clients
-                .into_iter()
-                .map(|client| client.join().unwrap_or_else(|p| std::panic::resume_unwind(p)))
-                .collect();
-            (recordings, act)
-        });
-        let Some((victim, killed, dead)) = act? else { return Ok(None) };
-        let mut run = Self {
-            shared,
-            options,
-            history: ClientHistory::new(),
-            replies: BTreeMap::new(),
-            retransmitted: 0,
-            wrong: None,
-            victim,
-            killed,
-            dead,
+        let start = clock.now();
+        clients.begin(load);
+        let running = Running { clients, clock, start, length };
+        let Some((victim, killed, dead)) = kill_the_leader(&running, cluster, events, progress)? else {
+            return Ok(None);
         };
-        for recording in recordings {
-            let Recording { history, replies, retransmitted, wrong } = recording?;
-            run.history.append(history);
-            run.retransmitted += retransmitted;
-            run.wrong = run.wrong.or(wrong);
-            for (from, count) in replies {
-                *run.replies.entry(from).or_default() += count;
-            }
-        }
-        Ok(Some(run))
+        let (mut clients, end) = (running.clients, clock.now());
+        Ok(Some(Self { record: clients.finish(), clients, start, end, victim, killed, dead }))
     }
 
     /// Measures and checks the history.
     fn examine(
-        &mut self,
+        mut self,
         args: &Args,
         load: &dyn CheckedLoad,
-        cluster: &mut LocalCluster,
+        cluster: &LocalCluster,
         progress: &ProgressLog,
-    ) -> Result<Report, Failure> {
-        let alive: Vec<u16> = cluster.nodes.iter().filter(|node| node.alive()).map(|node| node.id()).collect();
-        let reports = cluster.ask(&alive);
-        progress.tell(format_args!(
-            "checking the history of {} operations",
-            grouped(self.history.operations().count() as u64)
-        ));
+    ) -> Report {
+        let (reports, Record { history, replies, retransmitted, errors, .. }) = (cluster.reports(), self.record);
+        progress
+            .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
         let Measures { answered, unknown, throughput_ops_s, latency_us, failover, timeline } =
-            measures::measure(&self.history, self.shared.start, self.shared.end(), self.killed, self.dead);
-        let mut reader = None;
-        let mut read = |requests| match &mut reader {
-            Some(reader) => clients::read_all(reader, requests),
-            None => {
-                clients::read_all(reader.insert(LoadClient::connect(&self.shared, u64::MAX, &self.options)?), requests)
-            }
-        };
-        let judgement = load.judge(std::mem::take(&mut self.history), &mut read);
+            measures::measure(&history, self.start, self.end, self.killed, self.dead);
+        let judgement = self.clients.judge(load, history);
         let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
-        let reason = judgement.reason.clone().or(self.wrong.take()).or(no_recovery);
+        let reason = judgement.reason.clone().or(errors.into_iter().next()).or(no_recovery);
         let replies = |entry: &hovercraft_runtime::config::NodeEntry| {
-            let count = |address| self.replies.get(address).copied().unwrap_or(0);
+            let count = |address| replies.get(address).copied().unwrap_or(0);
             Replies { node: entry.id, replies: count(&entry.requests) }
         };
-        Ok(Report {
+        Report {
             passed: judgement.passed() && reason.is_none(),
             nodes: usize::from(args.nodes),
             mode: cluster.config.mode.name().to_owned(),
@@ -264,14 +240,14 @@ impl Run {
             operations: answered,
             unknown,
             throughput_ops_s,
-            limited_by_clients: self.shared.limited_by_clients.load(Ordering::Relaxed),
+            limited_by_clients: self.clients.was_limited(),
             p50_us: latency_us.value_at_quantile(0.5),
             p99_us: latency_us.value_at_quantile(0.99),
             max_us: latency_us.max(),
             killed: self.victim,
             leader_after: local::leader_of(&reports).unwrap_or(0),
             failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
-            killed_at_ms: self.killed.since(self.shared.start).as_secs_f64() * 1e3,
+            killed_at_ms: self.killed.since(self.start).as_secs_f64() * 1e3,
             lost_acknowledged: judgement.lost_acknowledged,
             duplicated: judgement.duplicated,
             linearizable: judgement.linearizable,
@@ -282,25 +258,23 @@ impl Run {
             parts_name: judgement.parts_name,
             replies: cluster.config.nodes.iter().map(replies).collect(),
             bodies_fetched: reports.iter().map(|report| counter(report, "node.bodies_fetched")).sum(),
-            retransmitted: self.retransmitted,
+            retransmitted,
             report: None,
             timeline,
-        })
+        }
     }
 }
 
 /// Kills the aggregator, if there is one, and starts a new one after a tenth of the load. Then
 /// waits until two fifths of the load are over. Returns whether this program is asked to end.
 fn kill_the_aggregator(
-    shared: &Shared,
+    &Running { ref clients, clock, start, length }: &Running,
     cluster: &mut LocalCluster,
     events: &Events,
     progress: &ProgressLog,
 ) -> Result<bool, Failure> {
-    let (clock, length) = (shared.clock, shared.planned_end.since(shared.start));
     let missed = |cluster: &LocalCluster| {
-        let ids: Vec<u16> = cluster.nodes.iter().map(|node| node.id()).collect();
-        let of = |name| cluster.ask(&ids).iter().map(|report| counter(report, name)).sum::<u64>();
+        let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();
         (of("node.agg_commits_received"), of("node.agg_commits_missed"))
     };
     if cluster.aggregator.is_some() {
@@ -313,14 +287,14 @@ fn kill_the_aggregator(
                 grouped(taken)
             ));
         }
-        let answered = shared.answered.load(Ordering::Relaxed);
+        let answered = clients.total();
         if local::wait_until(events, clock, clock.now() + length / 10, || false) {
             return Ok(true);
         }
         let (taken, after) = missed(cluster);
         progress.tell(format_args!(
             "{} more operations answered without an aggregator; timeouts of the leader waiting for it: {}",
-            grouped(shared.answered.load(Ordering::Relaxed) - answered),
+            grouped(clients.total() - answered),
             after.saturating_sub(before)
         ));
         cluster.start_roles()?;
@@ -337,27 +311,25 @@ fn kill_the_aggregator(
         }
         progress.tell("the leader uses the new aggregator");
     }
-    Ok(local::wait_until(events, clock, shared.start + length * 2 / 5, || false))
+    Ok(local::wait_until(events, clock, start + length * 2 / 5, || false))
 }
 
 /// Kills the aggregator and then the leader, and waits until the cluster answers again. Returns the
 /// killed node, the time at which the signal was sent, and the time at which the process was gone.
 /// `None` if this program is asked to end.
 fn kill_the_leader(
-    shared: &Shared,
+    running @ &Running { ref clients, clock, start, length }: &Running,
     cluster: &mut LocalCluster,
     events: &Events,
     progress: &ProgressLog,
 ) -> Result<Option<(u16, Instant, Instant)>, Failure> {
-    let clock = shared.clock;
-    let middle = shared.start + shared.planned_end.since(shared.start) / 5;
-    if local::wait_until(events, clock, middle, || false) {
+    if local::wait_until(events, clock, start + length / 5, || false) {
         return Ok(None);
     }
-    if kill_the_aggregator(shared, cluster, events, progress)? {
+    if kill_the_aggregator(running, cluster, events, progress)? {
         return Ok(None);
     }
-    let answered = shared.answered.load(Ordering::Relaxed);
+    let answered = clients.total();
     progress.tell(format_args!("{} operations answered so far", grouped(answered)));
     if answered == 0 {
         return Err(Failure::new("the cluster has a leader but answers no requests")
@@ -371,26 +343,25 @@ fn kill_the_leader(
     });
     let no_leader = || Failure::new("the cluster lost its leader under load and did not elect another");
     let victim = victim.ok_or_else(no_leader)?;
-    let node = cluster.node_mut(victim).ok_or_else(no_leader)?;
+    let node = cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
     let killed = clock.now();
     node.kill();
     let dead = clock.now();
-    shared.leader_is_dead(dead);
+    clients.note_fault(dead);
     progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
-    if local::wait_until(events, clock, dead + RECOVERY_PATIENCE, || shared.back().is_some()) {
+    if local::wait_until(events, clock, dead + RECOVERY_PATIENCE, || clients.recovered().is_some()) {
         return Ok(None);
     }
-    match shared.back() {
+    match clients.recovered() {
         Some(back) => progress.tell(format_args!(
             "the cluster answers again {:.0} ms after the kill",
             back.since(killed).as_secs_f64() * 1e3
         )),
         None => progress.tell(format_args!("the cluster did not answer within {RECOVERY_PATIENCE:?} after the kill")),
     }
-    if local::wait_until(events, clock, shared.planned_end, || false) {
+    if local::wait_until(events, clock, start + length, || false) {
         return Ok(None);
     }
-    shared.end_load();
     Ok(Some((victim, killed, dead)))
 }
 
@@ -448,19 +419,18 @@ fn interrupted() -> Failure {
 }
 
 /// Keeps the nodes' logs after a failure that leaves no report.
-fn keep_logs(args: &Args, cluster: &LocalCluster, failure: Failure) -> Failure {
+fn keep_logs(args: &Args, cluster: &mut LocalCluster, failure: Failure) -> Failure {
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
     copy_logs(cluster, &directory);
     tell(format_args!("the nodes' logs are in {}", directory.display()));
     failure
 }
 
-fn copy_logs(cluster: &LocalCluster, directory: &std::path::Path) {
+fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
     _ = hovercraft_runtime::trusted::create_directory(directory);
-    for process in cluster.nodes.iter().chain(&cluster.aggregator).chain(&cluster.gateway) {
-        if let Some(name) = process.log().file_name() {
-            let log = std::fs::read(process.log());
-            _ = log.and_then(|log| hovercraft_runtime::trusted::write(&directory.join(name), log));
-        }
+    let logs = cluster.files.directory().to_owned();
+    for (role, _) in cluster.processes() {
+        _ = std::fs::read(role.log(&logs))
+            .and_then(|log| hovercraft_runtime::trusted::write(&role.log(directory), log));
     }
 }

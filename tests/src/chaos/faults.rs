@@ -1,9 +1,10 @@
 //! Injects the faults of the schedule, and ends them when their time is over.
 
 use std::io;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use hovercraft_program::processes::Process;
 use hovercraft_runtime::config::Durability;
 use r2p2::Instant;
 
@@ -27,7 +28,7 @@ struct Losses {
 pub(super) enum Undo {
     Links(u64),
     Continue(Host),
-    Hogs(Vec<Child>),
+    Hogs(Vec<Process>),
     RemoveDelay(Host),
 }
 
@@ -228,7 +229,7 @@ impl Chaos {
             if forks { ", starting others" } else { "" }
         ));
         let script = if forks { "while :; do /bin/true; done" } else { "while :; do :; done" };
-        let hog = || Command::new("sh").args(["-c", script]).stdin(Stdio::null()).spawn();
+        let hog = || Process::spawn(Command::new("sh").args(["-c", script]).stdin(Stdio::null()));
         let hogs = (0..count).map(|_| hog()).collect::<io::Result<_>>()?;
         self.undo.push((self.clock.now() + span, Undo::Hogs(hogs)));
         Ok(Some(FaultResult::Done))
@@ -297,12 +298,7 @@ impl Chaos {
                     self.filter(&hosts)?;
                 }
                 Undo::Continue(host) => _ = self.group.process(host).map(|process| process.signal(libc::SIGCONT)),
-                Undo::Hogs(hogs) => {
-                    for mut hog in hogs {
-                        _ = hog.kill();
-                        _ = hog.wait();
-                    }
-                }
+                Undo::Hogs(hogs) => drop(hogs),
                 Undo::RemoveDelay(host) => self.lab.remove_delay(host)?,
             }
         }

@@ -1,7 +1,6 @@
 //! The processes of a cluster. Starts, kills, stops and pauses them, and restarts those that ended
 //! unexpectedly.
 
-use std::ffi::OsString;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -122,23 +121,14 @@ impl Group {
         let mut started = Vec::new();
         let is_due = |process: &Process| !process.is_running() && process.not_before <= now;
         for node in self.nodes.iter_mut().filter(|node| node.wanted && is_due(&node.process)) {
-            let mut arguments: Vec<OsString> = vec![
-                "node".into(),
-                "--id".into(),
-                node.id.to_string().into(),
-                "--config".into(),
-                self.config.clone().into(),
-            ];
             // In memory mode, marker files tell a node that it must join again. A durable node
             // cannot know that its data was removed, so it needs `--join`.
-            if self.durable && node.lost.is_some() {
-                arguments.push("--join".into());
-            }
-            node.process.start(&self.program, &arguments)?;
+            let options: &[&str] = if self.durable && node.lost.is_some() { &["--join"] } else { &[] };
+            node.process.start(&self.program, &self.config, options)?;
             started.push(node.process.host);
         }
         for role in self.roles.iter_mut().filter(|role| is_due(role)) {
-            role.start(&self.program, &[role.host.name().into(), "--config".into(), self.config.clone().into()])?;
+            role.start(&self.program, &self.config, &[])?;
             started.push(role.host);
         }
         Ok(started)
@@ -156,17 +146,9 @@ impl Group {
     }
 
     /// Processes that have ended without being killed.
-    ///
-    /// # Errors
-    /// If the system does not report their state.
-    pub fn ended(&mut self) -> io::Result<Vec<Ended>> {
-        let mut all = Vec::new();
-        for process in self.processes() {
-            if let Some(status) = process.ended()? {
-                all.push(Ended { host: process.host, status, log_tail: process.log_tail() });
-            }
-        }
-        Ok(all)
+    pub fn ended(&mut self) -> Vec<Ended> {
+        let ended = |it: &mut Process| Some(Ended { host: it.host, status: it.ended()?, log_tail: it.log_tail() });
+        self.processes().filter_map(ended).collect()
     }
 
     /// New log lines of all processes, each with its host.

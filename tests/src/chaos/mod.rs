@@ -6,7 +6,6 @@
 //! - [`schedule`]: the faults and their times, a pure function of seed and round.
 //! - [`links`]: datagram loss as nftables rules.
 //! - [`guard`]: limits for faults, so that they do not exceed what the cluster must survive.
-//! - [`judge`]: checks what the clients observed.
 //! - [`lab`]: namespaces, bridge, packet filters and delays.
 //! - [`process`] and [`group`]: a process with its log, and all processes of the cluster.
 //! - [`clients`]: the load.
@@ -16,7 +15,7 @@
 //! - [`leaders`]: the leader of each term, and whether a fault explains each change.
 //! - [`report`]: the result of a run.
 //!
-//! The first five modules make the decisions and are pure; the others do I/O. A run consists of
+//! The first four modules make the decisions and are pure; the others do I/O. A run consists of
 //! rounds. In each round, faults happen for some seconds; then everything is healed. Within
 //! [`HANG`](crate::HANG), every client must get answers again, the membership must become stable,
 //! and all replicas must reach the same state. Then every key of the round is read once more, and
@@ -32,7 +31,6 @@ pub mod clients;
 mod faults;
 pub mod group;
 pub mod guard;
-pub mod judge;
 pub mod lab;
 pub mod leaders;
 pub mod links;

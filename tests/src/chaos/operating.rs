@@ -128,7 +128,7 @@ impl Chaos {
         if self.replacement.is_some() || self.jobs.iter().any(|job| job.kind != Kind::Snapshot) {
             self.report.leaders.expect(self.clock.now());
         }
-        for ended in self.group.ended()? {
+        for ended in self.group.ended() {
             self.has_ended(ended);
         }
         let now = self.clock.now();

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use hovercraft_apps::kv::checked::Findings;
 use serde_json::{Value, json};
 
-use super::judge::Judgement;
 use super::leaders::Leaders;
 use super::schedule::Kind;
 use super::setup::Setup;
@@ -58,7 +58,7 @@ pub struct Report {
     /// Number of clients that were replaced together with their operations in flight.
     pub client_crashes: u64,
     /// Result of checking all histories.
-    pub judgement: Judgement,
+    pub judgement: Findings,
     /// Number of keys that were read again at the end of the run.
     pub read_again: u64,
     /// Longest period without a completed operation.
@@ -92,7 +92,7 @@ impl Report {
             outcomes: BTreeMap::new(),
             repeated: 0,
             client_crashes: 0,
-            judgement: Judgement::default(),
+            judgement: Findings::default(),
             read_again: 0,
             longest_gap: Duration::ZERO,
             longest_gap_until: Duration::ZERO,

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
+use hovercraft_program::checked::Record;
 use r2p2::Instant;
 
-use super::clients::Record;
 use super::run::Chaos;
 use super::setup::Host;
 
@@ -43,9 +43,7 @@ impl Chaos {
         })?;
         self.load.pause();
         let mut record = Record::default();
-        self.until("some clients still have operations in flight", |chaos| {
-            Ok(chaos.load.collect(Duration::ZERO, &mut record))
-        })?;
+        self.until("some clients still have operations in flight", |chaos| Ok(chaos.load.collect(&mut record)))?;
         let mut last = String::new();
         let settled =
             served && commands && self.until("the membership is not stable", |chaos| chaos.settled(&mut last))?;

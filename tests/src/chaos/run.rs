@@ -9,18 +9,18 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
+use hovercraft_apps::kv::checked::{self, Finding, Findings, KvHistory};
+use hovercraft_program::checked::{Clients, Record};
 use hovercraft_runtime::client::{ClientOptions, Operator};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::clients::{Load, Record};
+use super::clients;
 use super::faults::Undo;
 use super::group::Group;
-use super::judge::{self, Finding, Judgement};
 use super::lab::Lab;
 use super::links::Links;
 use super::operating::{Job, Replacement};
@@ -87,14 +87,14 @@ pub(super) struct Chaos {
     pub(super) lab: Lab,
     pub(super) group: Group,
     pub(super) links: Links,
-    pub(super) load: Load,
+    pub(super) load: Clients,
     pub(super) watch: Watch,
     pub(super) operator: Operator,
     pub(super) undo: Vec<(Instant, Undo)>,
     pub(super) jobs: Vec<Job>,
     pub(super) replacement: Option<Replacement>,
     logs_due: Instant,
-    pub(super) judging: Option<(u64, JoinHandle<Judgement>)>,
+    pub(super) judging: Option<(u64, JoinHandle<Findings>)>,
     pub(super) report: Report,
 }
 
@@ -110,7 +110,7 @@ impl Chaos {
         let mut chaos = Self {
             group: Group::new(&plan.setup, &config, &plan.program, &plan.directory)?,
             log: File::create(plan.directory.join("events.log"))?,
-            load: Load::new(&plan.setup, &options, clock),
+            load: clients::start(&plan.setup, &options, clock),
             watch: Watch::new(&options)?,
             operator: Operator::connect(&options).map_err(io::Error::other)?,
             pace: mpsc::channel(),
@@ -164,7 +164,7 @@ impl Chaos {
         let schedule = schedule::round(self.plan.setup.seed, number, length, &self.plan.kinds, self.plan.always);
         self.note(&format!("round {number}: {} faults scheduled", schedule.len()));
         let began = self.clock.now();
-        self.load.begin(number);
+        self.load.begin(&clients::load(&self.plan.setup, number));
         let mut next = schedule.iter().peekable();
         loop {
             self.turn()?;
@@ -215,39 +215,27 @@ impl Chaos {
         Ok(true)
     }
 
-    fn judge(&mut self, round: u64, record: Record) -> io::Result<()> {
-        let mut keys: Vec<Bytes> = record
-            .history
-            .operations()
-            .filter_map(|operation| match &operation.input {
-                Op::Key { key, .. } => Some(key.clone()),
-                Op::Scan { .. } => None,
-            })
-            .collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let mut record = record;
-        self.load.read(keys);
-        self.until("the final reads of the round have not ended", |chaos| {
-            Ok(chaos.load.collect(Duration::ZERO, &mut record))
-        })?;
+    fn judge(&mut self, round: u64, mut record: Record) -> io::Result<()> {
+        let mut history = self.decode(&mut record);
+        self.load.read(&checked::reads_of(checked::keys(&history)));
+        self.until("the final reads of the round have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?;
         self.note(&format!("round {round}: {:?}", record.outcomes));
-        self.keep(&mut record);
+        history.append(self.decode(&mut record));
+        for (outcome, count) in record.outcomes {
+            *self.report.outcomes.entry(outcome).or_default() += count;
+        }
+        self.report.repeated += record.retransmitted;
+        self.report.client_crashes += record.crashes;
         self.judged();
-        let history = record.history;
-        self.judging = Some((round, thread::spawn(move || judge::judge(&history))));
+        self.judging = Some((round, thread::spawn(move || checked::judge(&history))));
         Ok(())
     }
 
-    fn keep(&mut self, record: &mut Record) {
-        for (outcome, count) in &record.outcomes {
-            *self.report.outcomes.entry(outcome).or_default() += count;
-        }
-        self.report.repeated += record.repeated;
-        self.report.client_crashes += record.crashes;
-        for wrong in record.wrong.drain(..) {
-            self.violation(wrong);
-        }
+    /// Takes the history out of a record. Its errors and its invalid replies are violations.
+    fn decode(&mut self, record: &mut Record) -> KvHistory {
+        let (history, invalid) = checked::decode(&std::mem::take(&mut record.history));
+        record.errors.drain(..).chain(invalid).for_each(|error| self.violation(error));
+        history
     }
 
     /// Collects the result for the previous round, which a thread checks in the background.
@@ -268,14 +256,12 @@ impl Chaos {
 
     fn end(mut self) -> io::Result<Report> {
         self.judged();
-        let settled: Vec<Bytes> = self.report.judgement.settled.keys().cloned().collect();
+        let settled = checked::reads_of(self.report.judgement.settled.keys());
         self.report.read_again = settled.len() as u64;
-        self.load.read(settled);
+        self.load.read(&settled);
         let mut record = Record::default();
-        self.until("the reads at the end of the run have not ended", |chaos| {
-            Ok(chaos.load.collect(Duration::ZERO, &mut record))
-        })?;
-        for operation in record.history.operations() {
+        self.until("the reads at the end of the run have not ended", |chaos| Ok(chaos.load.collect(&mut record)))?;
+        for operation in self.decode(&mut record).operations() {
             let Op::Key { key, op: KeyOp::Get } = &operation.input else { continue };
             let before = self.report.judgement.settled.get(key);
             match &operation.output {
@@ -289,15 +275,14 @@ impl Chaos {
                 }
             }
         }
-        self.report.violations.append(&mut record.wrong);
         for host in self.plan.setup.hosts() {
             let (multicast, unicast) = self.lab.dropped(host);
             self.report.dropped.0 += multicast;
             self.report.dropped.1 += unicast;
         }
         let gap = self.load.longest_gap();
-        self.report.longest_gap = Duration::from_nanos(gap.nanos);
-        self.report.longest_gap_until = Duration::from_nanos(gap.until);
+        self.report.longest_gap = gap.length;
+        self.report.longest_gap_until = gap.until.since(Instant::ZERO);
         self.report.took = self.clock.now().since(Instant::ZERO);
         let text = self.report.to_string();
         fs::write(self.plan.directory.join("report.txt"), &text)?;

@@ -1,7 +1,7 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
 use hovercraft_runtime::config::FanOut;
-use system_tests::{KillOnDrop, Up, alive, counter, fresh_directory, run, run_in, signal, until};
+use system_tests::{Process, Up, alive, counter, fresh_directory, run, run_in, signal, until};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.
 fn run_kv_commands(nodes: &str) {
@@ -194,21 +194,11 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
     let leader = up.leader();
     let victim = up.ids().into_iter().find(|&id| id != leader).expect("there is a follower");
     up.kill(victim);
-    let config = up.config_path();
-    let id = victim.to_string();
-    let start = || {
-        std::process::Command::new(system_tests::program())
-            .args(["node", "--config"])
-            .arg(&config)
-            .args(["--id", &id])
-            .spawn()
-            .map(KillOnDrop)
-            .expect("the process can be started")
-    };
+    let start = || Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
     let mut again = start();
     until("the node is a voter again", || {
         // A busy machine may make the node give up joining. Start it again, as a supervisor would.
-        if again.0.try_wait().expect("the process can be started").is_some() {
+        if again.status().is_some() {
             again = start();
         }
         let members = up.cluster(&["members", "--json"]).json();
@@ -217,8 +207,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
         back.is_some_and(|member| member["incarnation"].as_u64() >= Some(2) && member["role"] == "voter")
     });
     up.kv(&["set", "still", "here"]).good();
-    signal(again.0.id(), libc::SIGKILL);
-    again.0.wait().expect("the process can be waited for");
+    again.kill();
 
     // Without its marker files the node starts as it did at first, but the other nodes know that it
     // has run before.
@@ -229,7 +218,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
             std::fs::remove_file(path).expect("the marker file can be removed");
         }
     }
-    let again = run(["node".as_ref(), "--config".as_ref(), config.as_os_str(), "--id".as_ref(), id.as_ref()]);
+    let again = run(up.node_command(victim).get_args());
     let why = again.bad(1);
     assert!(why.contains("has gone on as another incarnation than n") && why.contains("--join"), "{why}");
     up.kv(&["set", "still", "here"]).good();

@@ -5,7 +5,7 @@ use std::path::Path;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
-use system_tests::{KillOnDrop, Scratch, Up, program, run, signal, until};
+use system_tests::{Process, Scratch, Up, run, signal, until};
 
 fn start(scratch: &Scratch, more: &[&str]) -> Up {
     Up::start(&[&["--data", &scratch.path("data")], more].concat())
@@ -99,16 +99,10 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let leader = up.leader();
     up.kill(leader);
     count(&up, 2);
-    let mut node = std::process::Command::new(program())
-        .args(["node", "--config"])
-        .arg(up.config_path())
-        .args(["--id", &leader.to_string()])
-        .env("RUST_LOG", "error")
-        .spawn()
-        .map(KillOnDrop)
-        .expect("the process can be started");
+    let mut node =
+        Process::spawn(up.node_command(leader).env("RUST_LOG", "error")).expect("the process can be started");
     until("the node has caught up", || {
-        assert_eq!(node.0.try_wait().expect("the process state can be read"), None);
+        assert_eq!(node.status(), None);
         let status = up.status();
         let nodes = status["nodes"].as_array().expect("`nodes` is a list").clone();
         let applied: Vec<_> = nodes.iter().map(|node| node["applied"].as_u64()).collect();
@@ -118,8 +112,8 @@ fn a_killed_durable_node_rejoins_with_the_same_identity() {
     let other = up.ids().into_iter().find(|id| *id != leader).expect("there is another node");
     up.kill(other);
     count(&up, 3);
-    signal(node.0.id(), libc::SIGTERM);
-    assert!(node.0.wait().expect("the process can be waited for").success());
+    signal(node.pid(), libc::SIGTERM);
+    assert!(node.wait().expect("the process can be waited for").success());
 }
 
 #[test]

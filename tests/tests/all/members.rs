@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use serde_json::Value;
-use system_tests::{KillOnDrop, Up, fresh_directory, run, until};
+use system_tests::{Process, Up, fresh_directory, run, until};
 
 fn nodes(members: &Value) -> Vec<u64> {
     let members = members["members"].as_array().expect("`members` is a list");
@@ -172,12 +172,9 @@ fn a_voter_and_a_learner_can_be_added() {
     assert_eq!(added["members"][3]["role"], "learner");
     let mut started: Vec<_> = [4, 5]
         .map(|id: u16| {
-            std::process::Command::new(system_tests::program())
-                .args(["node", "--config", file, "--id", &id.to_string()])
-                .stderr(std::process::Stdio::null())
-                .spawn()
-                .map(KillOnDrop)
-                .expect("the process can be started")
+            let mut node = std::process::Command::new(system_tests::program());
+            node.args(["node", "--config", file, "--id", &id.to_string()]).stderr(std::process::Stdio::null());
+            Process::spawn(&mut node).expect("the process can be started")
         })
         .into();
     until("node 4 is a voter and node 5 a learner", || {
@@ -190,8 +187,7 @@ fn a_voter_and_a_learner_can_be_added() {
     });
     up.kv(&["set", "a", "2"]).good();
     for node in &mut started {
-        node.0.kill().expect("the process can be killed");
-        node.0.wait().expect("the process can be waited for");
+        node.kill();
     }
     assert_eq!(up.kv(&["get", "a"]).good(), "2", "three of four voters still run");
 }

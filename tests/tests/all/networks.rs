@@ -1,7 +1,6 @@
 //! Real processes with keys in the networks of clouds: names, moving hosts, IPv6, NAT and tunnels.
 //! Each test runs itself again in namespaces of its own, whose end also ends all its processes.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -249,11 +248,9 @@ impl Site {
     }
 
     fn run(&mut self, host: Host) {
-        let command = if let Host::Node(id) = host { format!("node --id {id}") } else { host.name() };
-        let words: Vec<OsString> = command.split(' ').chain(["--config", CONFIG]).map(OsString::from).collect();
-        self.processes.iter_mut().filter(|old| old.host == host).for_each(|old| _ = old.kill());
+        self.processes.iter_mut().filter(|old| old.host == host).for_each(Process::kill);
         let mut process = Process::new(host, Path::new("/run"));
-        process.start(program(), &words).unwrap();
+        process.start(program(), Path::new(CONFIG), &[]).unwrap();
         self.processes.push(process);
     }
 }

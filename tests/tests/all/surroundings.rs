@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::nodes::Nodes;
-use system_tests::{KillOnDrop, Scratch, Up, program, signal, until};
+use system_tests::{Process, Scratch, Up, program, signal, until};
 
 fn config() -> ClusterConfig {
     let ports = LocalPorts::free(3).expect("there are free ports");
@@ -52,7 +52,7 @@ fn up_continues_without_a_reader() {
     drop(reader);
     let mut up = Command::new(program());
     up.args(["up", "--dir", &directory]).stdin(Stdio::null()).stdout(full).stderr(errors);
-    let mut up = up.spawn().map(KillOnDrop).expect("the program can be started");
+    let mut up = Process::spawn(&mut up).expect("the program can be started");
     let config = format!("{directory}/default.toml");
     until("the cluster is ready", || system_tests::run(["cluster", "wait", "--config", &config]).code == Some(0));
     until("there is a leader", || {
@@ -60,9 +60,9 @@ fn up_continues_without_a_reader() {
         status.code == Some(0) && status.json()["leader"].as_u64() > Some(0)
     });
     system_tests::run(["cluster", "transfer", "--timeout=30", "--config", &config]).good();
-    assert!(up.0.try_wait().expect("the process can be waited for").is_none(), "`up` has ended");
-    signal(up.0.id(), libc::SIGTERM);
-    let code = up.0.wait().expect("the process can be waited for").code();
+    assert!(up.status().is_none(), "`up` has ended");
+    signal(up.pid(), libc::SIGTERM);
+    let code = up.wait().expect("the process can be waited for").code();
     assert_eq!(code, Some(1), "the ready line could not be written");
 }
 

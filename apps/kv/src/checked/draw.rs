@@ -24,7 +24,7 @@ pub struct Shares {
 
 /// Values of the registers, as last seen by a client.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub(super) struct Seen {
     values: BTreeMap<Bytes, Option<Bytes>>,
     registers_max: usize,
 }
@@ -32,12 +32,12 @@ pub struct Seen {
 impl Seen {
     /// Creates an empty memory. It is cleared when it holds `registers_max` registers, because keys
     /// come and go.
-    pub fn new(registers_max: usize) -> Self {
+    pub(super) fn new(registers_max: usize) -> Self {
         Self { values: BTreeMap::new(), registers_max }
     }
 
     /// Records the reply to an operation.
-    pub fn remember(&mut self, op: &Op, ret: &Ret) {
+    pub(super) fn remember(&mut self, op: &Op, ret: &Ret) {
         let Op::Key { key, op } = op else { return };
         let value = match (op, ret) {
             (_, Ret::Value(value) | Ret::Mismatch(value)) => value.clone(),
@@ -55,7 +55,7 @@ impl Seen {
 impl Shares {
     /// Draws the next operation. `key` chooses the key; its second argument says whether it must be
     /// a counter. `fresh` creates a value that is written only once.
-    pub fn draw(
+    pub(super) fn draw(
         &self,
         rng: &mut SmallRng,
         seen: &Seen,

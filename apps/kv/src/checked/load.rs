@@ -1,21 +1,20 @@
-//! Load of `hovercraft demo`: operations on few keys, whose history is checked for linearizability.
-//! Every acknowledged increment must have been executed exactly once.
+//! [`Load`]: operations on few keys, whose history is checked for linearizability. Every
+//! acknowledged increment must have been executed exactly once.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use history::History;
-use history::linearizability::increments::Totals;
-use history::linearizability::kv::{self, KeyOp, Op, Ret};
-use history::linearizability::{BUDGET_DEFAULT, Verdict};
+use history::linearizability::kv::Op;
 use hovercraft_program::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_program::command::Failure;
 use hovercraft_runtime::client::Kind;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::checked::{self, Seen, Shares};
+use super::draw::{Seen, Shares};
+use super::judge::{KvHistory, judge};
+use super::wire;
 
 /// Minimum number of registers in use at a time: few, so that clients access the same ones
 /// concurrently.
@@ -25,18 +24,38 @@ const REGISTERS_MIN: usize = 8;
 const IN_FLIGHT_PER_REGISTER: usize = 4;
 /// Number of registers per counter.
 const REGISTERS_PER_COUNTER: usize = 2;
-/// Number of operations after which a new key replaces an old one. The check of so short a history
-/// decides quickly.
-const OPERATIONS_PER_KEY: u64 = 1000;
-/// Shares of the operations.
-const SHARES: Shares = Shares { incr: 20, count: 5, set: 25, cas: 15, del: 2 };
+/// Number of operations on a [short-lived key](Mix::short_lived_keys).
+const SHORT_LIFE: u64 = 2;
 
-type KvHistory = History<Op, Ret>;
+/// The operations of a [`Load`].
+///
+/// They use a fixed number of registers and counters. Each of those gets a new key from time to
+/// time, because the check of a short history decides quickly.
+#[derive(Clone, Debug)]
+pub struct Mix {
+    /// Start of every key. Loads with different prefixes can be checked separately.
+    pub prefix: String,
+    /// Seed of the clients' random choices.
+    pub seed: u64,
+    /// Shares of the kinds of operations.
+    pub shares: Shares,
+    /// Number of registers. There are half as many counters.
+    pub registers: usize,
+    /// Number of operations after which a register or counter gets a new key.
+    pub operations_per_key: u64,
+    /// Number of keys with only two operations, with which each register and counter begins.
+    pub short_lived_keys: u64,
+    /// Percentage of the written values that are padded by 1 to 6 kB, mostly beyond one packet.
+    pub long_value_percent: u32,
+}
 
 /// The load of all clients.
+#[derive(Debug)]
 pub struct Load {
+    mix: Mix,
     /// Operations on each register, over all keys that it has had.
     registers: Vec<AtomicU64>,
+    /// Operations on each counter, over all keys that it has had.
     counters: Vec<AtomicU64>,
 }
 
@@ -48,21 +67,35 @@ struct Client<'a> {
     seen: Seen,
 }
 
-impl Load {
-    /// Creates the load of clients that together keep `in_flight` operations in flight.
-    pub fn new(in_flight: usize) -> Self {
-        let registers = (in_flight / IN_FLIGHT_PER_REGISTER).max(REGISTERS_MIN);
+impl From<Mix> for Load {
+    fn from(mix: Mix) -> Self {
         let slots = |count| (0..count).map(|_| AtomicU64::new(0)).collect();
-        Self { registers: slots(registers), counters: slots(registers / REGISTERS_PER_COUNTER) }
+        Self { registers: slots(mix.registers), counters: slots(mix.registers / REGISTERS_PER_COUNTER), mix }
+    }
+}
+
+impl Load {
+    /// Creates the load of `demo`, for clients that together keep `in_flight` operations in flight.
+    pub fn new(in_flight: usize) -> Self {
+        Self::from(Mix {
+            prefix: String::new(),
+            seed: 0,
+            shares: Shares { incr: 20, count: 5, set: 25, cas: 15, del: 2 },
+            registers: (in_flight / IN_FLIGHT_PER_REGISTER).max(REGISTERS_MIN),
+            operations_per_key: 1000,
+            short_lived_keys: 0,
+            long_value_percent: 0,
+        })
     }
 
     /// The current key of a random register or counter.
     fn key(&self, rng: &mut SmallRng, counter: bool) -> Bytes {
         let slots: &[AtomicU64] = if counter { &self.counters } else { &self.registers };
         let slot = rng.random_range(0..slots.len());
-        let generation = slots[slot].fetch_add(1, Ordering::Relaxed) / OPERATIONS_PER_KEY;
+        let uses = slots[slot].fetch_add(1, Ordering::Relaxed);
+        let generation = (uses / SHORT_LIFE).min(self.mix.short_lived_keys) + uses / self.mix.operations_per_key;
         let name = if counter { "counter" } else { "key" };
-        format!("{name}-{slot}-{generation:04}").into()
+        format!("{}{name}-{slot}-{generation:04}", self.mix.prefix).into()
     }
 }
 
@@ -74,7 +107,7 @@ impl CheckedLoad for Load {
     fn client(&self, id: u64) -> Box<dyn CheckedClient + '_> {
         // Only the current keys matter.
         let seen = Seen::new(4 * self.registers.len());
-        Box::new(Client { load: self, id, rng: SmallRng::seed_from_u64(id), seen })
+        Box::new(Client { load: self, id, rng: SmallRng::seed_from_u64(self.mix.seed ^ id), seen })
     }
 
     fn judge(
@@ -82,215 +115,73 @@ impl CheckedLoad for Load {
         history: ClientHistory,
         read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>,
     ) -> Judgement {
-        let (mut all, mut wrong) = decode(&history);
+        let (mut all, mut errors) = decode(&history);
         drop(history);
-        let mut keys: Vec<Bytes> = Vec::new();
-        for operation in all.operations() {
-            if let Op::Key { key, .. } = &operation.input {
-                keys.push(key.clone());
-            }
-        }
-        keys.sort_unstable();
-        keys.dedup();
-        match read(keys.into_iter().map(|key| checked::encode(&Op::get(key))).collect()) {
+        match read(reads_of(keys(&all))) {
             Ok(last) => {
-                let (last, why) = decode(&last);
+                let (last, more) = decode(&last);
                 all.append(last);
-                wrong = wrong.or(why);
+                errors.extend(more);
             }
-            Err(failure) => wrong = wrong.or(Some(failure.to_string())),
+            Err(failure) => errors.push(failure.to_string()),
         }
-        let mut judgement = judge(&all);
-        judgement.reason = judgement.reason.or(wrong);
-        judgement
+        let judgement = Judgement::from(judge(&all));
+        Judgement { reason: judgement.reason.or(errors.into_iter().next()), ..judgement }
     }
 }
 
 impl CheckedClient for Client<'_> {
     fn draw(&mut self) -> (Kind, Bytes) {
         let (load, id) = (self.load, self.id);
-        let fresh = |rng: &mut SmallRng| Bytes::from(format!("{id}.{:016x}", rng.random::<u64>()));
-        let op = SHARES.draw(&mut self.rng, &self.seen, |rng, counter| load.key(rng, counter), fresh);
-        (checked::kind(&op), checked::encode(&op))
+        let fresh = |rng: &mut SmallRng| {
+            let is_long = rng.random_ratio(load.mix.long_value_percent, 100);
+            let padding = ".".repeat(if is_long { rng.random_range(1_000..6_000) } else { 0 });
+            Bytes::from(format!("{id}.{:016x}{padding}", rng.random::<u64>()))
+        };
+        let op = load.mix.shares.draw(&mut self.rng, &self.seen, |rng, counter| load.key(rng, counter), fresh);
+        (wire::kind(&op), wire::encode(&op))
     }
 
     fn answered(&mut self, request: &Bytes, reply: &Bytes) {
         // A reply that cannot be decoded is reported with the whole history.
-        if let Ok(op) = checked::operation(request)
-            && let Ok(ret) = checked::decode(&op, reply)
+        if let Ok(op) = wire::operation(request)
+            && let Ok(ret) = wire::decode(&op, reply)
         {
             self.seen.remember(&op, &ret);
         }
     }
 }
 
-/// Decodes requests and replies. Also returns the first reply that does not match its request.
-fn decode(history: &ClientHistory) -> (KvHistory, Option<String>) {
-    let mut wrong = None;
+/// Decodes requests and replies. Also returns an error for each reply that does not match its
+/// request.
+///
+/// # Panics
+/// If a request is not one of a [`Load`] or of [`reads_of`].
+pub fn decode(history: &ClientHistory) -> (KvHistory, Vec<String>) {
+    let mut errors = Vec::new();
     let operations = history.operations().map(|operation| {
-        let op = checked::operation(&operation.input.1).expect("the clients sent valid requests");
-        let ret = operation.output.as_ref().map(|reply| checked::decode(&op, reply)).transpose();
+        let op = wire::operation(&operation.input.1).expect("the clients sent valid requests");
+        let ret = operation.output.as_ref().map(|reply| wire::decode(&op, reply)).transpose();
         let output = ret.unwrap_or_else(|why| {
-            wrong.get_or_insert_with(|| format!("unexpected reply to {op:?}: {why}"));
+            errors.push(format!("unexpected reply to {op:?}: {why}"));
             None
         });
         history::Operation { client: operation.client, call: operation.call, ret: operation.ret, input: op, output }
     });
     let decoded = operations.collect();
-    (decoded, wrong)
+    (decoded, errors)
 }
 
-/// Checks a history that ends with one more read of every key.
-fn judge(history: &KvHistory) -> Judgement {
-    let mut parts: BTreeMap<&Bytes, Vec<_>> = BTreeMap::new();
-    let mut reason = None;
-    for operation in history.operations() {
-        match &operation.input {
-            Op::Key { key, .. } => parts.entry(key).or_default().push(operation.clone()),
-            Op::Scan { .. } => {
-                reason = Some("the history contains a scan, which the check of the demo does not support".to_owned())
-            }
-        }
-    }
-    let mut judgement = Judgement {
-        linearizable: true,
-        undecided: false,
-        lost_acknowledged: 0,
-        duplicated: 0,
-        counted: "increment",
-        parts: parts.len(),
-        parts_name: "keys",
-        reason,
-    };
-    let (mut violation, mut undecided) = (None, None);
-    for (key, operations) in parts {
-        let part: KvHistory = operations.into_iter().collect();
-        count(&mut judgement, key, &part);
-        let verdict = kv::check(&part, BUDGET_DEFAULT).verdict;
-        match verdict {
-            Verdict::Linearizable => {}
-            Verdict::NotLinearizable(_) => _ = violation.get_or_insert_with(|| verdict.to_string()),
-            Verdict::Undecided(_) => _ = undecided.get_or_insert_with(|| verdict.to_string()),
-        }
-    }
-    judgement.linearizable = violation.is_none() && undecided.is_none();
-    judgement.undecided = violation.is_none() && undecided.is_some();
-    // A proven violation has priority over an undecided key.
-    judgement.reason = violation.or(judgement.reason).or(undecided);
-    judgement
+/// Returns the keys that a history has used.
+pub fn keys(history: &KvHistory) -> BTreeSet<&Bytes> {
+    let keys = history.operations().filter_map(|operation| match &operation.input {
+        Op::Key { key, .. } => Some(key),
+        Op::Scan { .. } => None,
+    });
+    keys.collect()
 }
 
-/// Compares the final value of a key with its increments, if it is a counter.
-fn count(judgement: &mut Judgement, key: &Bytes, part: &KvHistory) {
-    let is_counter = |op: &Op| matches!(op, Op::Key { op: KeyOp::Incr(_), .. });
-    if !part.operations().any(|operation| is_counter(&operation.input)) {
-        return;
-    }
-    let last_read =
-        part.operations().filter(|operation| operation.ret.is_some()).max_by_key(|operation| operation.call);
-    let last = match last_read.map(|operation| &operation.output) {
-        Some(Some(Ret::Value(Some(value)))) => std::str::from_utf8(value).ok().and_then(|text| text.parse().ok()),
-        Some(Some(Ret::Value(None))) => Some(0),
-        _ => None,
-    };
-    match (last, kv::increments(part, key)) {
-        (Some(last), Ok(increments)) => {
-            let totals = Totals::new(0, last, increments);
-            judgement.lost_acknowledged += totals.lost_acknowledged;
-            judgement.duplicated += totals.duplicated;
-            if let Err(violation) = totals.check() {
-                judgement.reason.get_or_insert_with(|| format!("counter {}: {violation}", key.escape_ascii()));
-            }
-        }
-        (None, _) => {
-            let why = format!("cannot check counter {}: the last read of it has no reply", key.escape_ascii());
-            judgement.reason.get_or_insert(why);
-        }
-        (_, Err(error)) => {
-            judgement.reason.get_or_insert_with(|| error.to_string());
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use r2p2::Instant;
-
-    use super::*;
-
-    fn at(ms: u64) -> Instant {
-        Instant::from_nanos(ms * 1_000_000)
-    }
-
-    fn done(history: &mut KvHistory, from: u64, to: u64, op: Op, ret: Ret) {
-        let ticket = history.call(1, at(from), op);
-        history.ret(ticket, at(to), ret);
-    }
-
-    /// A history that a correct cluster can produce. It ends with a read of the counter.
-    fn good(counter: i64) -> KvHistory {
-        let mut history = KvHistory::new();
-        done(&mut history, 0, 10, Op::set("a", "one"), Ret::Stored);
-        done(&mut history, 5, 15, Op::incr("n", 1), Ret::Number(1));
-        done(&mut history, 6, 16, Op::incr("n", 1), Ret::Number(2));
-        let lost = history.call(2, at(17), Op::incr("n", 1));
-        _ = lost; // Never answered: it may have been executed or not.
-        done(&mut history, 20, 30, Op::get("a"), Ret::Value(Some("one".into())));
-        done(&mut history, 40, 50, Op::get("a"), Ret::Value(Some("one".into())));
-        done(&mut history, 40, 50, Op::get("n"), Ret::Value(Some(counter.to_string().into())));
-        history
-    }
-
-    #[test]
-    fn a_correct_history_passes_whether_or_not_the_unknown_increment_was_executed() {
-        for counter in [2, 3] {
-            let judgement = judge(&good(counter));
-            assert!(judgement.passed(), "{judgement:?}");
-            assert_eq!(judgement.parts, 2);
-        }
-    }
-
-    #[test]
-    fn a_lost_increment_is_detected() {
-        let judgement = judge(&good(1));
-        assert_eq!((judgement.lost_acknowledged, judgement.duplicated), (1, 0));
-        assert!(!judgement.linearizable && !judgement.passed());
-    }
-
-    #[test]
-    fn an_increment_executed_twice_is_detected() {
-        let judgement = judge(&good(4));
-        assert_eq!((judgement.lost_acknowledged, judgement.duplicated), (0, 1));
-        assert!(!judgement.linearizable && !judgement.passed());
-    }
-
-    #[test]
-    fn an_incorrect_history_is_rejected() {
-        // An acknowledged write is missing.
-        let mut history = good(2);
-        done(&mut history, 60, 70, Op::set("a", "two"), Ret::Stored);
-        done(&mut history, 80, 90, Op::get("a"), Ret::Value(Some("one".into())));
-        let judgement = judge(&history);
-        assert!(!judgement.linearizable && !judgement.passed());
-        assert!(judgement.reason.expect("a violation has a reason").contains("no order explains"));
-
-        // A read returns a value that was never written.
-        let mut history = good(2);
-        done(&mut history, 60, 70, Op::get("a"), Ret::Value(Some("three".into())));
-        assert!(!judge(&history).passed());
-
-        // Two replies report the same value of the counter.
-        let mut history = good(3);
-        done(&mut history, 18, 19, Op::incr("n", 1), Ret::Number(2));
-        let judgement = judge(&history);
-        assert_eq!(judgement.lost_acknowledged, 1);
-        assert!(!judgement.passed());
-    }
-
-    #[test]
-    fn a_counter_without_a_final_read_fails_the_check() {
-        let mut history = KvHistory::new();
-        done(&mut history, 0, 10, Op::incr("n", 1), Ret::Number(1));
-        assert!(!judge(&history).passed());
-    }
+/// Returns a request that reads each key.
+pub fn reads_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
+    keys.into_iter().map(|key| wire::encode(&Op::get(key.clone()))).collect()
 }

@@ -1,10 +1,11 @@
 //! Operations of key-value clients whose replies are checked for linearizability: how they are
-//! drawn, encoded and decoded. The checker itself is [`history::linearizability::kv`].
+//! drawn, encoded and judged. The checker itself is [`history::linearizability::kv`].
 
 mod draw;
+mod judge;
 mod load;
 mod wire;
 
-pub use draw::{Seen, Shares};
-pub use load::Load;
-pub use wire::{decode, encode, kind, operation};
+pub use draw::Shares;
+pub use judge::{Finding, Findings, KvHistory, judge};
+pub use load::{Load, Mix, decode, keys, reads_of};

@@ -7,7 +7,7 @@ use hovercraft_runtime::client::Kind;
 use crate::{CodecError, Request, Response};
 
 /// Whether the operation reads or writes.
-pub fn kind(op: &Op) -> Kind {
+pub(super) fn kind(op: &Op) -> Kind {
     match op {
         Op::Key { op: KeyOp::Get | KeyOp::Exists, .. } | Op::Scan { .. } => Kind::Read,
         Op::Key { .. } => Kind::Write,
@@ -15,7 +15,7 @@ pub fn kind(op: &Op) -> Kind {
 }
 
 /// Encodes the request for an operation.
-pub fn encode(op: &Op) -> Bytes {
+pub(super) fn encode(op: &Op) -> Bytes {
     let request = match op {
         Op::Key { key, op } => {
             let key = key.clone();
@@ -36,7 +36,7 @@ pub fn encode(op: &Op) -> Bytes {
 ///
 /// # Errors
 /// The request is malformed.
-pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
+pub(super) fn operation(request: &Bytes) -> Result<Op, CodecError> {
     Ok(match Request::decode(request)? {
         Request::Get { key } => Op::get(key),
         Request::Set { key, value } => Op::set(key, value),
@@ -53,7 +53,7 @@ pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
 ///
 /// # Errors
 /// The reply is malformed, or does not match the operation.
-pub fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
+pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
     let response = Response::decode(body).map_err(|error| error.to_string())?;
     let exists = matches!(op, Op::Key { op: KeyOp::Exists, .. });
     Ok(match response {

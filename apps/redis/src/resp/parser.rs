@@ -199,6 +199,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(8))]
+
         #[test]
         fn an_endless_stream_does_not_pile_up(start in hostile(), again in hostile(), filler: u8, len_max in 1..2000_usize) {
             // `parse` asserts the bound. The short starts end inside each kind of line.

@@ -5,10 +5,11 @@ use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use hovercraft_program::command::{die_with_us, say};
+use hovercraft_program::command::say;
+use hovercraft_program::processes::Process;
 use measure::chart::{self, Labels, Line};
 use measure::generator::Observer;
 use measure::process::processor_time;
@@ -93,7 +94,8 @@ fn program(kind: &str) -> String {
 /// Running servers. They are stopped when this is dropped.
 #[derive(Default)]
 struct System {
-    children: Vec<Child>,
+    /// Each process with its output, which stays open so that the process can go on writing.
+    children: Vec<(Process, ChildStdout)>,
     port: u16,
     /// The processes of the front end, and then those of each node.
     groups: Vec<Vec<u32>>,
@@ -116,7 +118,7 @@ impl System {
             } else {
                 system.spawn(command.args(["--replicaof", "127.0.0.1", &system.port.to_string()]), "with success")?;
             }
-            system.groups.push(vec![system.children[number].id()]);
+            system.groups.push(vec![system.children[number].0.pid()]);
         }
         Ok(system)
     }
@@ -135,13 +137,13 @@ impl System {
 
     /// Starts a process, and returns its first line that contains `ready`.
     fn spawn(&mut self, command: &mut Command, ready: &str) -> Result<String> {
-        die_with_us(command);
         let name = command.get_program().display().to_string();
-        let mut child =
-            command.stdout(Stdio::piped()).spawn().map_err(|error| format!("cannot start {name}: {error}"))?;
-        let lines = BufReader::new(child.stdout.as_mut().expect("the output is piped")).lines();
+        let mut process =
+            Process::spawn(command.stdout(Stdio::piped())).map_err(|error| format!("cannot start {name}: {error}"))?;
+        let mut output = process.take_stdout().expect("the output is piped");
+        let lines = BufReader::new(&mut output).lines();
         let line = lines.map_while(std::io::Result::ok).find(|line| line.contains(ready));
-        self.children.push(child);
+        self.children.push((process, output));
         Ok(line.ok_or(format!("{name} ended at its start"))?)
     }
 
@@ -190,14 +192,5 @@ impl Observer for System {
 
     fn ends(&mut self, answered: u64) {
         self.begins(answered);
-    }
-}
-
-impl Drop for System {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            _ = child.kill();
-            _ = child.wait();
-        }
     }
 }

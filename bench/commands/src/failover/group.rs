@@ -8,7 +8,7 @@ use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;
 use hovercraft_program::local::LocalCluster;
 use hovercraft_program::output::Failure;
-use hovercraft_program::processes::{Event, Events, NodeCommand, NodeProcess};
+use hovercraft_program::processes::{Event, Events, NodeCommand, Process};
 use hovercraft_program::status::counter;
 use hovercraft_runtime::client::{ClientOptions, Operator, role_status};
 use measure::outage::{Fault, Outage};
@@ -63,12 +63,12 @@ impl<'a> Group<'a> {
     /// Undoes the last fault and waits until the cluster is healthy: every node votes, knows the
     /// leader and has caught up, and the aggregator is armed. Returns the leader.
     pub(super) fn heal(&mut self) -> Result<u16, Failure> {
-        for node in &self.cluster.nodes {
+        for node in self.cluster.nodes.values() {
             node.signal(libc::SIGCONT);
         }
         let deadline = self.clock.now() + PATIENCE;
         loop {
-            for process in self.cluster.nodes.iter_mut().chain(&mut self.cluster.aggregator) {
+            for (_, process) in self.cluster.processes() {
                 process.just_ended();
             }
             let cluster = &mut self.cluster;
@@ -77,7 +77,7 @@ impl<'a> Group<'a> {
                 return Ok(leader);
             }
             if self.clock.now() > deadline {
-                let words: Vec<_> = self.cluster.nodes.iter().map(NodeProcess::log_tail).collect();
+                let words: Vec<_> = self.cluster.nodes.values().map(Process::log_tail).collect();
                 return Err(Failure::new(format!("the cluster did not recover from a fault within {PATIENCE:?}"))
                     .means(format!("The nodes' logs end with:\n{}", words.join("\n"))));
             }
@@ -86,14 +86,14 @@ impl<'a> Group<'a> {
     }
 
     fn healthy_leader(&mut self) -> Option<u16> {
-        let ids: Vec<u16> = self.cluster.config.nodes.iter().map(|node| node.id).collect();
+        let nodes = self.cluster.config.nodes.len();
         let members = self.operator.members_by_leader(STATUS_PATIENCE).ok()?;
         let leader = members.leader?;
         let membership = &members.membership;
         let all_vote = !membership.is_joint()
-            && membership.members.len() == ids.len()
+            && membership.members.len() == nodes
             && membership.members.values().all(|member| member.role == MemberRole::Voter);
-        let reports = self.cluster.ask(&ids);
+        let reports = self.cluster.reports();
         let same = |report: &StatusReport| {
             report.unready().is_none()
                 && report.leader == u32::from(leader.0)
@@ -106,29 +106,29 @@ impl<'a> Group<'a> {
             let options = ClientOptions { give_up: STATUS_PATIENCE, ..self.options.clone() };
             role_status(&options, address).is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
-        (all_vote && reports.len() == ids.len() && reports.iter().all(same) && is_armed).then_some(leader.0)
+        (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed).then_some(leader.0)
     }
 
     /// Injects a fault. The caller may extend `until` if the load continues after the fault.
     pub(super) fn inject(&mut self, kind: Kind, leader: u16, pause: Duration) -> Result<Fault, Failure> {
         let clock = self.clock;
         let victim = match kind {
-            Kind::Aggregator => self.cluster.aggregator.as_mut(),
-            _ => self.cluster.node_mut(leader),
+            Kind::Aggregator => self.cluster.aggregator.as_ref(),
+            _ => self.cluster.nodes.get(&leader),
         };
         let victim = victim.ok_or_else(|| Failure::new("the process that the fault is meant for is not running"))?;
         let began = clock.now();
         match kind {
             // After SIGKILL no thread of the process runs on; to wait until it has ended would take
             // longer.
-            Kind::Crash | Kind::Aggregator => victim.signal(libc::SIGKILL),
+            Kind::Crash | Kind::Aggregator => _ = victim.signal(libc::SIGKILL),
             Kind::Silence | Kind::Pause => victim.pause(),
-            Kind::Stop => victim.signal(libc::SIGTERM),
+            Kind::Stop => _ = victim.signal(libc::SIGTERM),
         }
         let done = clock.now();
         if kind == Kind::Pause {
             let woken = self.wait(pause);
-            if let Some(victim) = self.cluster.node_mut(leader) {
+            if let Some(victim) = self.cluster.nodes.get(&leader) {
                 victim.signal(libc::SIGCONT);
             }
             woken?;
@@ -138,9 +138,8 @@ impl<'a> Group<'a> {
 
     /// Elections won since the last call, as reported by the nodes that answer.
     pub(super) fn elections(&mut self) -> u64 {
-        let ids: Vec<u16> = self.cluster.nodes.iter().map(NodeProcess::id).collect();
         let mut elections = 0;
-        for report in self.cluster.ask(&ids) {
+        for report in self.cluster.reports() {
             let now = counter(&report, "node.elections_won");
             let before = self.won.insert((report.node, report.incarnation), now);
             elections += now - before.unwrap_or(0).min(now);

@@ -90,7 +90,7 @@ fn kill_the_leader(etcd: &mut Etcd<'_>, clock: Clock, events: &Events) -> Result
         }
         let outage = wait(events, clock, BEFORE).map(|()| {
             let began = clock.now();
-            etcd.members[leader].kill();
+            etcd.members[leader].signal(libc::SIGKILL);
             let done = clock.now();
             let deadline = done + PATIENCE;
             let first = std::iter::from_fn(|| answered.recv_timeout(deadline.since(clock.now())).ok());

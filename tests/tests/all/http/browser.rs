@@ -2,13 +2,12 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 
 use serde_json::json;
-use system_tests::{HANG, KillOnDrop, Scratch, Up};
+use system_tests::{HANG, Process, Scratch, Up};
 
 use super::server::Server;
 
@@ -85,11 +84,11 @@ fn a_foreign_page_can_neither_write_nor_read() {
     command.args(["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run"]);
     command.args(["--disable-background-networking", "--no-proxy-server", "--remote-debugging-port=0"]);
     command.arg("--host-resolver-rules=MAP page.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1");
-    command.arg(format!("--user-data-dir={}", scratch.path("profile"))).arg(&origin).process_group(0);
-    let browser = KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the browser starts"));
+    command.arg(format!("--user-data-dir={}", scratch.path("profile"))).arg(&origin);
+    let browser = Process::spawn(command.stdout(Stdio::null()).stderr(Stdio::null())).expect("the browser starts");
     let read = reported.recv_timeout(HANG);
     // SAFETY: the call takes two numbers. The negative one names the browser's own process group.
-    unsafe { libc::kill(-(browser.0.id() as libc::pid_t), libc::SIGKILL) };
+    unsafe { libc::kill(-(browser.pid() as libc::pid_t), libc::SIGKILL) };
     assert_eq!(read.as_deref(), Ok("error,blocked,403,32"));
     assert_eq!(strict.reply("", &json!("Get")), 32, "only the permitted page has written");
 }

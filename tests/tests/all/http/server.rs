@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use system_tests::{HANG, KillOnDrop, Up, program, until};
+use system_tests::{HANG, Process, Up, program, until};
 
 /// A running `hovercraft http`. Dropping it kills the process.
 pub(super) struct Server {
-    pub(super) process: KillOnDrop,
+    pub(super) process: Process,
     pub(super) address: String,
 }
 
@@ -27,9 +27,9 @@ impl Server {
         command.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program());
         command.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60", "--app", app, "--config"]);
         command.arg(up.config_path()).args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut process = KillOnDrop(command.spawn().expect("the program can be started"));
+        let mut process = Process::spawn(&mut command).expect("the program can be started");
         let mut line = String::new();
-        let stdout = process.0.stdout.take().expect("the stream is piped");
+        let stdout = process.take_stdout().expect("the stream is piped");
         BufReader::new(stdout).read_line(&mut line).expect("the output can be read");
         let address = line.trim().split_once("://").expect(&line).1.to_owned();
         Self { process, address }

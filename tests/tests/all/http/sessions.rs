@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
-use system_tests::{KillOnDrop, Up, signal, until};
+use system_tests::{Process, Up, signal, until};
 
 use super::server::Server;
 
@@ -57,9 +57,9 @@ fn two_callers_never_hold_one_lock() {
     // A server that stops gives no lock back, because its callers still rely on their leases.
     let mut stream = server.begin(&format!("GET {second}/events HTTP/1.1"), "").1;
     let mut server = server;
-    signal(server.process.0.id(), libc::SIGTERM);
+    signal(server.process.pid(), libc::SIGTERM);
     assert_eq!(stream.end(), "stopping");
-    assert!(server.process.0.wait().expect("the process ends").success());
+    assert!(server.process.wait().expect("the process ends").success());
     assert_eq!(first_lock(&other)["name"], "a");
 }
 
@@ -125,8 +125,8 @@ fn two_python_programs_hold_a_lock_one_after_the_other() {
         let mut command = Command::new("python3");
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../apps/examples/lock.py"));
         command.args(["payroll", &format!("http://{}", server.address)]).env("no_proxy", "*");
-        let mut process = KillOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().ok()?);
-        let lines = BufReader::new(process.0.stdout.take()?).lines().map_while(Result::ok);
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped())).ok()?;
+        let lines = BufReader::new(process.take_stdout()?).lines().map_while(Result::ok);
         Some((process, lines))
     };
     let token = |line: Option<String>| line?.strip_prefix("held with token ")?.parse::<u64>().ok();
@@ -134,7 +134,7 @@ fn two_python_programs_hold_a_lock_one_after_the_other() {
     let first_token = token(first_says.next()).expect("the first program gets the lock");
     let (_second, mut second_says) = start().expect("Python has started before");
     until("the second program waits", || first_lock(&server)["waiting"] == 1);
-    drop(first.0.stdin.take());
+    drop(first.take_stdin());
     assert_eq!(first_says.next().as_deref(), Some("released"));
     assert!(token(second_says.next()) > Some(first_token));
 }

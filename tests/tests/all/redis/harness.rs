@@ -3,14 +3,14 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use system_tests::{HANG, Up, program, signal, until};
+use system_tests::{HANG, Process, Up, program, signal, until};
 
 pub(super) struct Cluster {
+    /// Further processes. They are killed before `up` removes their directory.
+    others: Vec<Process>,
     pub(super) up: Up,
-    /// Further processes, which are killed at the end.
-    others: Vec<Child>,
 }
 
 impl Cluster {
@@ -28,19 +28,19 @@ impl Cluster {
 
     /// Starts another front end, and returns its address.
     pub(super) fn front_end(&mut self, options: &[&str]) -> String {
-        let stdout = self.spawn(&[&["redis", "--listen", "127.0.0.1:0"], options].concat()).stdout.take().unwrap();
+        let stdout = self.spawn(&[&["redis", "--listen", "127.0.0.1:0"], options].concat()).take_stdout().unwrap();
         BufReader::new(stdout).lines().next().unwrap().unwrap().replace("listening on redis://", "")
     }
 
     /// Starts a node again, and returns its process id.
     pub(super) fn restart(&mut self, id: u16) -> u32 {
-        self.spawn(&["node", "--app", "redis", "--id", &id.to_string()]).id()
+        self.spawn(&["node", "--app", "redis", "--id", &id.to_string()]).pid()
     }
 
-    fn spawn(&mut self, arguments: &[&str]) -> &mut Child {
+    fn spawn(&mut self, arguments: &[&str]) -> &mut Process {
         let mut command = Command::new(program());
         command.args(arguments).arg("--config").arg(self.up.config_path());
-        self.others.push(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        self.others.push(Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null())).unwrap());
         self.others.last_mut().unwrap()
     }
 
@@ -48,15 +48,6 @@ impl Cluster {
     pub(super) fn count(&self, name: &str) -> u64 {
         let status = self.up.status();
         self.up.ids().into_iter().map(|id| system_tests::counter(&status, id, name)).sum()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for child in &mut self.others {
-            _ = child.kill();
-            _ = child.wait();
-        }
     }
 }
 

@@ -9,13 +9,17 @@ use history::History;
 use history::linearizability::increments::Totals;
 use history::linearizability::kv::{self, KeyOp, Op, Ret};
 use history::linearizability::{BUDGET_DEFAULT, Verdict};
+use hovercraft_program::checked::Judgement;
+use hovercraft_runtime::client::Kind;
+
+use super::wire;
 
 /// History of operations on the key-value store.
 pub type KvHistory = History<Op, Ret>;
 
 /// Result of checking a history that ends with a read of every key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Judgement {
+pub struct Findings {
     /// Operations that may have been executed.
     pub operations: u64,
     /// Acknowledged writes of all kinds.
@@ -30,6 +34,8 @@ pub struct Judgement {
     pub lost: i128,
     /// Increments in the counters beyond those that clients sent.
     pub doubled: i128,
+    /// Number of keys whose history is not linearizable.
+    pub not_linearizable: u64,
     /// Violations, at most one per key.
     pub violations: Vec<Finding>,
     /// Keys whose check exceeded its budget.
@@ -41,28 +47,28 @@ pub struct Judgement {
 /// A finding about one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// Description.
+    /// The key, and what is wrong with it.
     pub what: String,
     /// Every operation on the key, one per line.
     pub history: String,
 }
 
-/// Checks a history.
-pub fn judge(history: &KvHistory) -> Judgement {
+/// Checks a history that ends with a read of every key.
+pub fn judge(history: &KvHistory) -> Findings {
     let mut parts: BTreeMap<&Bytes, Vec<_>> = BTreeMap::new();
     for operation in history.operations() {
         if let Op::Key { key, .. } = &operation.input {
             parts.entry(key).or_default().push(operation.clone());
         }
     }
-    let mut judgement = Judgement { keys: parts.len() as u64, ..Judgement::default() };
+    let mut findings = Findings { keys: parts.len() as u64, ..Findings::default() };
     for (key, operations) in parts {
-        judgement.judge_key(key, &operations.into_iter().collect());
+        findings.judge_key(key, &operations.into_iter().collect());
     }
-    judgement
+    findings
 }
 
-impl Judgement {
+impl Findings {
     /// Adds the result for another history, which has other keys.
     pub fn add(&mut self, other: Self) {
         self.operations += other.operations;
@@ -72,6 +78,7 @@ impl Judgement {
         self.increments += other.increments;
         self.lost += other.lost;
         self.doubled += other.doubled;
+        self.not_linearizable += other.not_linearizable;
         self.violations.extend(other.violations);
         self.undecided.extend(other.undecided);
         self.settled.extend(other.settled);
@@ -98,7 +105,10 @@ impl Judgement {
         let verdict = kv::check(part, BUDGET_DEFAULT).verdict;
         match verdict {
             Verdict::Linearizable => {}
-            Verdict::NotLinearizable(_) => found.push(verdict.to_string()),
+            Verdict::NotLinearizable(_) => {
+                self.not_linearizable += 1;
+                found.push(verdict.to_string());
+            }
             Verdict::Undecided(_) => self.undecided.push(finding(key, &verdict.to_string(), part)),
         }
         if !found.is_empty() {
@@ -128,8 +138,25 @@ impl Judgement {
     }
 }
 
+impl From<Findings> for Judgement {
+    fn from(findings: Findings) -> Self {
+        let (is_refuted, is_undecided) = (findings.not_linearizable > 0, !findings.undecided.is_empty());
+        Self {
+            linearizable: !is_refuted && !is_undecided,
+            undecided: !is_refuted && is_undecided,
+            lost_acknowledged: findings.lost,
+            duplicated: findings.doubled,
+            counted: "increment",
+            parts: findings.keys as usize,
+            parts_name: "keys",
+            // A proven violation has priority over an undecided key.
+            reason: findings.violations.into_iter().chain(findings.undecided).next().map(|finding| finding.what),
+        }
+    }
+}
+
 fn is_read(op: &Op) -> bool {
-    matches!(op, Op::Key { op: KeyOp::Get | KeyOp::Exists, .. } | Op::Scan { .. })
+    wire::kind(op) == Kind::Read
 }
 
 fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {
@@ -180,12 +207,14 @@ mod tests {
     #[test]
     fn consistent_histories_have_no_violations() {
         for counter in ["2", "3"] {
-            let judgement = judge(&history(counter, "one"));
-            assert_eq!((&judgement.violations[..], &judgement.undecided[..]), (&[][..], &[][..]));
-            assert_eq!((judgement.operations, judgement.acknowledged_writes, judgement.unknown), (6, 3, 1));
-            assert_eq!((judgement.keys, judgement.increments, judgement.lost, judgement.doubled), (2, 2, 0, 0));
+            let findings = judge(&history(counter, "one"));
+            assert_eq!((&findings.violations[..], &findings.undecided[..]), (&[][..], &[][..]));
+            assert_eq!((findings.operations, findings.acknowledged_writes, findings.unknown), (6, 3, 1));
+            assert_eq!((findings.keys, findings.increments, findings.lost, findings.doubled), (2, 2, 0, 0));
+            let judgement = Judgement::from(findings.clone());
+            assert!(judgement.passed() && judgement.parts == 2, "{judgement:?}");
             // The increment of unknown outcome could still change the counter.
-            assert_eq!(judgement.settled, BTreeMap::from([("a".into(), Some("one".into()))]));
+            assert_eq!(findings.settled, BTreeMap::from([("a".into(), Some("one".into()))]));
         }
     }
 
@@ -196,22 +225,49 @@ mod tests {
         let doubled = judge(&history("4", "one"));
         assert_eq!((doubled.lost, doubled.doubled, doubled.violations.len()), (0, 1, 1));
         assert!(doubled.violations[0].history.contains("Incr"), "{doubled:?}");
+        for (findings, expected) in [(lost, (1, 0)), (doubled, (0, 1))] {
+            let judgement = Judgement::from(findings);
+            assert_eq!((judgement.lost_acknowledged, judgement.duplicated), expected);
+            assert!(!judgement.linearizable && !judgement.passed());
+        }
     }
 
     #[test]
     fn a_value_that_was_never_written_is_a_violation() {
-        let judgement = judge(&history("2", "two"));
-        assert_eq!(judgement.violations.len(), 1);
-        assert!(judgement.violations[0].what.contains("no order explains"), "{judgement:?}");
+        let findings = judge(&history("2", "two"));
+        assert_eq!(findings.violations.len(), 1);
+        assert!(findings.violations[0].what.contains("no order explains"), "{findings:?}");
+    }
+
+    #[test]
+    fn a_missing_write_and_a_repeated_value_of_a_counter_are_violations() {
+        let mut missing = history("2", "one");
+        done(&mut missing, 60, 70, Op::set("a", "two"), Ret::Stored);
+        done(&mut missing, 80, 90, Op::get("a"), Ret::Value(Some("one".into())));
+        let judgement = Judgement::from(judge(&missing));
+        assert!(!judgement.linearizable && !judgement.passed());
+        assert!(judgement.reason.expect("a violation has a reason").contains("no order explains"));
+
+        let mut repeated = history("3", "one");
+        done(&mut repeated, 18, 19, Op::incr("n", 1), Ret::Number(2));
+        let judgement = Judgement::from(judge(&repeated));
+        assert_eq!((judgement.lost_acknowledged, judgement.passed()), (1, false));
+    }
+
+    #[test]
+    fn a_counter_without_a_final_read_fails_the_check() {
+        let mut history = KvHistory::new();
+        done(&mut history, 0, 10, Op::incr("n", 1), Ret::Number(1));
+        assert!(!Judgement::from(judge(&history)).passed());
     }
 
     #[test]
     fn a_key_without_a_final_read_is_a_violation() {
         let mut history = history("2", "one");
         history.call(1, at(60), Op::get("a"));
-        let judgement = judge(&history);
-        assert_eq!(judgement.violations.len(), 1);
-        assert!(judgement.violations[0].what.contains("final read"), "{judgement:?}");
+        let findings = judge(&history);
+        assert_eq!(findings.violations.len(), 1);
+        assert!(findings.violations[0].what.contains("final read"), "{findings:?}");
     }
 
     #[test]

@@ -1,0 +1,435 @@
+//! [`Clients`]: threads that put a [`CheckedLoad`] on a cluster, and record what they observe.
+//!
+//! This one loop serves `demo`, the system tests and chaos. Each client keeps several operations in
+//! flight on one socket, and retries them across failovers. A run has one or more rounds:
+//!
+//! 1. [`begin`](Clients::begin) starts the load, and the caller injects its faults.
+//! 2. [`pause`](Clients::pause) ends the load, and [`finish`](Clients::finish) returns the history.
+//! 3. [`read`](Clients::read) sends the final reads, and the load judges both histories.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_runtime::client::{ClientOptions, Completion, Kind, Outcome, PipelinedClient, Ticket};
+use r2p2::{Address, Instant};
+use r2p2_udp::Clock;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
+use crate::output::Failure;
+
+/// Longest wait for completions before a client checks whether it may submit or has to pause.
+const PACE: Duration = Duration::from_millis(2);
+/// Number of final reads in flight.
+const READS_IN_FLIGHT: usize = 64;
+/// Shortest time without a reply that counts as a [`Gap`]. Shorter ones are not worth a lock.
+const GAP_MIN: Duration = Duration::from_millis(10);
+
+/// How many clients there are, and how they behave.
+pub struct Plan {
+    /// The clock of all times in the histories.
+    pub clock: Clock,
+    /// Number of clients, each with a thread of its own.
+    pub clients: u64,
+    /// Operations that each client keeps in flight.
+    pub in_flight: usize,
+    /// Returns the options of the client with this number, from 0. It runs on that client's
+    /// thread, and may move the thread into a network namespace.
+    pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
+    /// Whether a client may submit another operation now. This limits the rate.
+    pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
+    /// Average number of waits for completions after which a client abandons its operations in
+    /// flight and is replaced by a new one. `None` for never.
+    pub crash_once_in: Option<u32>,
+    /// Whether a new client sends the final reads. Otherwise client 0 does, which knows the
+    /// present members and keys even if those of its options are outdated.
+    pub reads_with_new_client: bool,
+}
+
+impl fmt::Debug for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Plan").field("clients", &self.clients).finish_non_exhaustive()
+    }
+}
+
+/// The state of a round, for [`Plan::may_submit`].
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// Time since the round began.
+    pub elapsed: Duration,
+    /// Operations that the asking client has submitted in this round.
+    pub own: u64,
+    /// Operations that all clients have submitted in this round.
+    pub all: u64,
+}
+
+/// The observations of one or more clients.
+#[derive(Debug, Default)]
+pub struct Record {
+    /// The operations with their replies.
+    pub history: ClientHistory,
+    /// Number of operations by the name of their outcome, such as "answered" or "unknown".
+    pub outcomes: BTreeMap<&'static str, u64>,
+    /// One of the operations that ended without a reply.
+    pub unanswered: Option<Completion>,
+    /// Errors of the service, and errors of the clients themselves.
+    pub errors: Vec<String>,
+    /// Number of replies by the address of their sender.
+    pub replies: BTreeMap<Address, u64>,
+    /// Number of retransmissions.
+    pub retransmitted: u64,
+    /// Number of times that a client was replaced by a new one.
+    pub crashes: u64,
+    /// The membership epoch that each client knew when it paused.
+    pub epochs: Vec<u64>,
+}
+
+impl Record {
+    fn add(&mut self, other: Self) {
+        self.history.append(other.history);
+        other.outcomes.into_iter().for_each(|(outcome, count)| *self.outcomes.entry(outcome).or_default() += count);
+        self.unanswered = self.unanswered.take().or(other.unanswered);
+        self.errors.extend(other.errors);
+        other.replies.into_iter().for_each(|(from, count)| *self.replies.entry(from).or_default() += count);
+        self.retransmitted += other.retransmitted;
+        self.crashes += other.crashes;
+        self.epochs.extend(other.epochs);
+    }
+}
+
+/// A period in which no client got a reply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Gap {
+    /// Length of the period.
+    pub length: Duration,
+    /// Time of the reply that ended the period.
+    pub until: Instant,
+}
+
+enum Task {
+    /// Submit the operations of this load until the pause. The round began at this time.
+    Work(Arc<dyn CheckedLoad>, Instant),
+    Read(Vec<Bytes>),
+}
+
+/// State that the clients share with their [`Clients`]. Times are in nanoseconds.
+#[derive(Debug)]
+struct Shared {
+    plan: Plan,
+    is_paused: AtomicBool,
+    /// Whether the clients have to end without waiting for their operations in flight.
+    is_dropped: AtomicBool,
+    /// Whether [`Plan::may_submit`] has ever held a client back.
+    was_limited: AtomicBool,
+    /// Operations submitted in this round.
+    submitted: AtomicU64,
+    /// Number of answered operations, by client.
+    answered: Vec<AtomicU64>,
+    /// Time of the last reply.
+    last_reply: AtomicU64,
+    longest_gap: Mutex<Gap>,
+    /// The time given to [`Clients::note_fault`]; `u64::MAX` before that call.
+    fault: AtomicU64,
+    /// Time of the first reply to an operation submitted after `fault`; `u64::MAX` before it.
+    recovered: AtomicU64,
+}
+
+impl Shared {
+    fn note_reply(&self, client: u64, call: Instant, now: Instant) {
+        self.answered[client as usize].fetch_add(1, Ordering::Relaxed);
+        if call.as_nanos() >= self.fault.load(Ordering::SeqCst) {
+            self.recovered.fetch_min(now.as_nanos(), Ordering::SeqCst);
+        }
+        let last = self.last_reply.fetch_max(now.as_nanos(), Ordering::Relaxed);
+        let length = Duration::from_nanos(now.as_nanos().saturating_sub(last));
+        if length > GAP_MIN {
+            let mut longest = self.longest_gap.lock().unwrap_or_else(PoisonError::into_inner);
+            if length > longest.length {
+                *longest = Gap { length, until: now };
+            }
+        }
+    }
+}
+
+/// Running client threads. Dropping this value makes them end, with operations in flight.
+#[derive(Debug)]
+pub struct Clients {
+    shared: Arc<Shared>,
+    tasks: Vec<Sender<Task>>,
+    records: Receiver<Record>,
+    /// Number of tasks whose records have not been collected.
+    working: usize,
+}
+
+impl Clients {
+    /// Starts the threads. They wait for the first round.
+    pub fn start(plan: Plan) -> Self {
+        let shared = Arc::new(Shared {
+            is_paused: AtomicBool::new(false),
+            is_dropped: AtomicBool::new(false),
+            was_limited: AtomicBool::new(false),
+            submitted: AtomicU64::new(0),
+            answered: (0..plan.clients).map(|_| AtomicU64::new(0)).collect(),
+            last_reply: AtomicU64::new(0),
+            longest_gap: Mutex::default(),
+            fault: AtomicU64::new(u64::MAX),
+            recovered: AtomicU64::new(u64::MAX),
+            plan,
+        });
+        let (results, records) = mpsc::channel();
+        let start = |number| {
+            let ((tasks, queue), shared, results) = (mpsc::channel(), Arc::clone(&shared), results.clone());
+            thread::spawn(move || {
+                let mut worker = Worker::new(number, &shared);
+                queue.iter().try_for_each(|task| results.send(worker.execute(task)).map_err(drop))
+            });
+            tasks
+        };
+        Self { tasks: (0..shared.plan.clients).map(start).collect(), shared, records, working: 0 }
+    }
+
+    /// Begins a round in which all clients submit the operations of `load`.
+    pub fn begin(&mut self, load: &Arc<dyn CheckedLoad>) {
+        self.shared.is_paused.store(false, Ordering::SeqCst);
+        self.shared.submitted.store(0, Ordering::SeqCst);
+        self.assign(self.tasks.len(), |now| Task::Work(Arc::clone(load), now));
+    }
+
+    /// Makes client 0 send these reads. No client may be working.
+    pub fn read(&mut self, requests: &[Bytes]) {
+        self.assign(1, |_| Task::Read(requests.to_vec()));
+    }
+
+    fn assign(&mut self, clients: usize, task: impl Fn(Instant) -> Task) {
+        // The time since the last task is not a gap.
+        let now = self.shared.plan.clock.now();
+        self.shared.last_reply.store(now.as_nanos(), Ordering::SeqCst);
+        self.tasks.iter().take(clients).for_each(|tasks| _ = tasks.send(task(now)));
+        self.working += clients.min(self.tasks.len());
+    }
+
+    /// Asks the clients to submit no more, and to return their records once no operation is in
+    /// flight.
+    pub fn pause(&self) {
+        self.shared.is_paused.store(true, Ordering::SeqCst);
+    }
+
+    /// Adds the records that clients have returned to `into`, without waiting. Returns whether all
+    /// clients have ended their tasks.
+    pub fn collect(&mut self, into: &mut Record) -> bool {
+        for record in self.records.try_iter() {
+            into.add(record);
+            self.working -= 1;
+        }
+        self.working == 0
+    }
+
+    /// Pauses the clients, waits until they have ended their tasks, and returns their records.
+    pub fn finish(&mut self) -> Record {
+        self.pause();
+        let mut all = Record::default();
+        self.records.iter().take(std::mem::take(&mut self.working)).for_each(|record| all.add(record));
+        all
+    }
+
+    /// Lets `load` judge the history of a round that has finished, and sends the final reads that
+    /// it asks for.
+    pub fn judge(&mut self, load: &dyn CheckedLoad, history: ClientHistory) -> Judgement {
+        load.judge(history, &mut |requests| {
+            self.read(&requests);
+            let Record { history, errors, .. } = self.finish();
+            errors.into_iter().next().map_or(Ok(history), |error| Err(Failure::new(error)))
+        })
+    }
+
+    /// Number of answered operations so far, by client.
+    pub fn answered(&self) -> Vec<u64> {
+        self.shared.answered.iter().map(|count| count.load(Ordering::Relaxed)).collect()
+    }
+
+    /// Number of answered operations of all clients so far.
+    pub fn total(&self) -> u64 {
+        self.answered().iter().sum()
+    }
+
+    /// Whether [`Plan::may_submit`] has ever held a client back.
+    pub fn was_limited(&self) -> bool {
+        self.shared.was_limited.load(Ordering::Relaxed)
+    }
+
+    /// The longest period without a reply so far, if one was longer than 10 ms.
+    pub fn longest_gap(&self) -> Gap {
+        *self.shared.longest_gap.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the time of the fault for [`recovered`](Self::recovered). Call this only once.
+    pub fn note_fault(&self, at: Instant) {
+        self.shared.fault.store(at.as_nanos(), Ordering::SeqCst);
+    }
+
+    /// Time of the first reply to an operation that was submitted after the
+    /// [fault](Self::note_fault).
+    pub fn recovered(&self) -> Option<Instant> {
+        Some(self.shared.recovered.load(Ordering::SeqCst)).filter(|at| *at != u64::MAX).map(Instant::from_nanos)
+    }
+}
+
+impl Drop for Clients {
+    fn drop(&mut self) {
+        self.shared.is_dropped.store(true, Ordering::Relaxed);
+    }
+}
+
+/// One client, on its own thread.
+struct Worker<'a> {
+    /// Number of the client, from 0. Its id in histories is one more.
+    number: u64,
+    shared: &'a Shared,
+    options: io::Result<ClientOptions>,
+    /// Decides when the client crashes.
+    rng: SmallRng,
+    /// `None` before the first operation, and after a crash.
+    client: Option<PipelinedClient>,
+    /// The operations in flight: their place in the history, their request and their start.
+    waiting: BTreeMap<Ticket, (history::Ticket, Bytes, Instant)>,
+    record: Record,
+}
+
+impl<'a> Worker<'a> {
+    fn new(number: u64, shared: &'a Shared) -> Self {
+        let (options, rng) = ((shared.plan.options)(number), SmallRng::seed_from_u64(number));
+        Self { number, shared, options, rng, client: None, waiting: BTreeMap::new(), record: Record::default() }
+    }
+
+    /// Executes a task. A panic of the load is an error in the record, so that no caller waits for
+    /// ever.
+    fn execute(&mut self, task: Task) -> Record {
+        let execute = std::panic::AssertUnwindSafe(|| match task {
+            Task::Work(load, began) => self.work(&mut *load.client(self.number + 1), began),
+            Task::Read(requests) => self.read(requests),
+        });
+        if let Err(error) = std::panic::catch_unwind(execute).unwrap_or_else(|_| Err(io::Error::other("panicked"))) {
+            self.record.errors.push(format!("client {}: {error}", self.number + 1));
+        }
+        self.abandon_all();
+        std::mem::take(&mut self.record)
+    }
+
+    fn work(&mut self, load: &mut dyn CheckedClient, began: Instant) -> io::Result<()> {
+        let (shared, plan, mut own) = (self.shared, &self.shared.plan, 0);
+        while !shared.is_paused.load(Ordering::Relaxed) {
+            while self.waiting.len() < plan.in_flight {
+                let all = shared.submitted.load(Ordering::Relaxed);
+                if !(plan.may_submit)(Progress { elapsed: plan.clock.now().since(began), own, all }) {
+                    shared.was_limited.store(true, Ordering::Relaxed);
+                    break;
+                }
+                shared.submitted.fetch_add(1, Ordering::Relaxed);
+                own += 1;
+                let (kind, request) = load.draw();
+                self.submit(kind, request)?;
+            }
+            self.wait(|request, reply| load.answered(request, reply))?;
+            if plan.crash_once_in.is_some_and(|once_in| self.rng.random_ratio(1, once_in)) {
+                self.abandon_all();
+                self.client = None;
+                self.record.crashes += 1;
+            }
+        }
+        while !self.waiting.is_empty() {
+            self.wait(|request, reply| load.answered(request, reply))?;
+        }
+        self.record.epochs.extend(self.client.as_ref().map(PipelinedClient::epoch));
+        Ok(())
+    }
+
+    fn read(&mut self, requests: Vec<Bytes>) -> io::Result<()> {
+        let previous = self.client.take_if(|_| self.shared.plan.reads_with_new_client);
+        let mut requests = requests.into_iter().peekable();
+        while requests.peek().is_some() || !self.waiting.is_empty() {
+            let room = READS_IN_FLIGHT - self.waiting.len();
+            requests.by_ref().take(room).try_for_each(|request| self.submit(Kind::Read, request))?;
+            self.wait(|_, _| {})?;
+        }
+        // The previous client continues in the next round.
+        self.client = previous.or(self.client.take());
+        Ok(())
+    }
+
+    /// Gives up all operations in flight. Their outcome stays unknown.
+    fn abandon_all(&mut self) {
+        *self.record.outcomes.entry("abandoned").or_default() += std::mem::take(&mut self.waiting).len() as u64;
+    }
+
+    fn client(&mut self) -> io::Result<&mut PipelinedClient> {
+        let client = match &mut self.client {
+            Some(client) => client,
+            none => {
+                let options = self.options.as_ref().map_err(|error| io::Error::other(error.to_string()))?;
+                none.insert(PipelinedClient::connect(options).map_err(io::Error::other)?)
+            }
+        };
+        Ok(client)
+    }
+
+    fn submit(&mut self, kind: Kind, request: Bytes) -> io::Result<()> {
+        let call = self.shared.plan.clock.now();
+        let ticket = self.client()?.submit(kind, &request).map_err(io::Error::other)?;
+        let recorded = self.record.history.call(self.number + 1, call, (kind, request.clone()));
+        self.waiting.insert(ticket, (recorded, request, call));
+        Ok(())
+    }
+
+    /// Waits briefly for completions, and records them. `answered` gets each request that has a
+    /// reply, and that reply.
+    fn wait(&mut self, mut answered: impl FnMut(&Bytes, &Bytes)) -> io::Result<()> {
+        if self.shared.is_dropped.load(Ordering::Relaxed) {
+            return Err(io::ErrorKind::Interrupted.into());
+        }
+        let completions = self.client()?.wait(PACE)?;
+        let (now, record) = (self.shared.plan.clock.now(), &mut self.record);
+        for completion in completions {
+            let waiting = self.waiting.remove(&completion.ticket);
+            let (recorded, request, call) = waiting.ok_or_else(|| io::Error::other("an operation completed twice"))?;
+            record.retransmitted += u64::from(completion.attempts.saturating_sub(1));
+            completion.from.into_iter().for_each(|from| *record.replies.entry(from).or_default() += 1);
+            let outcome = match &completion.outcome {
+                Outcome::Ok(reply) => {
+                    self.shared.note_reply(self.number, call, now);
+                    answered(&request, reply);
+                    record.history.ret(recorded, now, reply.clone());
+                    "answered"
+                }
+                Outcome::ReplyGone => {
+                    record.history.executed(recorded, now);
+                    "reply gone"
+                }
+                Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => {
+                    record.history.not_executed(recorded);
+                    "not executed"
+                }
+                Outcome::Unknown => "unknown",
+                Outcome::Expired => "session expired",
+                Outcome::ClusterReplaced => "cluster replaced",
+                Outcome::ServiceError(why) => {
+                    let (request, why) = (request.escape_ascii(), String::from_utf8_lossy(why));
+                    record.errors.push(format!("the service reported an error for the request {request}: {why}"));
+                    "service error"
+                }
+            };
+            *record.outcomes.entry(outcome).or_default() += 1;
+            if !matches!(completion.outcome, Outcome::Ok(_)) {
+                record.unanswered.get_or_insert(completion);
+            }
+        }
+        Ok(())
+    }
+}
