@@ -104,6 +104,11 @@ impl RequestHead {
     pub fn opens_session(&self) -> bool {
         self.session.is_some_and(|session| session.client == 0)
     }
+
+    /// Whether the request is a keep-alive or the end of a session: it has the sequence number 0.
+    pub fn updates_session(&self) -> bool {
+        self.session.is_some_and(|session| session.client != 0 && session.seq == 0)
+    }
 }
 
 /// Computes the identity of a request: a keyed hash of 128 bits that names the request in the

@@ -197,6 +197,12 @@ impl Settings {
     pub fn skips(&self, index: LogIndex) -> bool {
         self.skipped.binary_search(&index).is_ok()
     }
+
+    /// Whether the client key with this number is revoked. The number 0 stands for no key.
+    #[inline]
+    pub fn revokes(&self, key: u32) -> bool {
+        key != 0 && self.revoked.binary_search(&key).is_ok() && !mutated!(RevocationIgnored)
+    }
 }
 
 /// Reason why a setting cannot be changed.

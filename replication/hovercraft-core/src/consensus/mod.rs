@@ -21,23 +21,22 @@
 //! still counts acknowledgements. In state Probe it sends one Append at a time, which is how it
 //! finds the point up to which two logs match.
 
-mod commit;
-mod election;
-mod membership;
-mod replication;
-
-use raft::eraftpb::{Entry as RaftEntry, Message, MessageType};
-use raft::{INVALID_ID, Raft, StateRole};
-use rand::rngs::SmallRng;
+use raft::eraftpb::Entry as RaftEntry;
 use rand::{Rng, SeedableRng};
 
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType};
+use raft::{INVALID_ID, Raft, StateRole};
+use rand::rngs::SmallRng;
+
 use crate::config::{NodeConfig, Timing};
-use crate::entry::Entry;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::log::Log;
-use crate::membership::Membership;
-use crate::message::AppendEntry;
+use crate::log::{Log, LogRecord};
+use crate::membership::{MemberRole, Membership};
+use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
+use crate::settings::Settings;
 use crate::storage::HardState;
+
+use crate::entry::Entry;
 
 /// Maximum number of times that the election timeout is doubled: once for each successive term
 /// without a leader after the second.
@@ -45,6 +44,9 @@ const DOUBLINGS_MAX: u32 = 4;
 
 /// Exclusive upper bound on election timeouts, in ticks.
 const ELECTION_TICKS_MAX: usize = (2 * Timing::ELECTION_TICKS) << DOUBLINGS_MAX;
+
+/// Context by which the `raft` crate recognises a vote request that the leader caused.
+const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 /// Role of a node in its term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -87,6 +89,7 @@ pub(crate) struct Unstable {
     pub(crate) entries: Vec<AppendEntry>,
 }
 
+/// State, the clock, and the order of calls.
 impl Consensus {
     /// Creates a follower with this log. Term and vote are those set by [`Log::resume_from`].
     pub fn new(config: &NodeConfig, log: Log) -> Self {
@@ -148,6 +151,11 @@ impl Consensus {
     /// Leader of the current term, if known.
     pub fn leader(&self) -> Option<MemberId> {
         (self.raft.leader_id != INVALID_ID).then(|| MemberId::from_raft(self.raft.leader_id))
+    }
+
+    /// Leader of the current term, if it is known and is another node.
+    pub fn other_leader(&self) -> Option<MemberId> {
+        self.leader().filter(|leader| *leader != self.me)
     }
 
     /// The log.
@@ -266,6 +274,11 @@ impl Consensus {
         messages
     }
 
+    /// Whether the last step has left entries to store or messages to send.
+    pub(crate) fn has_output(&self) -> bool {
+        !self.raft.raft_log.unstable_entries().is_empty() || !self.raft.msgs.is_empty()
+    }
+
     fn step(&mut self, message: Message) {
         // An error means that the message does not fit the current state. In a datagram network
         // that is normal.
@@ -307,6 +320,455 @@ impl Consensus {
     }
 }
 
+/// Appends, heartbeats and acknowledgements.
+impl Consensus {
+    /// Appends entries, whose bodies this node must have, or answers that they do not fit the log.
+    pub(crate) fn step_append(&mut self, from: MemberId, term: Term, append: Append) {
+        let count = append.entries.0.len() as u64;
+        let entry = |index| RaftEntry { term: append.entries_term, index, ..RaftEntry::default() };
+        let entries: Vec<RaftEntry> = (append.prev + 1..=append.prev + count).map(entry).collect();
+        self.staged = (append.prev + 1, append.entries.0);
+        self.step(Message {
+            msg_type: MessageType::MsgAppend,
+            from: from.raft(),
+            term,
+            index: append.prev,
+            log_term: append.prev_term,
+            commit: append.commit,
+            entries: entries.into(),
+            ..Message::default()
+        });
+    }
+
+    /// Handles a heartbeat of the leader of `term`. It carries no commit index, since the crate
+    /// would neither limit it nor compare terms.
+    pub fn step_heartbeat(&mut self, from: MemberId, term: Term) {
+        self.step(Message { msg_type: MessageType::MsgHeartbeat, from: from.raft(), term, ..Message::default() });
+    }
+
+    /// Counts an acknowledgement. The caller has checked that it is of this term and not beyond the
+    /// log.
+    pub fn step_ack(&mut self, from: MemberId, term: Term, ack: &AppendAck) {
+        assert!(ack.matched <= self.log().last(), "the crate would count an inflated acknowledgement");
+        let mut message = Message {
+            msg_type: MessageType::MsgAppendResponse,
+            from: from.raft(),
+            term,
+            index: ack.matched,
+            commit: ack.commit,
+            ..Message::default()
+        };
+        if let Some(reject) = ack.reject {
+            message.reject = true;
+            message.index = reject.index;
+            message.reject_hint = reject.hint.min(self.log().last());
+            message.log_term = if reject.hint <= self.log().last() { reject.hint_term } else { 0 };
+        }
+        self.step(message);
+        if mutated!(QuorumOffByOne) && self.is_leader() {
+            let mut matched: Vec<LogIndex> = self.raft.prs().iter().map(|(_, progress)| progress.matched).collect();
+            matched.sort_unstable_by(|a, b| b.cmp(a));
+            let short = (matched.len() / 2).saturating_sub(1);
+            self.commit_to(matched[short], Some(self.term()));
+        }
+    }
+
+    /// Handles a probed peer's answer to a heartbeat: the crate may repeat the probe.
+    pub fn step_heartbeat_ack(&mut self, from: MemberId, term: Term) {
+        self.step(Message {
+            msg_type: MessageType::MsgHeartbeatResponse,
+            from: from.raft(),
+            term,
+            ..Message::default()
+        });
+    }
+
+    /// The leader's view of a peer: the highest acknowledged index, and whether the logs are known
+    /// to match up to there.
+    pub fn peer(&self, peer: MemberId) -> Option<(LogIndex, bool)> {
+        let progress = self.raft.prs().get(peer.raft())?;
+        Some((progress.matched, progress.state == raft::ProgressState::Replicate))
+    }
+
+    /// The leader's view of a peer: index of the next entry to send, or to probe with.
+    pub fn next(&self, peer: MemberId) -> Option<LogIndex> {
+        self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
+    }
+
+    /// Ends the probing of a peer that has acknowledged again what it already had, so its log
+    /// matches.
+    ///
+    /// The crate waits for a *new* acknowledgement before it changes the peer to state Replicate.
+    /// In an idle group that would never arrive.
+    pub fn confirm(&mut self, peer: MemberId, matched: LogIndex) {
+        let last = self.log().last();
+        if self.is_leader()
+            && let Some(progress) = self.raft.mut_prs().get_mut(peer.raft())
+            && progress.state == raft::ProgressState::Probe
+            && matched == progress.matched
+            && matched > 0
+            && matched <= last
+        {
+            progress.become_replicate();
+        }
+    }
+}
+
+/// The commit index, and the evidence that raises it.
+impl Consensus {
+    /// Highest index verified to match the log of the current term's leader: verified(term), see
+    /// protocol.md §1.
+    pub fn verified(&self) -> LogIndex {
+        if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) { self.verified.1 } else { 0 }
+    }
+
+    /// Whether the leader of this term has committed an entry of the term.
+    pub fn commit_is_current(&self) -> bool {
+        self.raft.commit_to_current_term()
+    }
+
+    /// Records that the log is committed up to `index`, which was known in the term `known_in`.
+    ///
+    /// A leader of an earlier term may not have these entries, so this node stops following such a
+    /// leader.
+    pub fn commit_known(&mut self, index: LogIndex, known_in: Term) {
+        self.catch_up_with_term(known_in);
+        self.commit_to(index, None);
+    }
+
+    /// Commits up to `commit` after a *notice* of this term: a commit notice, a heartbeat or an
+    /// AggCommit.
+    ///
+    /// It commits at most the part of the log that is verified to match the leader's (protocol.md
+    /// §6.6). Returns whether the commit index rose.
+    pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
+        let verified = if mutated!(NoticeBeyondVerified) { self.log().last() } else { self.verified() };
+        self.commit_to(commit.min(verified), None)
+    }
+
+    /// Commits what this node and the leader have both persisted. Only valid with exactly three
+    /// voters.
+    ///
+    /// Two of three voters then hold the entries, so an entry of *this term* among them is
+    /// committed (§5.6). Returns whether the commit index rose.
+    pub fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> bool {
+        let index = leader_persisted.min(self.verified()).min(self.persisted());
+        self.commit_to(index, Some(self.term()))
+    }
+
+    /// Commits after a notice without verification.
+    #[cfg(feature = "mutations")]
+    pub(crate) fn commit_unverified(&mut self, commit: LogIndex) {
+        self.commit_to(commit.min(self.log().last()), None);
+    }
+
+    /// Passes a commit index to the `raft` crate without limiting it; see
+    /// [`Consensus::step_heartbeat`].
+    #[cfg(feature = "mutations")]
+    pub(crate) fn commit_unclamped(&mut self, commit: LogIndex) {
+        self.raft.raft_log.commit_to(commit);
+    }
+
+    fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
+        // Beyond the end of the log the crate accepts any term as a match, and panics. See
+        // `tests/raft_traps/commit.rs`.
+        if index <= self.commit() || index > self.log().last() {
+            return false;
+        }
+        let Some(term) = self.log().term_at(index) else { return false };
+        if only_in_term.is_some_and(|wanted| wanted != term) {
+            return false;
+        }
+        self.raft.raft_log.maybe_commit(index, term)
+    }
+
+    fn raise_verified(&mut self, index: LogIndex) {
+        let term = self.term();
+        if self.verified.0 != term {
+            self.verified = (term, 0);
+        }
+        self.verified.1 = self.verified.1.max(index);
+    }
+}
+
+/// Elections and leader transfer.
+impl Consensus {
+    /// Whether this node would win an election at once, although its log is not yet persisted. The
+    /// crate panics in that case. It cannot occur with several voters, because their votes arrive
+    /// after that.
+    fn would_win_unpersisted(&self) -> bool {
+        let alone = self.membership.voters().all(|voter| voter == self.me);
+        alone && !self.is_leader() && self.persisted() < self.log().last()
+    }
+
+    /// Starts an election now, with a pre-vote first.
+    pub fn campaign(&mut self) {
+        // The crate would let a learner start an election.
+        if !self.is_voter() || self.would_win_unpersisted() {
+            return;
+        }
+        let _ = self.raft.step(Message { msg_type: MessageType::MsgHup, ..Message::default() });
+        self.after_step();
+    }
+
+    /// Term and index of the last entry. A voter rejects candidates whose pair is smaller than its
+    /// own.
+    pub fn last(&self) -> (Term, LogIndex) {
+        let last = self.log().last();
+        (self.log().term_at(last).unwrap_or(0), last)
+    }
+
+    /// Whether this node collects pre-votes and has not started an election yet.
+    pub fn is_asking(&self) -> bool {
+        self.raft.state == StateRole::PreCandidate
+    }
+
+    /// Forgets the leader, because it may have failed. This node then votes for other candidates.
+    pub fn doubt_leader(&mut self) {
+        if !self.is_leader() {
+            self.raft.leader_id = INVALID_ID;
+            self.raft.election_elapsed = 0;
+            self.after_step();
+        }
+    }
+
+    /// Stops collecting pre-votes, in favour of another candidate.
+    pub fn give_way(&mut self) {
+        if self.is_asking() {
+            self.raft.become_follower(self.term(), INVALID_ID);
+            self.after_step();
+        }
+    }
+
+    /// The vote request that this node sends to the other voters now, with the term it is for.
+    /// `None` unless it collects votes or pre-votes.
+    pub fn request_for_votes(&self, transfer: bool) -> Option<(Term, Vote)> {
+        let pre = self.is_asking();
+        if !pre && self.raft.state != StateRole::Candidate {
+            return None;
+        }
+        let (last_term, last) = self.last();
+        let (commit, commit_term) = self.raft.raft_log.commit_info();
+        Some((self.term() + Term::from(pre), Vote { pre, transfer, last, last_term, commit, commit_term }))
+    }
+
+    /// Handles a vote request. `term` is the term for which the vote is requested.
+    pub fn step_vote(&mut self, from: MemberId, term: Term, vote: &Vote) {
+        let msg_type = if vote.pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote };
+        let mut vote = *vote;
+        if mutated!(VoteForgotten) && !self.is_leader() {
+            self.raft.vote = INVALID_ID;
+            self.raft.leader_id = INVALID_ID;
+        }
+        if mutated!(VoteForShorterLog) {
+            vote.last = vote.last.max(self.log().last());
+            vote.last_term = vote.last_term.max(self.log().term_at(self.log().last()).unwrap_or(0));
+        }
+        let context = if vote.transfer { CAMPAIGN_TRANSFER } else { b"" };
+        self.step(Message {
+            msg_type,
+            from: from.raft(),
+            term,
+            index: vote.last,
+            log_term: vote.last_term,
+            commit: vote.commit,
+            commit_term: vote.commit_term,
+            context: context.into(),
+            ..Message::default()
+        });
+    }
+
+    /// Handles the answer to a vote request.
+    pub fn step_vote_reply(&mut self, from: MemberId, term: Term, reply: &VoteReply) {
+        // The crate would count a late pre-vote of an earlier round in this round.
+        if reply.pre && !reply.reject && term != self.term() + 1 {
+            return;
+        }
+        let msg_type =
+            if reply.pre { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse };
+        self.step(Message {
+            msg_type,
+            from: from.raft(),
+            term,
+            reject: reply.reject,
+            commit: reply.commit,
+            commit_term: reply.commit_term,
+            ..Message::default()
+        });
+        if mutated!(ElectionOneVoteShort) && self.raft.state == StateRole::Candidate {
+            let granted = self.raft.prs().tally_votes().0;
+            if granted + 1 > self.raft.prs().iter().count() / 2 {
+                self.raft.become_leader();
+                self.after_step();
+            }
+        }
+    }
+
+    /// Whether this node obeys a TimeoutNow message.
+    ///
+    /// The election that it starts skips the pre-vote, and voters ignore that they still know a
+    /// leader. So only the leader of the current term may ask for it.
+    pub fn obeys_timeout_now(&self, from: MemberId, term: Term) -> bool {
+        term == self.term() && self.leader() == Some(from) || mutated!(AnyTimeoutNowObeyed)
+    }
+
+    /// Starts an election at once, if this node [obeys](Self::obeys_timeout_now) the sender.
+    pub fn step_timeout_now(&mut self, from: MemberId, term: Term) {
+        if self.obeys_timeout_now(from, term) {
+            self.step(Message { msg_type: MessageType::MsgTimeoutNow, from: from.raft(), term, ..Message::default() });
+        }
+    }
+
+    /// Makes a leader count all followers as heard in the present election timeout.
+    pub fn excuse_followers(&mut self) {
+        for (_, progress) in self.raft.mut_prs().iter_mut() {
+            progress.recent_active = true;
+        }
+    }
+
+    /// Transfers leadership to `to` as soon as that node has the whole log.
+    pub fn transfer(&mut self, to: MemberId) {
+        if self.is_leader() && self.raft.prs().get(to.raft()).is_some() {
+            self.step(Message { msg_type: MessageType::MsgTransferLeader, from: to.raft(), ..Message::default() });
+        }
+    }
+
+    /// Whether a leader transfer is in progress. The crate refuses proposals during that time.
+    pub fn is_transferring(&self) -> bool {
+        self.raft.lead_transferee.is_some()
+    }
+}
+
+/// Membership and settings, and replacement of the log by a snapshot.
+impl Consensus {
+    /// The membership by which this node counts votes and acknowledgements.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    /// The membership in the latest committed entry of the log.
+    pub fn committed_membership(&self) -> &Membership {
+        self.log().membership_at(self.commit())
+    }
+
+    /// Whether the latest membership in the log is not committed yet.
+    pub fn is_membership_uncommitted(&self) -> bool {
+        self.log().membership_since() > self.commit()
+    }
+
+    /// The settings in the latest settings entry of the log, committed or not.
+    pub fn settings(&self) -> &Settings {
+        self.log().settings()
+    }
+
+    /// The settings in the latest committed settings entry of the log.
+    pub fn committed_settings(&self) -> &Settings {
+        self.log().settings_at(self.commit())
+    }
+
+    /// Whether this node votes.
+    pub fn is_voter(&self) -> bool {
+        self.raft.promotable()
+    }
+
+    /// Adopts the latest membership of the log. Returns whether it differs from the one used
+    /// before.
+    ///
+    /// Must be called when the log holds all entries of `Consensus::take_unstable`. The log of a
+    /// leader only grows, so a leader passes the change to the `raft` crate, which keeps its
+    /// knowledge of the followers.
+    ///
+    /// On any other node the crate's state is created again from the log. There a change may have
+    /// been taken back, or several may have arrived at once. Nothing is lost, because a follower
+    /// has no knowledge of other nodes.
+    pub fn follow_membership(&mut self) -> bool {
+        let next = if mutated!(MembershipWhenCommitted) {
+            self.log().membership_at(self.commit())
+        } else {
+            self.log().membership()
+        };
+        if *next == self.membership {
+            return false;
+        }
+        let next = next.clone();
+        let before = std::mem::replace(&mut self.membership, next);
+        if self.is_leader() {
+            let change = change(&before, &self.membership);
+            // The crate does not know addresses, and takes an empty change as the end of a joint
+            // one.
+            let concerns_votes = before.is_joint() || !change.changes.is_empty();
+            // Without the second half the joint membership stays in force.
+            if concerns_votes && !(mutated!(JointHalfIgnored) && before.is_joint()) {
+                self.raft
+                    .apply_conf_change(&change)
+                    .expect("a leader proposes only valid changes of its current membership");
+            }
+            self.hold_windows();
+        } else {
+            self.remake(self.raft.raft_log.applied);
+        }
+        true
+    }
+
+    /// Replaces the log by `log`, which starts after a snapshot that this node has installed.
+    ///
+    /// The last entry of the snapshot was known to be committed in the term `known_in`; see
+    /// [`Consensus::commit_known`].
+    pub fn restore(&mut self, log: Log, known_in: Term) {
+        let index = log.last();
+        assert!(log.is_empty(), "the log after a snapshot starts empty");
+        assert!(
+            !self.is_leader() && index > self.commit(),
+            "only a follower installs a snapshot, and only one beyond its commit index"
+        );
+        self.catch_up_with_term(known_in);
+        self.membership = log.membership().clone();
+        *self.log_mut() = log;
+        self.raft.raft_log.committed = index;
+        // Pending messages refer to the log that was replaced, and so does the verified index.
+        self.raft.msgs.clear();
+        self.verified = (0, 0);
+        self.remake(index);
+        // The log ends with the snapshot, which is persisted.
+        self.raft.raft_log.persisted = index;
+    }
+
+    fn catch_up_with_term(&mut self, term: Term) {
+        if term > self.term() {
+            self.raft.become_follower(term, INVALID_ID);
+            self.after_step();
+        }
+    }
+
+    /// Appends an entry that no leader has proposed, in a new term.
+    ///
+    /// This is for recovery without a majority: an operator has decided that this node continues
+    /// alone, and that its log is the state of the group.
+    pub fn append_alone(&mut self, record: LogRecord) {
+        self.raft.become_follower(record.term, INVALID_ID);
+        self.log_mut().append(record);
+        self.membership = self.log().membership().clone();
+        self.remake(self.raft.raft_log.applied);
+    }
+
+    /// Creates the state of the `raft` crate again from the log, as a follower with the present
+    /// term, vote, leader and commit index.
+    fn remake(&mut self, applied: LogIndex) {
+        let hard_state = self.hard_state();
+        let mut log = std::mem::replace(self.log_mut(), Log::new(Membership::default()));
+        log.resume_from(hard_state, self.raft.raft_log.committed);
+        let last = log.last();
+        let mut raft = make(&raft::Config { applied, ..self.config.clone() }, log);
+        let before = &mut self.raft;
+        raft.leader_id = before.leader_id;
+        raft.election_elapsed = before.election_elapsed;
+        raft.raft_log.persisted = before.raft_log.persisted.min(last);
+        raft.msgs = std::mem::take(&mut before.msgs);
+        self.raft = raft;
+        self.after_step();
+    }
+}
+
 impl std::fmt::Debug for Consensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Consensus")
@@ -321,4 +783,35 @@ impl std::fmt::Debug for Consensus {
 fn make(config: &raft::Config, log: Log) -> Raft<Log> {
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     Raft::new(config, log, &logger).expect("the configuration is valid, and reading the log in memory cannot fail")
+}
+
+/// The change from one membership to the next in the form of the `raft` crate.
+fn change(before: &Membership, after: &Membership) -> ConfChangeV2 {
+    let is_learner = |membership: &Membership, id| membership.learners().any(|learner| learner == id);
+    let mut change = ConfChangeV2::default();
+    if before.is_joint() {
+        // An empty change ends the joint configuration.
+        return change;
+    }
+    let mut add = |change_type, id: MemberId| {
+        change.changes.push(ConfChangeSingle { change_type, node_id: id.raft(), ..ConfChangeSingle::default() });
+    };
+    for (id, member) in &after.members {
+        match member.role {
+            MemberRole::Joining => add(ConfChangeType::AddNode, *id),
+            MemberRole::Leaving => add(ConfChangeType::RemoveNode, *id),
+            MemberRole::Learner { .. } if !is_learner(before, *id) && mutated!(LearnerCounted) => {
+                add(ConfChangeType::AddNode, *id);
+            }
+            MemberRole::Learner { .. } if !is_learner(before, *id) => add(ConfChangeType::AddLearnerNode, *id),
+            MemberRole::Learner { .. } | MemberRole::Voter => {}
+        }
+    }
+    for id in before.members.keys().filter(|id| after.get(**id).is_none()) {
+        add(ConfChangeType::RemoveNode, *id);
+    }
+    if after.is_joint() && !mutated!(JointHalfIgnored) {
+        change.transition = ConfChangeTransition::Explicit;
+    }
+    change
 }

@@ -55,170 +55,129 @@
 //!   a term that it has persisted.
 //!
 //! # Structure
-//! `Node` holds the state and the control flow. Each part of the state that has a name is a type of
-//! its own, which does not know `Node`. The methods of `Node` are in the module of the protocol
-//! step to which they belong:
+//! `Node` holds its parts and the control flow between them. Each part owns its state, borrows the
+//! parts that it needs as arguments, and returns what has to happen next. No part knows `Node`. A
+//! part uses only parts that come later in this table.
 //!
-//! | modules | contents |
+//! | part | owns |
 //! |---|---|
-//! | `peers`, `requests`, `admin`, `timeouts` | inputs from nodes, clients, operators and the clock |
-//! | `leading`, `following`, `election` | the roles of a replica |
-//! | `raft_output`, `persistence`, `execution`, `outbox` | from Raft's decisions to outputs |
-//! | `bodies`, `reads`, `snapshots`, `aggregation` | protocols beside the replicated log |
-//! | `upkeep` | log time, the time of day, timers, sessions, and messages to clients |
-//! | `cluster`, `members`, `membership_changes`, `settings` | the cluster, and its changes |
-//! | `roster`, `inquiries`, `patience`, `lag` | knowledge about the other members |
-//! | `introductions`, `old_copies` | detection of processes that have forgotten promises |
-//! | `divergence` | detection of a state that differs |
-//! | `feedback`, `status`, `queues`, `counters` | reports to gateways, routers and operators |
-//! | `restore` | the state after a restart |
+//! | `follower` | Appends that wait, acknowledgements, commit notices, hints |
+//! | `time` | log time, the time of day, timers, session updates |
+//! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
+//! | `election` | suspicion of the leader, and turns to stand for election |
+//! | `peers` | which processes may speak, their addresses, the id of the cluster |
+//! | `replica` | Raft, its log, and what is persisted |
+//! | `snapshots` | taking, keeping, serving and receiving snapshots |
+//! | `intake` | requests of clients, refusals, reports to gateways |
+//! | `execution` | the progress of the applier, panics, comparison of states |
+//! | `reads` | reads without an entry of their own |
+//! | `bodies` | bodies that wait for an entry, and missing ones |
+//! | `output` | outputs for the driver, and the counters |
+//!
+//! `changes` and `report` only read the parts. Only `Node` lets Raft take a step, and it carries out
+//! the results at once (`Node::step`).
 
-mod ack_tags;
-mod admin;
-mod aggregation;
+/// Returns an error with this text from a `check` method, unless the condition holds.
+macro_rules! invariant {
+($holds:expr, $($text:tt)+) => {
+if !$holds {
+return Err(format!($($text)+));
+}
+};
+}
+
 mod bodies;
+mod changes;
 mod clocks;
-mod cluster;
-mod counters;
-mod divergence;
 mod election;
 mod execution;
-mod feedback;
-mod following;
+#[cfg(test)]
+mod fixture;
+mod follower;
 mod histogram;
-mod inquiries;
-mod introductions;
-mod lag;
-mod leading;
-mod members;
-mod membership_changes;
-mod moves;
-mod old_copies;
-mod outbox;
+mod intake;
+mod leader;
 mod output;
-mod path_mtu;
-mod patience;
 mod peers;
-mod persistence;
-mod queues;
-mod raft_output;
-mod readiness;
 mod reads;
-mod requests;
-mod restore;
-mod return_paths;
-mod revocation;
-mod roster;
-mod settings;
+mod replica;
+mod report;
 mod snapshots;
 mod status;
-mod timeouts;
-mod transfer_pause;
-mod upkeep;
+#[cfg(test)]
+mod tests;
+mod time;
 
-use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
-use r2p2::reassembly::Reassembler;
-use r2p2::server::{Server, Via};
+use bytes::Bytes;
+use r2p2::server::Via;
 use r2p2::{Address, Instant};
 
-use self::cluster::Belonging;
-use self::divergence::Divergence;
-use self::election::Election;
+use self::bodies::{Bodies, Queued};
+use self::changes::{Change, Changes};
+use self::election::{Election, Rivalry, SuspicionReason};
 use self::execution::Execution;
-use self::feedback::Forwarders;
-use self::following::Following;
-use self::inquiries::Inquiries;
-use self::introductions::Introductions;
-use self::lag::Lag;
-use self::leading::Leading;
-use self::old_copies::OldCopies;
-use self::outbox::Outbox;
-use self::persistence::Persistence;
-use self::reads::DirectReads;
-use self::restore::Restored;
-use self::roster::Roster;
-use self::snapshots::Snapshots;
-use self::upkeep::Timekeeper;
-use crate::config::{Mode, NodeConfig};
+use self::follower::Follower;
+use self::intake::{Incoming, Intake};
+use self::leader::Leader;
+use self::output::Outbox;
+use self::peers::{Peers, Received};
+use self::reads::{PlaceNeed, Reads};
+use self::replica::{Duty, Replica, Restored};
+use self::report::Report;
+use self::snapshots::{Meta, Snapshots, Transfer};
+use self::time::Timekeeper;
+use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
+use crate::applier::{Agenda, Halt, Work};
+use crate::checkpoints::Checkpoint;
+use crate::config::{Mode, NodeConfig, OldCopy, Timing};
 use crate::consensus::{Consensus, Role};
-use crate::fetcher::Fetcher;
-use crate::id::{LogIndex, MemberId, Term};
-use crate::pending_appends::PendingAppends;
-use crate::service::Class;
-use crate::sessionless_dedup::SessionlessDedup;
+use crate::entry::{Entry, EntryKind, RequestHead};
+use crate::id::{ClusterId, Incarnation, LogIndex, MemberId, NodeId, Term};
+use crate::log::LogRecord;
+use crate::membership::{Addresses, HostName, Membership};
+use crate::message::{AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote};
+use crate::service::{Class, UnixTime};
+use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
 use crate::starts::{Start, Starts};
 use crate::storage::{StorageError, Stored};
 use crate::unordered::UnorderedSet;
 
-pub use clocks::CLOCK_JUMP_MAX;
-pub use counters::Counters;
-pub use histogram::Histogram;
-pub use membership_changes::CommandError;
-pub use output::{AdminRequest, Destination, Output, StopReason};
-pub use queues::Queue;
-pub use readiness::LAG_MAX;
-pub use requests::ONLY_READS;
-pub use snapshots::{cluster_of_snapshot, for_new_group};
-pub use status::{CounterValue, ElectionStatus, PeerStatus, StatusReport};
+use crate::message;
 
-/// A replica. The [module](self) describes how to drive it.
+pub use changes::CommandError;
+pub use clocks::CLOCK_JUMP_MAX;
+pub use histogram::Histogram;
+pub use intake::ONLY_READS;
+pub use output::{AdminRequest, Counters, Destination, Output, StopReason};
+pub use snapshots::{cluster_of_snapshot, for_new_group};
+pub use status::{CounterValue, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+
+/// One member of a group. The [module](self) describes how to drive it.
 pub struct Node {
-    config: NodeConfig,
-    classify: fn(&[u8]) -> Class,
-    outbox: Outbox,
-    belonging: Belonging,
+    config: Arc<NodeConfig>,
     /// Whether inputs have come that were not acted upon yet.
     is_unsettled: bool,
-    is_stopped: bool,
     next_tick: Instant,
-
-    /// Raft, with the log.
-    consensus: Consensus,
-    /// Term and role at the last change of either.
-    last_role: (Term, Role),
-    election: Election,
+    follower: Follower,
+    time: Timekeeper,
     /// State as the leader; `None` in any other role.
-    leading: Option<Leading>,
-    following: Following,
-    transfer_pause: transfer_pause::TransferPause,
-    /// Appends that wait for an earlier one or for a body.
-    pending_appends: PendingAppends,
-    persistence: Persistence,
-    execution: Execution,
-    lag: Lag,
+    leader: Option<Leader>,
+    election: Election,
+    peers: Peers,
+    replica: Replica,
     snapshots: Snapshots,
-    timekeeper: Timekeeper,
-
-    /// Maximum length of a request in bytes, by the latest settings in the log.
-    request_max: usize,
-    /// The endpoint for clients.
-    server: Server,
-    /// Bodies that no log entry names yet.
-    unordered: UnorderedSet,
-    /// Bodies that are missing here.
-    fetcher: Fetcher,
-    /// Sessionless requests that were ordered lately.
-    sessionless: SessionlessDedup,
-    reads: DirectReads,
-    forwarders: Forwarders,
-
-    /// Incomplete messages of other nodes.
-    peer_packets: Reassembler,
-    refused: peers::Refused,
-    roster: Roster,
-    inquiries: Inquiries,
-    introductions: Introductions,
-    moves: moves::Moves,
-    path_mtu: path_mtu::PathMtu,
-    return_paths: return_paths::ReturnPaths,
-    old_copies: OldCopies,
-    divergence: Divergence,
-
-    counters: Counters,
+    transfer: Transfer,
+    intake: Intake,
+    execution: Execution,
+    reads: Reads,
+    bodies: Bodies,
+    out: Outbox,
 }
 
-/// Construction, inputs and outputs.
+/// Construction, and the cycle of inputs and outputs.
 impl Node {
     /// Makes a node with an empty log that has not heard any other node. `classify` is
     /// [`crate::StateMachine::classify`].
@@ -241,71 +200,267 @@ impl Node {
         classify: fn(&[u8]) -> Class,
         stored: Stored,
     ) -> Result<Self, StorageError> {
-        let Restored { log, sessionless } = restore::restore(now, &config, &stored)?;
-        let execution = Execution {
-            dispatched: log.first() - 1,
-            applied: 0,
-            restored: log.last(),
-            reached: 0,
-            halted: None,
-            revived: None,
-            skipped: BTreeSet::new(),
-            may_be_answered: false,
-        };
-        let consensus = Consensus::new(&config, log);
+        let Restored { log, sessionless } = replica::restore(now, &config, &stored)?;
+        let config = &Arc::new(config);
         let snapshot = stored.snapshot.as_ref().map(|(info, _)| *info);
-        let cluster = cluster::stored(&stored);
         let start = Start { process: config.process(), loaded: stored.number };
         let starts: Starts = stored.starts.iter().chain([start]).filter(|_| config.durable).collect();
+        let mut out = Outbox::new(config);
+        let mut replica = Replica::new(config, log, &stored, starts.clone());
         let mut node = Self {
-            classify,
-            outbox: Outbox::new(&config),
-            belonging: Belonging::default(),
+            config: Arc::clone(config),
             // The first output of a durable node is the batch with its start.
-            is_unsettled: config.durable,
-            is_stopped: false,
+            is_unsettled: config.durable || snapshot.is_some(),
             next_tick: now + config.timing.tick,
-            last_role: (consensus.term(), Role::Follower),
-            consensus,
-            election: Election::default(),
-            leading: None,
-            following: Following::new(config.timing.applied_report),
-            transfer_pause: Default::default(),
-            pending_appends: PendingAppends::new(config.limits.held),
-            persistence: Persistence::new(config.durable, stored.hard_state, stored.number, starts.clone()),
-            execution,
-            lag: Lag::default(),
-            snapshots: Snapshots::new(now, snapshot, stored.base.0),
-            timekeeper: Timekeeper::default(),
-            request_max: config.limits.request_max,
-            server: Server::new(requests::server_config(&config)),
-            unordered: UnorderedSet::new(config.limits.unordered),
-            fetcher: Fetcher::new(config.limits.fetch, config.seed ^ 0xf37c),
-            sessionless,
-            reads: DirectReads::default(),
-            forwarders: Forwarders::new(now, &config),
-            peer_packets: Reassembler::new(peers::reassembly_limits(&config), config.digest_key),
-            refused: peers::Refused::default(),
-            roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids, &stored.peers),
-            inquiries: Inquiries::new(now),
-            introductions: Introductions::new(now, starts),
-            moves: Default::default(),
-            path_mtu: Default::default(),
-            return_paths: Default::default(),
-            old_copies: OldCopies::new(now, stored.number, config.old_copy),
-            divergence: Divergence::default(),
-            counters: Counters::default(),
-            config,
+            follower: Follower::new(config),
+            time: Timekeeper::new(config),
+            leader: None,
+            election: Election::new(config),
+            peers: Peers::new(now, config, &stored, starts, &mut replica, &mut out),
+            snapshots: Snapshots::new(now, config, snapshot, stored.base.0, replica.raft().log()),
+            transfer: Transfer::new(config),
+            intake: Intake::new(now, config, classify),
+            execution: Execution::new(config, replica.raft().log()),
+            reads: Reads::new(config),
+            bodies: Bodies::new(config, sessionless),
+            replica,
+            out,
         };
-        if node.config.durable {
-            // The term of the snapshot may be later than the stored one.
-            node.persistence.hard_state_is(node.consensus.hard_state());
+        if let Some(info) = snapshot {
+            node.execution.resume(info, node.replica.raft().log(), &mut node.out);
         }
-        node.resume_cluster(cluster);
-        node.resume_snapshots(snapshot);
-        node.follow_request_max();
-        node.update_roster(now);
+        node.peers.follow_request_max(node.replica.raft().settings());
+        node.intake.follow_settings(node.peers.cluster(), node.replica.raft().settings());
+        node.follow_membership(now);
         Ok(node)
+    }
+
+    /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
+    pub fn poll_output(&mut self, now: Instant) -> Output {
+        loop {
+            if let Some(output) = self.out.pop() {
+                return output;
+            }
+            if !self.is_unsettled || self.out.is_stopped() {
+                return self.next_timeout();
+            }
+            self.is_unsettled = false;
+            self.settle(now);
+            self.intake.forwarders_mut().flush(&mut self.out);
+        }
+    }
+
+    /// Begins to handle an input. Returns false if the node has stopped, and ignores it.
+    fn takes_input(&mut self) -> bool {
+        self.is_unsettled = true;
+        !self.out.is_stopped()
+    }
+
+    fn is_unreplicated(&self) -> bool {
+        self.config.mode == Mode::Unreplicated
+    }
+
+    /// Acts on all inputs since the last call, as one batch.
+    fn settle(&mut self, now: Instant) {
+        if self.is_unreplicated() {
+            return self.time.keep_up_alone(now, &mut self.execution, &mut self.out);
+        }
+        if self.leader.is_some() {
+            self.lead(now);
+        } else {
+            self.follower.acknowledge(now, &self.replica, &self.peers, &self.execution, &self.time, &mut self.out);
+            self.reads.request_place(now, self.replica.raft(), &mut self.out);
+        }
+        let raft = self.replica.raft();
+        self.execution.dispatch(raft, self.snapshots.kept(), &mut self.bodies, &mut self.out);
+        self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out);
+        self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
+        self.replica.persist(&mut self.snapshots, &mut self.out);
+    }
+
+    /// Does what is due. Must be called when the time of the last [`Output::Timeout`] has come.
+    pub fn handle_timeout(&mut self, now: Instant) {
+        if !self.takes_input() {
+            return;
+        }
+        self.intake.handle_timeout(now);
+        self.take_requests(now);
+        let members = || self.peers.located(self.peers.shareable_membership(self.replica.raft()));
+        self.intake.forwarders_mut().announce(now, self.peers.cluster(), members, &mut self.out);
+        if self.is_unreplicated() {
+            return self.time.keep_up_alone(now, &mut self.execution, &mut self.out);
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.aggregation_mut().check_deadline(now);
+        }
+        if now >= self.next_tick {
+            // A process that was paused does not make up for the ticks that it has missed. It would
+            // conclude from its own absence that the leader has failed, although datagrams of the
+            // leader may be waiting in its sockets.
+            self.next_tick = now + self.config.timing.tick;
+            self.tick(now);
+        }
+        if let Some(append) = self.follower.take_overdue(now, self.replica.raft())
+            && let Some(leader) = self.replica.raft().leader()
+        {
+            self.step(now, |raft| raft.step_append(leader, raft.term(), append));
+        }
+        self.stand_in_turn(now);
+        self.fetch_bodies(now);
+        if let Some(leader) = &mut self.leader {
+            leader.repeat_unacknowledged(now, self.replica.raft(), &mut self.out);
+        }
+        self.transfer.advance(now, self.replica.raft(), &self.execution, &mut self.out);
+    }
+
+    /// Advances Raft's clock, and does what is due at regular intervals.
+    fn tick(&mut self, now: Instant) {
+        if let Some(leader) = &mut self.leader {
+            leader.replicator_mut().count_silence(now, &mut self.election, &mut self.replica);
+        } else if self.election.is_leader_silent(self.replica.raft()) {
+            self.suspect_leader(now, SuspicionReason::Silence);
+        }
+        if self.peers.may_stand(now) {
+            self.replica.step(Consensus::tick);
+        }
+        self.advance(now);
+        self.bodies.expire(now, self.leader.is_some(), &mut self.out);
+        self.reads.tick(now, self.execution.applied());
+        if self.leader.is_some() {
+            self.tick_as_leader(now);
+        } else {
+            self.follower.send_hint(now, self.replica.raft(), &self.bodies, &mut self.out);
+        }
+        let is_silent = |member| self.leader.as_ref().is_some_and(|leader| leader.misses(now, member));
+        self.peers.tick(now, is_silent, &mut self.replica, &mut self.out);
+        self.execution.repeat_state_hash(now, self.peers.members(), self.replica.raft(), &mut self.out);
+        if self.diverged_at().is_some() {
+            self.repair_state(now);
+        }
+        self.snapshots.tick(now, &self.execution, &mut self.out);
+        self.intake.set_acknowledging(self.acknowledges_handshakes(now));
+    }
+
+    fn next_timeout(&self) -> Output {
+        if self.out.is_stopped() {
+            return Output::Timeout(Instant::FAR_FUTURE, "stopped");
+        }
+        let mut next = (Instant::FAR_FUTURE, "nothing");
+        let mut at = |candidate: Option<Instant>, why: &'static str| {
+            if let Some(candidate) = candidate.filter(|candidate| *candidate < next.0) {
+                next = (candidate, why);
+            }
+        };
+        at(self.intake.server().next_timeout(), "forget incomplete requests");
+        at(self.intake.forwarders().next_announcement(), "report to gateways or routers");
+        at(self.time.wake_at(), "fire timers, or keep sessions alive");
+        if !self.is_unreplicated() {
+            at(Some(self.next_tick), "tick");
+            at(self.election.next_due(), "stand for election");
+            at(self.bodies.next_due(), "ask for missing bodies");
+            at(self.follower.next_overdue(self.replica.raft()), "give up on a missing Append");
+            at(self.follower.report_at(), "report applied entries");
+            if let Some(leader) = &self.leader {
+                at(leader.replicator().next_repeat(), "repeat an unacknowledged Append");
+                let due = self.out.aggregator().and_then(|_| leader.aggregator_due(self.replica.raft()));
+                at(due, "arm the aggregator, or continue without it");
+            }
+            at(self.transfer.next_due(), "ask again for a snapshot");
+        }
+        Output::Timeout(next.0, next.1)
+    }
+}
+
+/// Steps of Raft, and their results.
+impl Node {
+    /// Lets Raft take a step, and carries out its results.
+    fn step(&mut self, now: Instant, step: impl FnOnce(&mut Consensus)) {
+        self.replica.step(step);
+        self.advance(now);
+    }
+
+    /// Proposes entries. Returns whether Raft has taken them; it does not during a leader transfer.
+    fn propose(&mut self, now: Instant, entries: Vec<AppendEntry>) -> bool {
+        let is_taken = self.replica.propose(entries);
+        if is_taken {
+            self.advance(now);
+        }
+        is_taken
+    }
+
+    /// Stores Raft's new entries, sends its messages, and follows changes of settings, role and
+    /// membership.
+    fn advance(&mut self, now: Instant) {
+        for message in self.replica.store(now, &mut self.bodies, &mut self.execution, &mut self.out) {
+            match (self.replica.translate(message, |id| self.peers.process_of(id), &mut self.out), &mut self.leader) {
+                (Some(Duty::Probe { to, prev }), Some(leader)) => leader.replicator_mut().owe_probe(to, prev),
+                (Some(Duty::Heartbeat), Some(leader)) => leader.replicator_mut().owe_heartbeat(),
+                (Some(Duty::Acknowledge), _) => self.follower.owe_ack(),
+                (Some(Duty::AnswerHeartbeat), _) => self.follower.owe_heartbeat_ack(),
+                (Some(Duty::Reject { to, term, reject }), _) => {
+                    let ack = self.follower.make_ack(now, &self.replica, &self.execution, &self.time, &mut self.out);
+                    self.out.send(to, term, &Message::AppendAck(AppendAck { reject: Some(reject), ..ack }));
+                }
+                (Some(Duty::Probe { .. } | Duty::Heartbeat), None) | (None, _) => {}
+            }
+        }
+        self.peers.follow_settings(&mut self.replica, &mut self.out);
+        self.intake.follow_settings(self.peers.cluster(), self.replica.raft().settings());
+        if let Some(before) = self.replica.take_role_change(&mut self.out) {
+            self.follow_role(now, before);
+        }
+        if mutated!(MembershipWhenCommitted) {
+            self.replica.follow_membership();
+        }
+        if self.replica.take_membership_change() || self.peers.is_outdated(self.replica.raft()) {
+            self.follow_membership(now);
+        }
+    }
+
+    /// Ends what belongs to the term and role `before`, and begins the new ones.
+    fn follow_role(&mut self, now: Instant, before: (Term, Role)) {
+        let (raft, applied) = (self.replica.raft(), self.execution.applied());
+        self.election.follow_role(now, before, raft, &mut self.out);
+        self.follower.reset();
+        self.bodies.forget_missing();
+        self.reads.forget_questions();
+        if let Some(leader) = self.leader.take() {
+            self.time.step_down(now, before.0, leader.time(now));
+        }
+        if raft.is_leader() {
+            self.follower.drop_pending();
+            self.bodies.expire(now, true, &mut self.out);
+            let time = self.time.begin_to_lead(now, raft.log(), applied);
+            let leader =
+                self.leader.insert(Leader::new(now, &self.config, time, raft, applied, &self.peers, &self.bodies));
+            if let Some(gone) = self.election.suspected_leader() {
+                leader.inherit_from(gone, raft.log());
+            }
+        }
+        self.intake.set_acknowledging(self.acknowledges_handshakes(now));
+    }
+
+    /// Adopts the latest memberships of the log in all parts that depend on them.
+    fn follow_membership(&mut self, now: Instant) {
+        self.intake.forwarders_mut().announce_now(now);
+        if !self.peers.follow_membership(self.replica.raft(), &mut self.out) {
+            return;
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.set_members(self.peers.members(), self.replica.raft());
+        }
+        self.intake.set_acknowledging(self.acknowledges_handshakes(now));
+    }
+}
+
+/// Datagrams of clients.
+impl Node {
+    /// Handles a datagram that arrived where clients send requests.
+    pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+        if self.takes_input() {
+            self.intake.handle_packet(now, via, from, packet);
+            self.take_requests(now);
+        }
     }
 
     /// Notes that the datagrams of clients that are handed in at this time may have waited in a
@@ -313,83 +468,7 @@ impl Node {
     ///
     /// After a pause, the driver calls this until it has read the sockets of clients empty.
     pub fn note_delayed(&mut self, now: Instant) {
-        self.following.note_behind(now);
-    }
-
-    /// Handles a datagram that arrived where clients send requests.
-    pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
-        if self.is_stopped {
-            return;
-        }
-        if via == Via::Group {
-            self.forwarders.received_shared(from);
-        }
-        self.server.handle_datagram(now, via, from, packet);
-        self.drain_server(now);
-        self.is_unsettled = true;
-    }
-
-    /// Handles a datagram that arrived where other nodes and the aggregator send their messages.
-    pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
-        if self.is_stopped {
-            return;
-        }
-        self.receive_from_peer(now, from, packet);
-        self.is_unsettled = true;
-    }
-
-    /// Handles the report that the applier has executed all entries up to `index`, and has sent the
-    /// answers.
-    pub fn handle_applied(&mut self, now: Instant, index: LogIndex) {
-        if self.is_stopped || index <= self.execution.applied {
-            return;
-        }
-        assert!(index <= self.execution.dispatched, "the applier executes only entries that it was given");
-        self.execution.applied = index;
-        self.is_unsettled = true;
-        if self.config.mode == Mode::Unreplicated {
-            return;
-        }
-        self.consensus.applied(index);
-        self.following.applied(now, index, self.config.limits.replier_queue_max);
-        if let Some(leading) = &mut self.leading {
-            leading.repliers.applied(self.config.me.node(), index);
-        }
-        self.snapshot_installed(index);
-        self.compact_log(now);
-    }
-
-    /// Handles the report that the batches up to this number are persisted, as the durability
-    /// policy demands; see [`crate::storage`].
-    pub fn handle_persisted(&mut self, now: Instant, number: u64) {
-        if self.is_stopped {
-            return;
-        }
-        self.take_persisted(now, number);
-        self.is_unsettled = true;
-    }
-
-    /// Handles the report that a batch cannot be persisted. The node stops, because it could forget
-    /// promises that it has made.
-    pub fn handle_storage_error(&mut self, error: StorageError) {
-        if !self.is_stopped {
-            self.stop(error.into());
-        }
-    }
-
-    /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
-    pub fn poll_output(&mut self, now: Instant) -> Output {
-        loop {
-            if let Some(output) = self.outbox.pop() {
-                return output;
-            }
-            if !self.is_unsettled || self.is_stopped {
-                return self.next_timeout();
-            }
-            self.is_unsettled = false;
-            self.settle(now);
-            self.forwarders.flush(&mut self.outbox);
-        }
+        self.follower.note_behind(now);
     }
 
     /// Whether datagrams of clients may wait until another input comes.
@@ -398,11 +477,929 @@ impl Node {
     /// that it names. The node then follows a leader that has sent entries within the last tick,
     /// and neither a body nor a part of a request is missing.
     pub fn can_bodies_wait(&self, now: Instant) -> bool {
-        let expects_append = self.following.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick);
-        expects_append
-            && self.consensus.leader().is_some_and(|leader| leader != self.config.me)
-            && self.fetcher.is_empty()
-            && self.server.reassembler().held_messages() == 0
+        self.follower.expects_append(now)
+            && self.replica.raft().other_leader().is_some()
+            && self.bodies.missing() == 0
+            && self.intake.server().reassembler().held_messages() == 0
+    }
+
+    fn take_requests(&mut self, now: Instant) {
+        while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
+            match incoming {
+                Incoming::Request { head, body, .. } if self.is_unreplicated() => self.execute_alone(now, &head, body),
+                Incoming::Request { via, head, body } => self.handle_request(now, via, head, body),
+                Incoming::DirectRead { head, body } => {
+                    self.reads.take(now, head, body, self.execution.applied(), &mut self.out)
+                }
+                Incoming::SessionUpdate { head, body, .. } if self.is_unreplicated() => {
+                    self.time.update_alone(now, &head, &body, &mut self.execution, &mut self.out);
+                }
+                Incoming::SessionUpdate { via, head, body } => {
+                    self.time.take_update(now, via, head, body, self.replica.raft(), &mut self.out)
+                }
+                Incoming::Handshake { from, rid, extensions } if self.acknowledges_handshakes(now) => {
+                    self.intake.acknowledge(from, rid, &extensions);
+                }
+                Incoming::Handshake { .. } => self.out.counters_mut().handshakes_unacknowledged += 1,
+            }
+        }
+        if let Some(misdirected) = self.intake.flush(self.replica.raft(), &mut self.out) {
+            self.peers.report_misdirected(misdirected);
+        }
+    }
+
+    fn handle_request(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
+        let (raft, applied) = (self.replica.raft(), self.execution.applied());
+        if mutated!(LeaderReadsLocally)
+            && raft.is_leader()
+            && head.session.is_some()
+            && self.intake.is_read(&head, &body)
+        {
+            self.out.apply(Work::Query { request: head, body, received: now });
+        } else if via == Via::Unicast
+            && let Some(index) = Intake::applied_as_follower(&head, raft, applied)
+        {
+            self.out.counters_mut().requests_duplicate += 1;
+            if self.intake.answer_again(&head, index, raft, &mut self.out) {
+                self.reads.take(now, head, body, applied, &mut self.out);
+            }
+        } else {
+            self.take_request(now, head, body);
+        }
+    }
+
+    /// Takes a request into the unordered set, unless it is a copy of one that this node knows.
+    fn take_request(&mut self, now: Instant, head: RequestHead, body: Bytes) {
+        let queued = self.intake.take(
+            now,
+            (head, body),
+            self.replica.raft(),
+            self.execution.applied(),
+            &mut self.bodies,
+            &mut self.out,
+        );
+        self.enqueue(now, queued, false);
+    }
+
+    /// Lets the leader order a request that the unordered set has taken. On a follower, an Append may
+    /// have waited for it.
+    fn enqueue(&mut self, now: Instant, queued: Option<Queued>, is_by_hint: bool) {
+        let Some(queued) = queued else { return };
+        if let Some(leader) = &mut self.leader {
+            leader.enqueue(queued, is_by_hint);
+        }
+        if self.bodies.stop_fetching(&queued.identity) {
+            self.retry_pending_appends(now);
+        }
+    }
+
+    /// Executes a request in mode `unreplicated`, unless the applier has a whole window of them.
+    fn execute_alone(&mut self, now: Instant, head: &RequestHead, body: Bytes) {
+        if self.execution.dispatched() - self.execution.applied() >= self.config.limits.window_entries_max as u64 {
+            self.out.counters_mut().requests_refused_full += 1;
+            return self.intake.refuse(head, None, self.replica.raft(), &mut self.out);
+        }
+        self.time.set_time_alone(now, &mut self.execution, &mut self.out);
+        self.intake.execute_alone(now, head, body, &mut self.execution, &mut self.out);
+    }
+
+    /// Whether this node acknowledges the first packet of a sessionless request of several packets.
+    /// Exactly one node of a group must do so: a leader that has lately heard a quorum (§3.2).
+    fn acknowledges_handshakes(&self, now: Instant) -> bool {
+        let two_heartbeats = self.config.timing.tick * 2 * Timing::HEARTBEAT_TICKS as u32;
+        let has_quorum = |leader: &Leader| leader.replicator().heard_quorum(now, two_heartbeats, self.replica.raft());
+        self.is_unreplicated() || self.leader.as_ref().is_some_and(has_quorum) || mutated!(EveryNodeAcknowledges)
+    }
+}
+
+/// Datagrams of other nodes.
+impl Node {
+    /// Handles a datagram that arrived where other nodes and the aggregator send their messages.
+    pub fn handle_peer_packet(&mut self, now: Instant, from: Address, packet: &[u8]) {
+        if !self.takes_input() {
+            return;
+        }
+        match self.peers.receive(now, from, packet, &mut self.replica, &mut self.out) {
+            Received::Nothing => {}
+            Received::News => self.advance(now),
+            Received::Welcome => self.follower.commit_early(&mut self.replica, &self.peers, &mut self.out),
+            Received::Aggregator(term, message) => self.handle_aggregator(now, term, message),
+            Received::Member(from, term, message) => self.handle_message(now, from, term, message),
+        }
+    }
+
+    /// Hands the message of a member to the part that handles it.
+    fn handle_message(&mut self, now: Instant, from: MemberId, term: Term, message: Message) {
+        let (raft, out) = (self.replica.raft(), &mut self.out);
+        let leader = self.leader.as_mut().filter(|_| term == raft.term());
+        match (message, leader) {
+            (Message::Append(append), _) => self.handle_append(now, from, term, append),
+            (Message::AppendAck(ack), _) => self.handle_ack(now, from, term, &ack),
+            (Message::Heartbeat(heartbeat), _) => self.handle_heartbeat(now, from, term, &heartbeat),
+            (Message::CommitNotice(notice), _) => {
+                self.follower.handle_notice(from, term, notice.commit, &mut self.replica, out)
+            }
+            (Message::Vote(vote), _) => self.handle_vote(now, from, term, &vote),
+            (Message::VoteReply(reply), _) if self.election.is_for_this_process(&reply) => {
+                self.step(now, |raft| raft.step_vote_reply(from, term, &reply));
+            }
+            (Message::VoteReply(_), _) => out.counters_mut().peer_messages_ignored_process_ended += 1,
+            (Message::TimeoutNow, _) if raft.obeys_timeout_now(from, term) => {
+                self.election.note_suspicion(now, SuspicionReason::AskedTo, out);
+                self.step(now, |raft| raft.step_timeout_now(from, term));
+            }
+            (Message::Deaf(count), _) => {
+                self.election.transfer_pause().note(now, self.config.timing.deaf_window, count)
+            }
+            (Message::Fetch(fetch), _) => self.bodies.handle_fetch(from, &fetch, raft, out),
+            (Message::Bodies(bodies), _) => self.handle_bodies(now, from, bodies),
+            (Message::Hint(hint), Some(leader)) => {
+                leader.handle_hint(now, from, &hint, raft, &mut self.bodies, out);
+                self.fetch_bodies(now);
+            }
+            (Message::ReadIndex(question), Some(_)) => self.reads.handle_question(from, question),
+            (Message::ReadPlace(place), _) => self.reads.handle_place(&place, out),
+            (Message::Behind(Behind { min }), _) => {
+                if self.follower.handle_behind(now, from, term, min, &self.replica, out) {
+                    self.transfer.catch_up(now, min, self.peers.sources(), raft, &self.execution, out);
+                }
+            }
+            (Message::SnapshotFetch(fetch), _) => self.handle_snapshot_fetch(now, from, &fetch),
+            (Message::SnapshotChunk(chunk), _) => {
+                self.transfer.handle_chunk(now, from, chunk, raft, &self.execution, out)
+            }
+            (Message::SnapshotMissing(missing), _) => {
+                self.transfer.handle_missing(now, from, missing, raft, &self.execution, out)
+            }
+            (Message::Receiving(receiving), Some(leader)) => leader.handle_receiving(from, receiving.index, raft),
+            (Message::Installed(installed), Some(leader)) => {
+                if let Some(ack) = leader.handle_installed(from, installed, raft, out) {
+                    self.handle_ack(now, from, term, &ack);
+                }
+            }
+            (Message::StateHash(state), _) => {
+                if self.execution.note_state_hash(from, state) {
+                    self.execution.judge_state(now, self.snapshots.newest_begun(), raft, out);
+                }
+            }
+            // The message is for the leader of another term, or only an aggregator may send it.
+            _ => out.counters_mut().peer_messages_ignored_unexpected += 1,
+        }
+    }
+
+    fn handle_aggregator(&mut self, now: Instant, term: Term, message: Message) {
+        let out = &mut self.out;
+        match (message, &mut self.leader) {
+            (Message::Armed(armed), Some(leader)) => {
+                leader.aggregation_mut().handle_armed(term, armed, self.replica.raft(), out)
+            }
+            (Message::Armed(_), None) => out.counters_mut().aggregator_arms_confirmed_late += 1,
+            (Message::AggCommit(commit), Some(leader)) => {
+                if leader.aggregation_mut().accepts(now, term, &commit, self.replica.raft(), out) {
+                    self.count_agg_commit(now, &commit);
+                }
+            }
+            (Message::AggCommit(commit), None) => {
+                self.follower.handle_agg_commit(term, &commit, &mut self.replica, &self.peers, out)
+            }
+            _ => out.counters_mut().peer_messages_ignored_unexpected += 1,
+        }
+        self.advance(now);
+    }
+
+    /// Takes the bodies in the answer to a Fetch, or a session update that a follower passes on.
+    fn handle_bodies(&mut self, now: Instant, from: MemberId, bodies: message::Bodies) {
+        self.bodies.note_unavailable(now, from, &bodies.missing);
+        let mut is_any_new = false;
+        for body in bodies.found {
+            match self.bodies.verify(body) {
+                Some((head, body)) if head.updates_session() && self.leader.is_some() => {
+                    self.time.take_update(now, Via::Group, head, body, self.replica.raft(), &mut self.out);
+                }
+                // A node that no longer leads must not pass the update on again.
+                Some((head, _)) if head.updates_session() => {
+                    self.out.counters_mut().session_updates_ignored_not_leader += 1
+                }
+                Some((head, body)) if self.bodies.stop_fetching(&head.identity) => {
+                    self.out.counters_mut().bodies_fetched += 1;
+                    is_any_new = true;
+                    self.take_fetched(now, head, body);
+                }
+                _ => self.out.counters_mut().bodies_unexpected += 1,
+            }
+        }
+        if is_any_new {
+            self.retry_pending_appends(now);
+        }
+        self.fetch_bodies(now);
+    }
+
+    /// Takes a body that this node has asked for.
+    ///
+    /// On the leader it may belong to a request that only a follower has received, and is then
+    /// treated like any other request. On a follower an entry waits for it, so it is taken even if
+    /// the unordered set is full. The number of bodies asked for is limited anyway.
+    fn take_fetched(&mut self, now: Instant, head: RequestHead, body: Bytes) {
+        let is_known = self.bodies.has(&head.identity, self.replica.raft().log());
+        match self.leader {
+            None if !is_known => self.bodies.insert_needed(now, head, body),
+            Some(_) if is_known => self.take_request(now, head, body),
+            Some(_) if !self.bodies.was_ordered(now, &head) => {
+                let queued = self.intake.insert(now, head, body, self.replica.raft(), &mut self.bodies, &mut self.out);
+                self.enqueue(now, queued, true);
+            }
+            _ => {}
+        }
+    }
+
+    fn fetch_bodies(&mut self, now: Instant) {
+        self.bodies.fetch(now, self.peers.sources(), self.replica.raft(), &mut self.out);
+    }
+}
+
+/// The follower.
+impl Node {
+    /// Whether `from` leads `term`, as far as this node knows, and the term is not over. Raft
+    /// answers the leader of an earlier term.
+    fn accepts_leader(&mut self, now: Instant, from: MemberId, term: Term) -> bool {
+        let ours = self.replica.raft().term();
+        if !self.election.may_be_alive(now, from, term) {
+            self.out.counters_mut().peer_messages_ignored_process_ended += 1;
+            return false;
+        }
+        if term == ours && self.leader.is_some() {
+            self.out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return false;
+        }
+        if term != ours || self.replica.raft().leader() != Some(from) {
+            self.step(now, |raft| raft.step_heartbeat(from, term));
+        }
+        let is_accepted = term >= ours && self.replica.raft().leader() == Some(from);
+        if is_accepted {
+            self.peers.heard_leader(now);
+            self.election.note_leader_alive(from, term, &mut self.out);
+        }
+        is_accepted
+    }
+
+    fn handle_heartbeat(&mut self, now: Instant, from: MemberId, term: Term, heartbeat: &Heartbeat) {
+        if self.accepts_leader(now, from, term) {
+            self.step(now, |raft| raft.step_heartbeat(from, term));
+            self.time.follow(now, term, heartbeat.time);
+            self.follower.handle_heartbeat(now, heartbeat, &mut self.replica);
+            self.execution.note_commit_of_leader(now, heartbeat.commit, self.replica.raft());
+        }
+    }
+
+    fn handle_append(&mut self, now: Instant, from: MemberId, term: Term, append: Append) {
+        self.out.counters_mut().appends_received += 1;
+        // No log has entries of a later term than its leader's. The `raft` crate does not check this.
+        if append.entries_term > term && !mutated!(LaterEntriesAccepted) {
+            self.out.counters_mut().peer_messages_ignored_unexpected += 1;
+        } else if self.accepts_leader(now, from, term) {
+            self.take_append(now, from, append);
+            self.retry_pending_appends(now);
+        }
+    }
+
+    /// Takes the pending Appends that fit now, because an earlier Append or a body has come.
+    fn retry_pending_appends(&mut self, now: Instant) {
+        let Some(leader) = self.replica.raft().leader() else { return };
+        while self.follower.take_ready(self.replica.raft()).is_some_and(|append| self.take_append(now, leader, append))
+        {
+        }
+    }
+
+    /// Appends the longest prefix whose bodies are here. Returns whether Raft was given anything.
+    fn take_append(&mut self, now: Instant, from: MemberId, append: Append) -> bool {
+        // The log is compacted here too, and not only after entries were applied: a service that
+        // hangs must not keep old entries.
+        self.replica.compact(self.execution.applied(), None);
+        let prepared =
+            self.follower.prepare(now, append, self.replica.raft(), &self.execution, &mut self.bodies, &mut self.out);
+        let Some((prefix, receipt)) = prepared else { return false };
+        self.step(now, |raft| raft.step_append(from, raft.term(), prefix));
+        self.follower.appended(receipt, &mut self.replica, &self.peers, &mut self.bodies, &mut self.out);
+        true
+    }
+}
+
+/// The leader.
+impl Node {
+    /// Proposes and sends everything that has become possible since the last batch of inputs.
+    fn lead(&mut self, now: Instant) {
+        let (before, applied) = (self.replica.raft().log().last(), self.execution.applied());
+        self.follower.forget_reports();
+        while let Some((head, body)) =
+            self.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut self.out))
+        {
+            self.take_request(now, head, body);
+        }
+        self.propose_settings(now);
+        if let Some(change) = self.changes(now).next_step() {
+            _ = self.carry_out(now, change);
+        }
+        self.keep_up(now);
+        self.order(now);
+        let need = self.reads.need(before, self.replica.raft());
+        if need == PlaceNeed::Ready || need == PlaceNeed::Entry && self.propose_place(now) {
+            self.reads.assign_places(self.replica.raft(), &mut self.out);
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.replicate(now, self.replica.raft(), applied, &self.peers, &self.reads, &mut self.out);
+        }
+        self.election.note_first_commit(now, self.replica.raft());
+    }
+
+    fn tick_as_leader(&mut self, now: Instant) {
+        if self.leader.as_ref().is_some_and(|leader| leader.has_quorum(now, self.replica.raft())) {
+            self.execution.note_commit_of_leader(now, self.replica.raft().commit(), self.replica.raft());
+        }
+        self.check_time_of_day(now);
+        let Some(leader) = &mut self.leader else { return };
+        let successor = leader.watch_for_deafness(now, &mut self.election, self.replica.raft(), &mut self.out);
+        self.hand_over(now, successor);
+        let Some(leader) = &mut self.leader else { return };
+        let successor = leader.watch_for_standstill(now, self.replica.raft(), self.execution.applied(), &mut self.out);
+        self.hand_over(now, successor);
+        let may_change = self.changes(now).may_change().is_ok();
+        if let Some(next) = self.peers.moved_membership(now, may_change, self.replica.raft()) {
+            _ = self.change(now, |changes| changes.membership(&next));
+        }
+    }
+
+    /// Whether this leader may order entries that the service executes.
+    ///
+    /// Requests are classified by the service in the version that is in force. Without one, or with a
+    /// later one than this program has, the leader cannot classify them. In the latter case the node
+    /// stops when it executes the version entry.
+    fn may_order(&self) -> bool {
+        self.peers.has_own_settings(self.replica.raft())
+            && self.service_version() <= self.config.service_version
+            && self.replica.is_term_safe()
+    }
+
+    /// Whether this leader may propose an entry that is no request, and the window has room for it.
+    fn may_propose_entry(&self, now: Instant) -> bool {
+        let has_room =
+            self.replica.raft().log().last() - self.execution.applied() < self.config.limits.window_entries_max as u64;
+        has_room && self.leader.as_ref().is_some_and(|leader| leader.may_propose(now, &self.replica))
+    }
+
+    /// Appends the pending requests to the log, with one proposal per batch.
+    fn order(&mut self, now: Instant) {
+        loop {
+            let may_order = self.may_order() && self.time.knows_time_of_day();
+            let (raft, out) = (self.replica.raft(), &mut self.out);
+            let Some(leader) = &mut self.leader else { return };
+            leader.drop_unorderable(now, raft, &mut self.intake, &mut self.bodies, out);
+            let batch = may_order
+                .then(|| leader.next_batch(now, raft, self.execution.applied(), &self.intake, &self.bodies, out));
+            let (Some(batch), first) = (batch.flatten(), raft.log().last() + 1) else { return };
+            let is_taken = self.propose(now, batch);
+            let Some(leader) = &mut self.leader else { return };
+            if !is_taken {
+                // The bodies stay in the unordered set, and the next leader orders them.
+                self.out.counters_mut().proposals_dropped += 1;
+                return leader.retract(first);
+            }
+            leader.ordered(first, self.replica.raft().log(), &mut self.out);
+        }
+    }
+
+    /// Proposes an entry without contents, behind which reads or a snapshot can take place. Returns
+    /// whether Raft has taken it.
+    fn propose_place(&mut self, now: Instant) -> bool {
+        let Some(leader) = self.leader.as_ref().filter(|_| self.may_propose_entry(now)) else { return false };
+        let entry = Entry { time: leader.time(now), ..Entry::term_start() };
+        let is_taken = self.propose(now, vec![AppendEntry { entry, body: None }]);
+        if is_taken {
+            self.reads.note_proposed(self.replica.raft().log().last(), &mut self.out);
+        }
+        is_taken
+    }
+
+    /// Proposes the first settings of a new cluster, or a higher version of the service.
+    fn propose_settings(&mut self, now: Instant) {
+        let Some((entry, to)) = self.changes(now).next_settings(&self.time) else { return };
+        let from = self.service_version();
+        if self.propose(now, vec![entry]) && to > from {
+            tracing::info!(node = %self.config.me.node(), from, to, "service version");
+            self.out.counters_mut().versions_proposed += 1;
+        }
+    }
+
+    /// Repeats messages to clients, and orders an upkeep entry if one is due.
+    fn keep_up(&mut self, now: Instant) {
+        self.time.repeat_messages(now, self.execution.applied(), &mut self.out);
+        if !self.time.knows_time_of_day() {
+            self.check_time_of_day(now);
+        }
+        let Some(leader) = &self.leader else { return };
+        let Some(is_answered) = self.time.upkeep_due(now, leader, self.replica.raft(), &self.execution) else { return };
+        let may_propose = self.may_order() && !self.replica.raft().is_transferring() && self.may_propose_entry(now);
+        let Some(leader) = self.leader.as_mut().filter(|_| may_propose) else { return };
+        let Some(entry) = self.time.next_entry(now, is_answered, leader, self.replica.raft(), self.execution.applied())
+        else {
+            return;
+        };
+        if self.propose(now, vec![entry]) {
+            self.out.counters_mut().upkeep_entries_proposed += 1;
+        } else if let Some(leader) = &mut self.leader {
+            leader.retract(self.replica.raft().log().last() + 1);
+        }
+    }
+
+    fn check_time_of_day(&mut self, now: Instant) {
+        let Some(leader) = &self.leader else { return };
+        if let Some(next) =
+            self.time.check_time_of_day(now, leader, self.replica.raft(), self.execution.applied(), &mut self.out)
+        {
+            // If the settings cannot change now, the next tick tries again.
+            _ = self.change(now, |changes| changes.settings(&next));
+        }
+    }
+
+    fn handle_ack(&mut self, now: Instant, from: MemberId, term: Term, ack: &AppendAck) {
+        self.out.counters_mut().acks_received += 1;
+        if term > self.replica.raft().term() {
+            // This node's term has ended. The numbers in the acknowledgement are about another
+            // leader's log.
+            return self.step(now, |raft| raft.step_ack(from, term, &AppendAck::default()));
+        }
+        let Some(leader) = self.leader.as_mut().filter(|_| term == self.replica.raft().term()) else { return };
+        let Some(counted) = leader.note_ack(now, from, ack, self.replica.raft(), &mut self.out) else { return };
+        self.step(now, |raft| raft.step_ack(from, term, &counted));
+        if ack.reject.is_none() {
+            self.replica.confirm(from, ack.matched);
+        }
+        if ack.heartbeat && self.replica.raft().peer(from).is_some_and(|(_, is_replicating)| !is_replicating) {
+            self.step(now, |raft| raft.step_heartbeat_ack(from, term));
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.replicator_mut().follow_up_on_ack(now, from, ack, self.replica.raft(), &mut self.out);
+        }
+    }
+
+    /// Counts the figures in an accepted AggCommit as acknowledgements.
+    fn count_agg_commit(&mut self, now: Instant, commit: &AggCommit) {
+        for figures in &commit.members {
+            let Some(leader) = &mut self.leader else { return };
+            if leader.note_figures(commit.arm, figures, self.replica.raft(), &self.peers, &mut self.out) {
+                let ack = AppendAck { matched: figures.matched, ..AppendAck::default() };
+                self.step(now, |raft| raft.step_ack(figures.id, raft.term(), &ack));
+                let Some(leader) = &mut self.leader else { return };
+                leader.replicator_mut().follow_raft(now, figures.id, self.replica.raft());
+            }
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.aggregation_mut().counted(now, commit, self.replica.raft());
+        }
+    }
+
+    /// Transfers leadership to a `successor`, if there is one, as soon as that has the whole log.
+    fn hand_over(&mut self, now: Instant, successor: Option<MemberId>) {
+        if let Some(to) = successor {
+            self.step(now, |raft| raft.transfer(to));
+        }
+    }
+}
+
+/// Elections.
+impl Node {
+    /// Handles the end of another member's process, as reported by the operating system of its
+    /// machine. `boot_id` is that of the process. The driver must first hand in everything that it
+    /// has received from that process.
+    ///
+    /// The report is evidence against this one process only, and causes only a suspicion. If the
+    /// process is alive after all, this node will hear it again.
+    pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
+        if self.out.is_stopped() || self.is_unreplicated() {
+            return;
+        }
+        if self.peers.boot_id(member) != Some(boot_id) && !mutated!(OldProcessAccused) {
+            self.out.counters_mut().process_exits_outdated += 1;
+            return;
+        }
+        self.is_unsettled = true;
+        let raft = self.replica.raft();
+        if let Some(leader) = &mut self.leader {
+            leader.replicator_mut().note_exit(member);
+            leader.inherit_from(member, raft.log());
+            self.time.note_failure(raft.log().last());
+        } else if raft.leader() == Some(member) {
+            self.suspect_leader(now, SuspicionReason::ConnectionEnded);
+        }
+    }
+
+    /// Stands for election now, without waiting for a timeout. This is for tests, and for a node
+    /// that continues alone.
+    pub fn campaign(&mut self, now: Instant) {
+        self.step(now, Consensus::campaign);
+        self.is_unsettled = true;
+    }
+
+    /// Prepares this node for being stopped. A leader hands leadership to the follower with the
+    /// longest log, so that clients wait for a round trip and not for an election timeout.
+    ///
+    /// Returns whether a transfer has begun. The driver should then go on until this node no longer
+    /// leads, but at most for an election timeout, after which the transfer has failed. In any case
+    /// it must drain the outputs: the node may have to tell routers that it leaves.
+    pub fn resign(&mut self, now: Instant) -> bool {
+        self.intake.forwarders().leave_routers(&mut self.out);
+        let Some(to) = self.changes(now).successor() else { return false };
+        tracing::info!(node = %self.config.me.node(), to = %to.node(), "stopping; transferring leadership");
+        self.carry_out(now, Change::Transfer(to)).is_ok()
+    }
+
+    fn suspect_leader(&mut self, now: Instant, reason: SuspicionReason) {
+        for (from, term, vote) in self.election.suspect(now, reason, &mut self.replica, &mut self.out) {
+            self.handle_vote(now, from, term, &vote);
+        }
+        self.stand_in_turn(now);
+    }
+
+    /// Handles a request for this node's vote, or the question whether it would vote for the sender.
+    fn handle_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote) {
+        match self.election.rivalry(now, from, term, vote, self.replica.raft()) {
+            Rivalry::Answer => {}
+            Rivalry::GiveWay => self.step(now, Consensus::give_way),
+            Rivalry::Withhold => return self.out.counters_mut().votes_withheld += 1,
+        }
+        self.step(now, |raft| raft.step_vote(from, term, vote));
+        self.election.note_vote(now, from, term, vote, self.replica.raft());
+    }
+
+    /// Stands for election if it is this node's turn, and repeats requests for votes that may have
+    /// been lost.
+    fn stand_in_turn(&mut self, now: Instant) {
+        if self.election.take_turn(now, self.replica.raft()) && self.peers.may_stand(now) {
+            self.step(now, Consensus::campaign);
+        }
+        self.election.repeat_requests(now, &self.replica, &mut self.out);
+    }
+}
+
+/// Completed work of disk, applier and archive.
+impl Node {
+    /// Handles the report that the batches up to this number are persisted, as the durability
+    /// policy demands; see [`crate::storage`].
+    pub fn handle_persisted(&mut self, now: Instant, number: u64) {
+        if !self.takes_input() {
+            return;
+        }
+        let (was_term_safe, before) = (self.replica.is_term_safe(), self.replica.raft().persisted());
+        let reached = self.replica.persisted_up_to(number, &mut self.out);
+        self.peers.handle_persisted(now, &self.replica, &mut self.out);
+        if let Some((index, term)) = reached {
+            self.step(now, |raft| raft.persisted_up_to(index, term));
+        }
+        if self.replica.raft().persisted() > before {
+            self.follower.owe_ack();
+            self.follower.commit_early(&mut self.replica, &self.peers, &mut self.out);
+        }
+        if !was_term_safe && self.replica.is_term_safe() {
+            self.follower.owe_ack();
+        }
+        self.replica.release_promises(self.peers.old_copy().is_none(), &mut self.out);
+    }
+
+    /// Handles the report that a batch cannot be persisted. The node stops, because it could forget
+    /// promises that it has made.
+    pub fn handle_storage_error(&mut self, error: StorageError) {
+        if !self.out.is_stopped() {
+            self.out.stop(error.into());
+        }
+    }
+
+    /// Handles the report that the applier has executed all entries up to `index`, and has sent the
+    /// answers.
+    pub fn handle_applied(&mut self, now: Instant, index: LogIndex) {
+        if index <= self.execution.applied() || !self.takes_input() {
+            return;
+        }
+        let answered = self.execution.handle_applied(index);
+        if self.is_unreplicated() {
+            return;
+        }
+        self.replica.applied(index);
+        self.follower.note_replies(now, answered);
+        if let Some(leader) = &mut self.leader {
+            leader.handle_applied(index);
+        }
+        self.replica.compact(index, self.leader.as_ref().and_then(|leader| leader.replicator().held(now)));
+    }
+
+    /// Handles the report of [`Applier::agenda`](crate::applier::Applier::agenda). The driver
+    /// passes it together with the applied index.
+    pub fn handle_agenda(&mut self, agenda: Agenda) {
+        self.is_unsettled |= self.time.set_agenda(agenda);
+    }
+
+    /// Handles the applier's report that the service has panicked on an entry, or that its state
+    /// was restored since then.
+    ///
+    /// The node goes on to vote and to store entries. Otherwise no leader could order that the
+    /// entry is skipped, because the service panics on every replica (protocol.md §7.9).
+    pub fn handle_halted(&mut self, halt: Option<Halt>) {
+        if self.execution.handle_halted(halt, &mut self.out) {
+            self.is_unsettled = true;
+            if halt.is_some() {
+                self.snapshots.forget_taking();
+            }
+        }
+    }
+
+    /// Handles a result of [`Applier::take_checkpoint`](crate::applier::Applier::take_checkpoint).
+    pub fn handle_checkpoint(&mut self, now: Instant, checkpoint: Checkpoint) {
+        let (raft, out) = (self.replica.raft(), &mut self.out);
+        if !out.is_stopped() && self.execution.share_checkpoint(now, checkpoint, self.peers.members(), raft, out) {
+            self.execution.judge_state(now, self.snapshots.newest_begun(), raft, out);
+            self.is_unsettled = true;
+        }
+    }
+
+    /// Hands over leadership and fetches a fresh state, because this replica's has diverged.
+    fn repair_state(&mut self, now: Instant) {
+        self.hand_over(now, self.leader.as_ref().and_then(|leader| leader.abdicate(now, self.replica.raft())));
+        if let Some(min) = self.execution.repair_state(now, self.replica.raft(), self.snapshots.kept(), &mut self.out) {
+            self.transfer.fetch(now, min, self.peers.sources(), self.replica.raft());
+        }
+    }
+
+    /// Handles a report of the archive about work of [`Output::Archive`], or of the applier about
+    /// [`Work::Snapshot`] and [`Work::Install`].
+    pub fn handle_archive(&mut self, now: Instant, event: ArchiveEvent) {
+        if !self.takes_input() {
+            return;
+        }
+        let (raft, execution, out) = (self.replica.raft(), &self.execution, &mut self.out);
+        match event {
+            ArchiveEvent::Taken(info) => self.snapshots.handle_taken(now, info, execution, out),
+            ArchiveEvent::NotTaken(index) => self.snapshots.handle_not_taken(now, index, out),
+            ArchiveEvent::Read { to, info, chunk } => self.snapshots.send_chunk(to, info, chunk, raft, execution, out),
+            ArchiveEvent::NotHere { to, id, .. } => self.snapshots.refuse_chunk(to, id, raft, out),
+            ArchiveEvent::Received { number, received } => {
+                self.transfer.handle_written(now, number, received, raft, execution, out)
+            }
+            ArchiveEvent::NotReceived(info) => self.transfer.handle_no_room(now, info, out),
+            ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => {
+                self.transfer.finish(out);
+                self.snapshots.keep(now, info);
+                match Meta::of(&info, meta.as_deref()) {
+                    Ok(meta) => self.continue_from(now, info, &meta),
+                    Err(error) => out.stop(error.into()),
+                }
+                self.snapshots.remove_unused(now, &self.execution, &mut self.out);
+            }
+            ArchiveEvent::Sealed { sealed, .. } => self.transfer.handle_not_sealed(now, sealed, raft, execution, out),
+            ArchiveEvent::Installed(info) => {
+                self.execution.handle_installed(info.index);
+                self.handle_applied(now, info.index);
+            }
+        }
+    }
+
+    /// Continues from a received snapshot, if it goes beyond the commit index of this node.
+    fn continue_from(&mut self, now: Instant, info: SnapshotInfo, meta: &Meta) {
+        let (SnapshotInfo { index, term, .. }, raft, out) = (info, self.replica.raft(), &mut self.out);
+        if raft.is_leader() || index <= raft.commit() {
+            return out.counters_mut().snapshots_outdated += 1;
+        }
+        if raft.log().term_at(index) == Some(term) {
+            // The log has the last entry of the snapshot already, so it stays as it is. The entries
+            // behind that may have been acknowledged and counted, and must not be lost.
+            out.counters_mut().snapshots_outdated += 1;
+            return self.step(now, |raft| raft.commit_known(index, meta.known_in));
+        }
+        if !self.execution.can_execute(meta.settings.service_version, out) {
+            return;
+        }
+        tracing::info!(node = %self.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
+        out.counters_mut().snapshots_installed += 1;
+        // Entries from before this process started were mostly executed long ago. They may be older
+        // than anything that a leader remembers, so ordering them again could execute them twice.
+        let own = raft.log().last().saturating_sub(self.execution.replace_log(index));
+        let replaced = self.replica.restore(meta.log_after(&self.config.membership), meta.known_in);
+        out.counters_mut().entries_replaced += replaced.len() as u64;
+        let remembered = meta.remembered(now, self.config.limits.plain);
+        self.bodies.restore(now, remembered, replaced.into_iter().take(own as usize), out);
+        self.follower.drop_pending();
+        self.snapshots.log_replaced();
+        self.execution.install(info, self.replica.raft().log(), out);
+        self.advance(now);
+        Follower::report_installed(&self.replica, &mut self.out);
+    }
+
+    fn handle_snapshot_fetch(&mut self, now: Instant, from: MemberId, fetch: &SnapshotFetch) {
+        // A diverged node needs a later snapshot than its own, also in an idle group.
+        let is_beyond_log = fetch.id == 0 && fetch.min == self.replica.raft().log().last() + 1;
+        if is_beyond_log && self.snapshots.find(fetch, &self.execution).is_none() {
+            self.propose_place(now);
+        }
+        self.snapshots.handle_fetch(now, from, fetch, self.replica.raft(), &self.execution, &mut self.out);
+    }
+}
+
+/// Commands of operators. Each method fails with a [`CommandError`] if this node cannot carry the
+/// command out now.
+impl Node {
+    /// Answers a request about the node or its group. If only the driver can answer it, returns the
+    /// command; the driver then calls [`Node::answer_admin`].
+    pub fn serve_admin(&mut self, now: Instant, request: &AdminRequest) -> Option<AdminCommand> {
+        let reply = match Intake::decode_admin(request, self.replica.raft(), &mut self.out) {
+            Ok(AdminCommand::Status) => return Some(AdminCommand::Status),
+            Ok(AdminCommand::Members) => self.members_report().encode(),
+            Ok(AdminCommand::Snapshots) => SnapshotsReport { snapshots: self.snapshots().collect() }.encode(),
+            Ok(AdminCommand::Chunk { id, number }) => {
+                self.snapshots.read_for_operator(now, request, id, number, &mut self.out);
+                return None;
+            }
+            Ok(command) => {
+                let done = self.changes(now).command(&command).map(|change| self.carry_out(now, change));
+                let reply = done.map_or_else(|refusal| refusal, |done| self.changes(now).reply(done));
+                tracing::info!(node = %self.config.me.node(), from = %request.from, ?command, ?reply, "admin");
+                reply.encode()
+            }
+            Err(refusal) => refusal.encode(),
+        };
+        self.answer_admin(request, &reply);
+        None
+    }
+
+    /// Sends the answer to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the driver.
+    pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
+        self.out.respond_to_admin(request, self.replica.raft().committed_membership().epoch, report);
+    }
+
+    /// Adds a node to the group as a learner. With `promote` it becomes a voter when it has caught up.
+    /// Call it repeatedly until it returns the identity of the new member.
+    ///
+    /// `after` is the last incarnation that the node remembers of itself, 0 if there is none. If that
+    /// incarnation is still a member, it is removed first (protocol.md §7.5).
+    pub fn admit(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        addresses: Addresses,
+        promote: bool,
+        after: Incarnation,
+    ) -> Result<Option<MemberId>, CommandError> {
+        self.carry_out(now, self.changes(now).admit(node, addresses, promote, after)?)
+    }
+
+    /// Removes a node from the group. A leader does not remove itself: it transfers leadership and
+    /// returns [`CommandError::NotNow`]; the next leader must be told again.
+    pub fn remove(&mut self, now: Instant, node: NodeId) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.remove(node))
+    }
+
+    /// Continues alone, because the majority of the group is lost forever (protocol.md §7.5).
+    ///
+    /// Everything in this node's log counts as committed. Requests that the other members have
+    /// acknowledged without this node are lost. All other members are removed.
+    pub fn recover(&mut self, now: Instant) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.recover())
+    }
+
+    /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
+    pub fn request_transfer(&mut self, now: Instant, to: Option<NodeId>) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.transfer(to))
+    }
+
+    /// Changes the setting with this name for the whole cluster.
+    pub fn change_setting(&mut self, now: Instant, name: &str, value: u64) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.set(name, value))
+    }
+
+    /// Decides that no node executes an entry on which the service panics.
+    pub fn skip_entry(&mut self, now: Instant, index: LogIndex) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.skip(index))
+    }
+
+    /// Confirms that the clocks are right, although they have jumped.
+    pub fn accept_time(&mut self, now: Instant) {
+        self.time.accept_time(now);
+        if self.is_unreplicated() {
+            self.time.set_time_alone(now, &mut self.execution, &mut self.out);
+        }
+        self.is_unsettled = true;
+    }
+
+    /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
+    pub fn take_snapshot(&mut self) -> bool {
+        let is_new = !self.is_unreplicated() && self.snapshots.want(self.execution.dispatched());
+        self.is_unsettled |= is_new;
+        is_new
+    }
+
+    fn changes(&self, now: Instant) -> Changes<'_> {
+        let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
+        Changes { now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
+    }
+
+    fn change(
+        &mut self,
+        now: Instant,
+        decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>,
+    ) -> Result<(), CommandError> {
+        self.carry_out(now, decide(self.changes(now))?).map(drop)
+    }
+
+    /// Carries out a change. Returns the identity of an added member, once it is committed.
+    fn carry_out(&mut self, now: Instant, change: Change) -> Result<Option<MemberId>, CommandError> {
+        match change {
+            Change::None => {}
+            Change::Admitted(member) => return Ok(Some(member)),
+            Change::Membership(entry) | Change::Settings(entry) => {
+                let is_membership = entry.entry.kind == EntryKind::Membership;
+                if !self.propose(now, vec![entry]) {
+                    return Err(CommandError::NotNow);
+                }
+                self.out.counters_mut().memberships_proposed += u64::from(is_membership);
+                self.is_unsettled = true;
+            }
+            Change::Transfer(to) => {
+                self.hand_over(now, Some(to));
+                self.is_unsettled = true;
+            }
+            Change::StepDown(successor) => {
+                self.hand_over(now, successor);
+                self.is_unsettled |= successor.is_some();
+                return Err(CommandError::NotNow);
+            }
+            Change::Recover(record) => self.continue_alone(now, record),
+            Change::AcceptTime => self.accept_time(now),
+            Change::Snapshot => _ = self.take_snapshot(),
+        }
+        Ok(None)
+    }
+
+    /// Appends a membership without other members, and begins a new cluster with the present state.
+    fn continue_alone(&mut self, now: Instant, membership: LogRecord) {
+        self.replica.append_alone(membership);
+        // The lost majority may have replaced these entries, and granted the same lock to another
+        // client. So their replies and messages reach no client of the former cluster.
+        if !mutated!(RecoveredTailAnswered) {
+            self.execution.silence_up_to(self.replica.raft().log().last());
+        }
+        self.out.counters_mut().recoveries += 1;
+        self.peers.continue_alone(&mut self.replica, &mut self.out);
+        self.execution.accept_state(&mut self.out);
+        self.advance(now);
+        self.campaign(now);
+    }
+}
+
+/// What the driver knows of the machine and the network.
+impl Node {
+    /// Sets the time of day that this node's machine shows. The driver calls this at least once per
+    /// second.
+    ///
+    /// `uptime` is a monotonic clock that also runs while the machine is suspended. The node
+    /// refuses a long jump of `time` against it (protocol.md §3.6).
+    pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
+        self.time.set_time_of_day(now, uptime, time, self.leader.as_ref(), &mut self.out);
+    }
+
+    /// Handles what the configuration or a name server states now about a node. To be called at the
+    /// start for each configured node, and whenever an address changes. A name may have several
+    /// addresses.
+    ///
+    /// For this node itself, the group adopts the first ones. Those of other nodes are only hints,
+    /// which this node tries while they are silent.
+    pub fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
+        self.peers.handle_address(node, addresses);
+    }
+
+    /// Sets the host name of this node, which the group writes into its membership. The driver
+    /// should look up the [names](crate::Membership::names) of the other members for
+    /// [`Self::handle_address`].
+    pub fn set_host_name(&mut self, name: Option<HostName>) {
+        self.peers.set_host_name(name);
+    }
+
+    /// Handles the addresses that a name server states now for the aggregator, and for gateway and
+    /// router.
+    pub fn handle_role_addresses(&mut self, aggregator: Option<Address>, forwarders: Vec<Address>) {
+        self.out.set_aggregator(aggregator);
+        self.intake.set_forwarders(forwarders, &mut self.out);
+    }
+
+    /// Sets the longest UDP payload that this machine can send to all members without IP fragments,
+    /// and the bytes that the driver adds to each packet. From the first call on, the node probes
+    /// the paths.
+    pub fn set_packet_limit(&mut self, limit: usize, seal_len: usize) {
+        self.peers.set_packet_limit(limit, seal_len, &mut self.out);
+    }
+
+    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it was.
+    ///
+    /// The driver calls this after timeouts, when it has sent all other outputs. Otherwise the kernel
+    /// could merge a probe and a shorter datagram behind it into one buffer. Virtual devices pass such
+    /// buffers regardless of their MTU, so the probe would prove nothing.
+    pub fn probe_paths(&mut self, now: Instant) -> bool {
+        !self.out.is_stopped() && self.peers.probe_paths(now, &mut self.out)
     }
 }
 
@@ -415,62 +1412,164 @@ impl Node {
 
     /// Raft, as this node sees it.
     pub fn consensus(&self) -> &Consensus {
-        &self.consensus
+        self.replica.raft()
+    }
+
+    /// Role of this node in its term. An unreplicated node leads itself.
+    pub fn role(&self) -> Role {
+        if self.is_unreplicated() { Role::Leader } else { self.replica.raft().role() }
+    }
+
+    /// The cluster to which this node belongs, as far as it is known.
+    pub fn cluster(&self) -> ClusterId {
+        self.peers.cluster()
+    }
+
+    /// The members by the latest entry of this node's log, committed or not.
+    pub fn membership(&self) -> &Membership {
+        self.replica.raft().membership()
+    }
+
+    /// The members by the latest committed entry of this node's log.
+    pub fn committed_membership(&self) -> &Membership {
+        self.replica.raft().committed_membership()
+    }
+
+    /// The version of the service in the latest settings entry of the log; 0 if there is none.
+    pub fn service_version(&self) -> u32 {
+        self.replica.raft().settings().service_version
+    }
+
+    /// Whether this node has heard a member. It then remembers that member's boot id, and refuses
+    /// any other process with the same identity (protocol.md §7.5).
+    pub fn has_heard(&self, member: MemberId) -> bool {
+        self.peers.boot_id(member).is_some()
+    }
+
+    /// Whether this node misses a member, so that the driver should look up names more often.
+    pub fn misses_a_member(&self, now: Instant) -> bool {
+        let is_silent = |member| self.leader.as_ref().is_some_and(|leader| leader.misses(now, member));
+        let has_no_leader = self.replica.raft().leader().is_none();
+        self.peers.members().iter().any(|member| has_no_leader || !self.has_heard(*member) || is_silent(*member))
+    }
+
+    /// The proof that this node continues from an old copy of its data, if there is one. The driver
+    /// keeps it for the next process ([`NodeConfig::old_copy`](crate::NodeConfig::old_copy)).
+    pub fn old_copy(&self) -> Option<OldCopy> {
+        self.peers.old_copy()
     }
 
     /// The requests that wait to be ordered.
     pub fn unordered(&self) -> &UnorderedSet {
-        &self.unordered
+        self.bodies.unordered()
+    }
+
+    /// Number of requests in the leader's queue; 0 on other nodes. Some of them may have left the
+    /// unordered set already.
+    pub fn pending(&self) -> usize {
+        self.leader.as_ref().map_or(0, Leader::pending)
     }
 
     /// Index of the last applied entry.
     pub fn applied(&self) -> LogIndex {
-        self.execution.applied
+        self.execution.applied()
+    }
+
+    /// The index at which this replica differs from a majority, until it has a fresh state.
+    pub fn diverged_at(&self) -> Option<LogIndex> {
+        self.execution.divergence().diverged_at()
+    }
+
+    /// The snapshots in the archive, by index, without those that may contain a diverged state.
+    pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
+        self.execution.trusted(self.snapshots.kept())
     }
 
     /// The counters since the start.
     pub fn counters(&self) -> &Counters {
-        &self.counters
-    }
-}
-
-/// Control flow.
-impl Node {
-    /// Acts on all inputs since the last call, as one batch.
-    fn settle(&mut self, now: Instant) {
-        if self.config.mode == Mode::Unreplicated {
-            self.keep_up_alone(now);
-            return;
-        }
-        if self.leading.is_some() {
-            let last = self.consensus.log().last();
-            self.following.forget_reports();
-            self.answer_inherited(now);
-            self.advance_settings(now);
-            self.advance_membership(now);
-            self.keep_up(now);
-            self.order(now);
-            self.assign_places(now, last);
-            if self.maintain_aggregator(now) {
-                self.repeat_now(now);
-            }
-            self.replicate(now);
-            self.report_persisted();
-            self.note_first_commit(now);
-        } else {
-            self.acknowledge(now);
-            self.request_place(now);
-        }
-        self.dispatch();
-        self.dispatch_reads();
-        self.take_snapshot_if_due(now);
-        self.persist();
+        self.out.counters()
     }
 
-    /// Stops this node. The reason is its last output.
-    fn stop(&mut self, reason: StopReason) {
-        self.is_stopped = true;
-        self.outbox.stop(reason);
+    /// The report of this node about itself. The driver adds what only it knows: durability,
+    /// service, state hash and its own counters.
+    pub fn status(&self, now: Instant) -> StatusReport {
+        self.report().status(now)
+    }
+
+    /// The members of the group, by the latest committed membership in this node's log.
+    pub fn members_report(&self) -> MembersReport {
+        self.report().members()
+    }
+
+    /// The time until which this node is ready, unless something changes. `None` if it is not ready
+    /// at any time. An unreplicated node is always ready.
+    pub fn ready_until(&self) -> Option<Instant> {
+        self.report().ready_until()
+    }
+
+    fn report(&self) -> Report<'_> {
+        let Self { config, leader, election, peers, intake, bodies, execution, time, out, .. } = self;
+        Report {
+            config,
+            raft: self.replica.raft(),
+            leader: leader.as_ref(),
+            election,
+            peers,
+            intake,
+            bodies,
+            execution,
+            time,
+            out,
+        }
+    }
+
+    /// Everything that can accumulate in this node. The call is cheap, because all amounts are
+    /// known already.
+    ///
+    /// Three queues are left out, because their limits depend on the past. The log keeps unapplied
+    /// entries in addition to its limit. The unordered set accepts bodies that entries need, and
+    /// those that return from the log, regardless of its limits. The same is true of the leader's
+    /// queue of these requests.
+    pub fn queues(&self) -> impl Iterator<Item = Queue> {
+        [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
+            .into_iter()
+            .chain(self.follower.queues())
+            .chain(self.bodies.queues())
+            .chain(self.intake.queues())
+            .chain(self.peers.queues())
+            .chain(self.execution.queues())
+            .chain(self.snapshots.queues())
+            .chain(self.leader.iter().flat_map(Leader::queues))
+    }
+
+    /// Checks the invariants of all parts. They hold between any two calls of other methods. The
+    /// simulator calls this; it takes time in proportion to the queues.
+    ///
+    /// # Errors
+    /// The first invariant that does not hold, as a sentence.
+    pub fn check(&self) -> Result<(), String> {
+        let raft = self.replica.raft();
+        self.out.check()?;
+        if self.out.is_stopped() {
+            return Ok(());
+        }
+        invariant!(
+            self.leader.is_some() == raft.is_leader(),
+            "the leader's state does not fit the role {:?}",
+            raft.role()
+        );
+        self.leader.iter().try_for_each(|leader| leader.check(self.peers.members(), raft))?;
+        self.replica.check()?;
+        self.follower.check(raft)?;
+        self.election.check(raft)?;
+        self.peers.check(raft, &self.out)?;
+        self.intake.check(self.cluster(), raft.settings())?;
+        self.bodies.check()?;
+        self.execution.check(raft)?;
+        self.reads.check(raft)?;
+        self.snapshots.check(raft)?;
+        self.transfer.check()?;
+        self.time.check(raft)
     }
 }
 
@@ -478,8 +1577,8 @@ impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node")
             .field("me", &self.config.me)
-            .field("consensus", &self.consensus)
-            .field("applied", &self.execution.applied)
+            .field("consensus", self.replica.raft())
+            .field("applied", &self.execution.applied())
             .finish_non_exhaustive()
     }
 }

@@ -14,16 +14,20 @@
 //! it goes through the log like a write.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Instant, Shares};
 
-use super::Node;
+use super::output::Outbox;
+use super::status::Queue;
 use crate::applier::Work;
-use crate::entry::{Entry, RequestHead};
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::message::{AppendEntry, Message, ReadIndex, ReadPlace};
+use crate::message::{Message, ReadIndex, ReadPlace};
 
 /// Time after which an unanswered question counts as lost.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
@@ -33,8 +37,9 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 const READS_MAX: usize = 1024;
 
 /// The direct reads of a node, and on a leader the questions for places.
-#[derive(Debug, Default)]
-pub(super) struct DirectReads {
+#[derive(Debug)]
+pub(super) struct Reads {
+    config: Arc<NodeConfig>,
     /// Reads for which the leader was not asked yet.
     fresh: Vec<Read>,
     /// Reads for which the leader was asked.
@@ -45,7 +50,7 @@ pub(super) struct DirectReads {
     dispatched: VecDeque<Dispatched>,
     /// Number of reads in all four states.
     counts: Shares,
-    /// Bytes of their bodies.
+    /// Bytes of the bodies of the reads in all four states.
     bytes: Shares,
     /// Number of the last question.
     number: u64,
@@ -55,6 +60,17 @@ pub(super) struct DirectReads {
     proposed: LogIndex,
     /// On a leader: the last place that a follower was given.
     given: LogIndex,
+}
+
+/// What a leader needs before it can give places to the reads that wait.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum PlaceNeed {
+    /// No read waits, or the entry for the last ones is not committed yet.
+    Wait,
+    /// An entry without contents.
+    Entry,
+    /// Nothing, because an entry was proposed after the questions came.
+    Ready,
 }
 
 #[derive(Debug)]
@@ -89,7 +105,155 @@ struct Dispatched {
     bytes: usize,
 }
 
-impl DirectReads {
+impl Reads {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            fresh: Vec::new(),
+            asked: VecDeque::new(),
+            placed: Vec::new(),
+            dispatched: VecDeque::new(),
+            counts: Shares::default(),
+            bytes: Shares::default(),
+            number: 0,
+            questions: Vec::new(),
+            proposed: 0,
+            given: 0,
+        }
+    }
+
+    /// Takes a read that was sent to this node alone.
+    pub(super) fn take(
+        &mut self,
+        now: Instant,
+        request: RequestHead,
+        body: Bytes,
+        applied: LogIndex,
+        out: &mut Outbox,
+    ) {
+        self.executed(applied);
+        // Only a later entry frees the bytes of executed reads, and in an idle group only a read
+        // causes one.
+        let is_idle = self.is_idle(applied);
+        let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
+        if self.add(Read { request, body, at: now }, bytes_max) {
+            out.counters_mut().direct_reads_received += 1;
+        } else {
+            out.counters_mut().direct_reads_dropped_full += 1;
+        }
+    }
+
+    /// As a follower: asks the leader for a place, if there are new reads and no question is in
+    /// flight.
+    pub(super) fn request_place(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+        let is_answered = self.asked.back().is_none_or(|last| now.since(last.since) >= ASK_AGAIN_AFTER);
+        if self.fresh.is_empty() || !is_answered {
+            return;
+        }
+        let Some(leader) = raft.other_leader() else { return };
+        self.number += 1;
+        let (number, fresh) = (self.number, std::mem::take(&mut self.fresh));
+        self.asked.push_back(Asked { question: number, since: now, reads: fresh });
+        out.counters_mut().read_indexes_requested += 1;
+        let question = ReadIndex { process: self.config.feedback_epoch, number };
+        out.send(leader.node(), raft.term(), &Message::ReadIndex(question));
+    }
+
+    /// As the leader: notes a follower's question. It is answered when the next entry has been
+    /// proposed.
+    pub(super) fn handle_question(&mut self, from: MemberId, question: ReadIndex) {
+        // The answer to the last question of a process answers all earlier ones too.
+        match self.questions.iter_mut().find(|(asker, _)| *asker == from) {
+            Some((_, last)) if last.process == question.process => last.number = last.number.max(question.number),
+            Some((_, last)) => *last = question,
+            None => self.questions.push((from, question)),
+        }
+    }
+
+    /// As the leader: tells whether places can be given. `before` was the last index when the questions
+    /// came, so a later entry is needed.
+    pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
+        if self.fresh.is_empty() && self.questions.is_empty() {
+            PlaceNeed::Wait
+        } else if raft.log().last() != before || mutated!(ReadPlaceOfThePast) {
+            PlaceNeed::Ready
+        } else if self.proposed > raft.commit() {
+            PlaceNeed::Wait
+        } else {
+            PlaceNeed::Entry
+        }
+    }
+
+    /// As the leader: notes that the entry at `index` was proposed only to be a place.
+    pub(super) fn note_proposed(&mut self, index: LogIndex, out: &mut Outbox) {
+        self.proposed = index;
+        out.counters_mut().entries_proposed_for_reads += 1;
+    }
+
+    /// As the leader: gives the last entry of the log as a place to all followers that have asked,
+    /// and to its own reads.
+    pub(super) fn assign_places(&mut self, raft: &Consensus, out: &mut Outbox) {
+        let log = raft.log();
+        let index = if mutated!(ReadPlaceOfThePast) { raft.commit() } else { log.last() };
+        let Some(term) = log.term_at(index) else { return };
+        let fresh = std::mem::take(&mut self.fresh);
+        self.place((index, term), fresh);
+        for (asker, ReadIndex { process, number }) in std::mem::take(&mut self.questions) {
+            self.given = index;
+            let place = ReadPlace { process, number, index, term };
+            out.send(asker.node(), raft.term(), &Message::ReadPlace(place));
+        }
+    }
+
+    /// As a follower: takes the place that the leader has given.
+    pub(super) fn handle_place(&mut self, place: &ReadPlace, out: &mut Outbox) {
+        // The answer to a question of an earlier process of this node would be too old for the
+        // reads of this process.
+        if place.process != self.config.feedback_epoch && !mutated!(ReadPlaceOfAnyProcess) {
+            out.counters_mut().peer_messages_ignored_process_ended += 1;
+            return;
+        }
+        while let Some(asked) = self.asked.front()
+            && asked.question <= place.number
+        {
+            let reads = self.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
+            self.place((place.index, place.term), reads);
+        }
+    }
+
+    /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or an
+    /// earlier one.
+    pub(super) fn dispatch(&mut self, behind: LogIndex, raft: &Consensus, out: &mut Outbox) {
+        if self.placed.is_empty() {
+            return;
+        }
+        for placed in std::mem::take(&mut self.placed) {
+            if placed.index > behind {
+                self.placed.push(placed);
+                continue;
+            }
+            // If another leader's entry is at that index, writes may have been acknowledged that
+            // the leader asked did not know of. The reads need another place.
+            if raft.log().term_at(placed.index) != Some(placed.term) && !mutated!(ReadPlaceOfAnyTerm) {
+                out.counters_mut().direct_reads_displaced += placed.reads.len() as u64;
+                self.fresh.extend(placed.reads);
+                continue;
+            }
+            for Read { request, body, at } in placed.reads {
+                self.dispatched.push_back(Dispatched { behind, key: request.key, bytes: body.len() });
+                out.apply(Work::Query { request, body, received: at });
+            }
+        }
+    }
+
+    /// Removes old reads at every tick.
+    pub(super) fn tick(&mut self, now: Instant, applied: LogIndex) {
+        if self.counts.total() > 0 {
+            self.executed(applied);
+            self.expire(now - self.config.timing.order_age_max);
+        }
+    }
+
     /// Begins a new term or another leader. Questions to the last leader are not answered any more,
     /// so the next leader is asked for the same reads.
     pub(super) fn forget_questions(&mut self) {
@@ -105,9 +269,21 @@ impl DirectReads {
         told < self.given && self.given <= commit
     }
 
-    /// The number of reads, and its maximum.
-    pub(super) fn fill(&self) -> (usize, usize) {
-        (self.counts.total(), READS_MAX)
+    /// The direct reads, and their limit.
+    pub(super) fn queue(&self) -> Queue {
+        Queue::new("direct reads", self.counts.total(), READS_MAX)
+    }
+
+    /// Checks that each read counts towards the limits once, and that only a leader has questions.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        let asked = self.asked.iter().flat_map(|asked| &asked.reads);
+        let waiting = self.fresh.iter().chain(asked).chain(self.placed.iter().flat_map(|placed| &placed.reads));
+        let lengths = waiting.map(|read| read.body.len()).chain(self.dispatched.iter().map(|read| read.bytes));
+        let found = lengths.fold((0, 0), |(count, bytes), len| (count + 1, bytes + len));
+        let counted = (self.counts.total(), self.bytes.total());
+        invariant!(found == counted, "there are {found:?} direct reads and bytes, but {counted:?} are counted");
+        invariant!(raft.is_leader() || self.questions.is_empty(), "a follower has questions for places");
+        Ok(())
     }
 
     /// Whether no read waits for a place, or for an entry after `applied`.
@@ -166,147 +342,6 @@ impl DirectReads {
     }
 }
 
-impl Node {
-    /// Takes a read that was sent to this node alone.
-    pub(super) fn take_read(&mut self, now: Instant, request: RequestHead, body: Bytes) {
-        self.reads.executed(self.execution.applied);
-        // Only a later entry frees the bytes of executed reads, and in an idle group only a read
-        // causes one.
-        let is_idle = self.reads.is_idle(self.execution.applied);
-        let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
-        if self.reads.add(Read { request, body, at: now }, bytes_max) {
-            self.counters.direct_reads_received += 1;
-        } else {
-            self.counters.direct_reads_dropped_full += 1;
-        }
-    }
-
-    /// As a follower: asks the leader for a place, if there are new reads and no question is in
-    /// flight.
-    pub(super) fn request_place(&mut self, now: Instant) {
-        let is_answered = self.reads.asked.back().is_none_or(|last| now.since(last.since) >= ASK_AGAIN_AFTER);
-        if self.reads.fresh.is_empty() || !is_answered {
-            return;
-        }
-        let Some(leader) = self.consensus.leader().filter(|leader| *leader != self.config.me) else { return };
-        let reads = &mut self.reads;
-        reads.number += 1;
-        let (number, fresh) = (reads.number, std::mem::take(&mut reads.fresh));
-        reads.asked.push_back(Asked { question: number, since: now, reads: fresh });
-        self.counters.read_indexes_requested += 1;
-        let question = ReadIndex { process: self.config.feedback_epoch, number };
-        self.send(leader.node(), self.consensus.term(), &Message::ReadIndex(question));
-    }
-
-    /// As the leader: notes a follower's question. It is answered when the next entry has been
-    /// proposed.
-    pub(super) fn handle_read_index(&mut self, from: MemberId, term: Term, question: ReadIndex) {
-        if self.leading.is_none() || term != self.consensus.term() {
-            self.counters.peer_messages_ignored_unexpected += 1;
-            return;
-        }
-        // The answer to the last question of a process answers all earlier ones too.
-        match self.reads.questions.iter_mut().find(|(asker, _)| *asker == from) {
-            Some((_, last)) if last.process == question.process => last.number = last.number.max(question.number),
-            Some((_, last)) => *last = question,
-            None => self.reads.questions.push((from, question)),
-        }
-    }
-
-    /// As the leader: gives the last entry of the log as a place to all followers that have asked,
-    /// and to its own reads. `before` was the last index when the questions came, so a later entry
-    /// is needed.
-    pub(super) fn assign_places(&mut self, now: Instant, before: LogIndex) {
-        if self.reads.fresh.is_empty() && self.reads.questions.is_empty() {
-            return;
-        }
-        let is_stale = mutated!(ReadPlaceOfThePast);
-        if self.consensus.log().last() == before && !is_stale {
-            let is_one_in_flight = self.reads.proposed > self.consensus.commit();
-            if is_one_in_flight || !self.propose_place(now) {
-                return;
-            }
-        }
-        let log = self.consensus.log();
-        let index = if is_stale { self.consensus.commit() } else { log.last() };
-        let Some(term) = log.term_at(index) else { return };
-        let fresh = std::mem::take(&mut self.reads.fresh);
-        self.reads.place((index, term), fresh);
-        for (asker, ReadIndex { process, number }) in std::mem::take(&mut self.reads.questions) {
-            self.reads.given = index;
-            let place = ReadPlace { process, number, index, term };
-            self.send(asker.node(), self.consensus.term(), &Message::ReadPlace(place));
-        }
-    }
-
-    /// Proposes an entry without contents, if this leader may propose anything now. Returns whether
-    /// it did and still leads.
-    pub(super) fn propose_place(&mut self, now: Instant) -> bool {
-        let (last, window) = (self.consensus.log().last(), self.config.limits.window_entries_max as u64);
-        let may_propose = self.persistence.is_term_safe()
-            && last - self.execution.applied < window
-            && self.heard_quorum(now, self.config.timing.election_min());
-        let Some(time) = self.leading.as_ref().map(|leading| leading.time(now)) else { return false };
-        let entry = Entry { time, ..Entry::term_start() };
-        let is_proposed = may_propose && self.consensus.propose(vec![AppendEntry { entry, body: None }]);
-        if is_proposed {
-            self.reads.proposed = last + 1;
-            self.counters.entries_proposed_for_reads += 1;
-            self.advance(now);
-        }
-        is_proposed && self.leading.is_some()
-    }
-
-    /// As a follower: takes the place that the leader has given.
-    pub(super) fn handle_read_place(&mut self, place: &ReadPlace) {
-        // The answer to a question of an earlier process of this node would be too old for the
-        // reads of this process.
-        if place.process != self.config.feedback_epoch && !mutated!(ReadPlaceOfAnyProcess) {
-            self.counters.peer_messages_ignored_process_ended += 1;
-            return;
-        }
-        while let Some(asked) = self.reads.asked.front()
-            && asked.question <= place.number
-        {
-            let reads = self.reads.asked.pop_front().map_or_else(Vec::new, |asked| asked.reads);
-            self.reads.place((place.index, place.term), reads);
-        }
-    }
-
-    /// Gives the applier the reads whose entry it has already been given.
-    pub(super) fn dispatch_reads(&mut self) {
-        if self.reads.placed.is_empty() {
-            return;
-        }
-        let behind = self.execution.dispatched;
-        for placed in std::mem::take(&mut self.reads.placed) {
-            if placed.index > behind {
-                self.reads.placed.push(placed);
-                continue;
-            }
-            // If another leader's entry is at that index, writes may have been acknowledged that
-            // the leader asked did not know of. The reads need another place.
-            if self.consensus.log().term_at(placed.index) != Some(placed.term) && !mutated!(ReadPlaceOfAnyTerm) {
-                self.counters.direct_reads_displaced += placed.reads.len() as u64;
-                self.reads.fresh.extend(placed.reads);
-                continue;
-            }
-            for Read { request, body, at } in placed.reads {
-                self.reads.dispatched.push_back(Dispatched { behind, key: request.key, bytes: body.len() });
-                self.outbox.apply(Work::Query { request, body, received: at });
-            }
-        }
-    }
-
-    /// Removes old reads at every tick.
-    pub(super) fn expire_reads(&mut self, now: Instant) {
-        if self.reads.counts.total() > 0 {
-            self.reads.executed(self.execution.applied);
-            self.reads.expire(now - self.config.timing.order_age_max);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -317,18 +352,18 @@ mod tests {
 
     #[test]
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {
-        let mut reads = DirectReads::default();
+        let mut reads = Reads::new(&crate::node::fixture::config(1));
         for at in 0..READS_MAX as u64 {
             assert!(reads.add(read(at), usize::MAX));
         }
         assert!(!reads.add(read(0), usize::MAX));
         reads.expire(Instant::from_nanos(24));
-        assert_eq!(reads.fill().0, READS_MAX - 24);
+        assert_eq!(reads.queue().len, READS_MAX - 24);
         let fresh = std::mem::take(&mut reads.fresh);
         reads.dispatched.extend(fresh.iter().map(|_| Dispatched { behind: 7, key: 0, bytes: 8 }));
         reads.executed(7);
         assert_eq!(
-            reads.fill().0,
+            reads.queue().len,
             READS_MAX - 24,
             "only a later entry shows that the reads behind entry 7 are executed"
         );

@@ -1,14 +1,18 @@
-//! The report of a node about itself (`hovercraft status`).
+//! The report of a node about itself (`hovercraft status`), and the definition of "ready".
+//!
+//! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it has
+//! no [`Obstacle`], and has executed everything that was committed at most [`LAG_MAX`] ago. Every
+//! command, probe and notification that says "ready" takes it from here.
 
 use std::time::Duration;
 
-use r2p2::Instant;
-
-use super::Node;
 use super::histogram::Histogram;
-use super::readiness::{LAG_MAX, Obstacle};
-use crate::config::Mode;
-use crate::consensus::Role;
+use crate::id::{LogIndex, MemberId};
+use crate::membership::{MemberRole, Membership};
+
+/// Longest time by which the execution of a ready node is behind. Heartbeats come every few
+/// milliseconds, but a busy machine may delay them.
+pub const LAG_MAX: Duration = Duration::from_secs(1);
 
 /// A node's report about itself. It is sent as protobuf, because it is rare, structured, and read
 /// by programs of other versions.
@@ -145,7 +149,7 @@ impl StatusReport {
     }
 
     /// Why the node is not ready, or `None` if it is: this process has its vote, follows or is a
-    /// leader, and has executed what is committed. [`Node::ready_until`] says the same as a time.
+    /// leader, and has executed what is committed.
     pub fn unready(&self) -> Option<String> {
         match (self.leader, self.behind_us) {
             _ if self.role == "unreplicated" => None,
@@ -219,84 +223,50 @@ pub struct CounterValue {
     pub value: u64,
 }
 
-impl Node {
-    /// Role of this node in its term. An unreplicated node leads itself.
-    pub fn role(&self) -> Role {
-        if self.config.mode == Mode::Unreplicated { Role::Leader } else { self.consensus.role() }
-    }
+/// A reason why a node is not ready, however much of the log it has executed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("its data is an old copy")]
+    OldCopy,
+    #[error("its state differs from that of the majority")]
+    Diverged,
+    #[error("its service has panicked on entry {0}")]
+    Halted(LogIndex),
+    #[error("it knows no leader")]
+    NoLeader,
+    #[error("it has no vote yet")]
+    NoVote,
+    #[error("it is leaving the cluster")]
+    Leaving,
+}
 
-    /// The report of this node about itself. The driver adds what only it knows: durability,
-    /// service, state hash and its own counters.
-    pub fn status(&self, now: Instant) -> StatusReport {
-        let reached = self.lag.reached(self.execution.applied);
-        let log = self.consensus.log();
-        let role = match self.consensus.role() {
-            _ if self.config.mode == Mode::Unreplicated => "unreplicated",
-            Role::Follower => "follower",
-            Role::Candidate => "candidate",
-            Role::Leader => "leader",
-        };
-        let peers = self.leading.iter().flat_map(|leading| {
-            self.roster.peers().iter().filter_map(|peer| {
-                let follower = leading.follower(*peer)?;
-                Some(PeerStatus {
-                    node: u32::from(peer.node().0),
-                    matched: follower.matched,
-                    applied: follower.applied,
-                    in_step: follower.in_step,
-                    without_multicast: leading.is_deaf(*peer),
-                    needs_snapshot: follower.needs_snapshot,
-                    owed: leading.repliers.owed(peer.node()) as u64,
-                    heard_us_ago: follower.heard.map(|at| now.since(at).as_micros() as u64),
-                })
-            })
-        });
-        let voters = self.committed_membership().voters().filter(|_| self.config.mode != Mode::Unreplicated);
-        let node_counters = self.counters.iter().map(|(name, value)| (format!("node.{name}"), value));
-        let server_counters = self.server.counters().iter().map(|(name, value)| (format!("server.{name}"), value));
-        let settings = log.settings_at(self.consensus.commit());
-        let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
-        StatusReport {
-            packet_max: self.config.limits.packet_max as u64,
-            cluster: if self.cluster().is_complete() { self.cluster().0 } else { 0 },
-            settings: if settings.is_complete() { values.into() } else { Vec::new() },
-            skipped: settings.skipped.clone(),
-            revoked: settings.revoked.clone(),
-            halted: self.execution.halted,
-            diverged_at: self.divergence.diverged_at,
-            disputed_at: self.divergence.disputed_at,
-            confirmed: self.divergence.confirmed,
-            clock_jump_s: self.timekeeper.refused_own_s(),
-            median_jump_s: self.timekeeper.refused_median_s(),
-            agreed_ahead_s: self.agreed_ahead_s(now),
-            node: u32::from(self.config.me.node().0),
-            incarnation: self.config.me.incarnation().0,
-            mode: self.config.mode.name().to_owned(),
-            role: role.to_owned(),
-            term: self.consensus.term(),
-            leader: self.consensus.leader().map_or(0, |leader| u32::from(leader.node().0)),
-            first: log.first(),
-            last: log.last(),
-            commit: self.consensus.commit(),
-            applied: self.execution.applied,
-            unordered: self.unordered.len() as u64,
-            pending: self.pending() as u64,
-            missing: self.fetcher.len() as u64,
-            peers: peers.collect(),
-            counters: node_counters.chain(server_counters).map(|(name, value)| CounterValue { name, value }).collect(),
-            histograms: Vec::new(),
-            voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
-            durability: String::new(),
-            service: String::new(),
-            group: self.config.group.0,
-            state_hash: None,
-            epoch: self.committed_membership().epoch,
-            election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
-            behind_us: reached.map(|at| now.since(at).as_micros() as u64),
-            obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
-            is_changing: self.is_membership_uncommitted() || log.settings_since() > self.consensus.commit(),
-            awaited: self.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
+impl Obstacle {
+    /// The obstacle that a membership puts before the member `me`. A permanent learner needs no
+    /// vote. Another incarnation of the same node does not count.
+    pub(super) fn in_membership(membership: &Membership, me: MemberId) -> Option<Self> {
+        match membership.get(me).map(|member| member.role) {
+            Some(MemberRole::Voter | MemberRole::Learner { promote: false }) => None,
+            Some(MemberRole::Leaving) => Some(Self::Leaving),
+            _ if mutated!(ReadyWithoutVote) => None,
+            None | Some(MemberRole::Joining | MemberRole::Learner { promote: true }) => Some(Self::NoVote),
         }
+    }
+}
+
+/// Something that can accumulate in a node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Queue {
+    /// Its contents, in the plural.
+    pub what: &'static str,
+    /// The current amount; in bytes where `what` says so.
+    pub len: usize,
+    /// The maximum amount.
+    pub max: usize,
+}
+
+impl Queue {
+    pub(super) const fn new(what: &'static str, len: usize, max: usize) -> Self {
+        Self { what, len, max }
     }
 }
 

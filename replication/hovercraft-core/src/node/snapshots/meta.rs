@@ -20,16 +20,20 @@ use bytes::{Buf, BufMut, Bytes};
 use r2p2::{Address, Digest, Instant};
 
 use crate::id::{ClusterId, LogIndex, Term};
+use crate::log::Log;
 use crate::membership::Membership;
 use crate::session::{mix, mix_bytes};
+use crate::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::settings::Settings;
+use crate::snapshot::SnapshotInfo;
+use crate::storage::StorageError;
 
 /// The only format version that this program writes and reads.
-pub(super) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 3;
 
 /// Maximum number of sessionless requests in the metadata. A node that continues from a snapshot
 /// may execute a late copy of an older one again. Clients that need more protection use a session.
-pub(super) const SESSIONLESS_MAX: usize = 65_536;
+pub(crate) const SESSIONLESS_MAX: usize = 65_536;
 
 /// Length of the part before the membership, in bytes.
 const HEAD_LEN: usize = 2 + 4 * 8;
@@ -39,21 +43,59 @@ const REQUEST_LEN: usize = Address::LEN + 8 + 16;
 
 /// Metadata of a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(in crate::node) struct Meta {
-    pub(in crate::node) index: LogIndex,
-    pub(in crate::node) term: Term,
+pub(crate) struct Meta {
+    pub(crate) index: LogIndex,
+    pub(crate) term: Term,
     /// A term in which the last entry was known to be committed: that of the node that took the
     /// snapshot. The leaders of this and of all later terms have it. The leader of an earlier term
     /// may have another entry at that index.
-    pub(in crate::node) known_in: Term,
-    pub(in crate::node) log_time: Instant,
-    pub(in crate::node) membership: Membership,
-    pub(in crate::node) settings: Settings,
-    pub(in crate::node) sessionless: Vec<(Address, Digest, Duration)>,
+    pub(crate) known_in: Term,
+    pub(crate) log_time: Instant,
+    pub(crate) membership: Membership,
+    pub(crate) settings: Settings,
+    pub(crate) sessionless: Vec<(Address, Digest, Duration)>,
 }
 
 impl Meta {
-    pub(super) fn emit(&self) -> Bytes {
+    /// Parses the metadata of the snapshot `info`.
+    ///
+    /// # Errors
+    /// [`StorageError::Version`] if another version has written it, [`StorageError::Damaged`] if it
+    /// belongs to another snapshot.
+    pub(crate) fn of(info: &SnapshotInfo, meta: Option<&[u8]>) -> Result<Self, StorageError> {
+        if let Some(found) = meta.and_then(version_of).filter(|found| *found != VERSION) {
+            return Err(StorageError::Version { found, known: VERSION });
+        }
+        meta.and_then(Self::parse).filter(|meta| (meta.index, meta.term) == (info.index, info.term)).ok_or_else(|| {
+            StorageError::Damaged(format!("the metadata of the snapshot of entry {} cannot be read", info.index))
+        })
+    }
+
+    /// The sessionless requests that were remembered when the snapshot was taken. They are remembered
+    /// a little longer than necessary, because the age of the snapshot is not known.
+    pub(crate) fn remembered(&self, now: Instant, limits: SessionlessDedupLimits) -> SessionlessDedup {
+        let mut dedup = SessionlessDedup::new(limits);
+        let mut last = Instant::ZERO;
+        for (client, identity, age) in &self.sessionless {
+            // They are listed from the oldest to the newest. Ages that contradict this are corrected.
+            last = last.max(now - *age);
+            dedup.remember(last, *client, *identity);
+        }
+        dedup
+    }
+
+    /// The empty log of a node that continues from the snapshot.
+    ///
+    /// If the snapshot has the membership with which the node was started, the addresses are taken
+    /// from `configured`, because they may have changed since.
+    pub(crate) fn log_after(&self, configured: &Membership) -> Log {
+        let membership = if self.membership.epoch == configured.epoch { configured } else { &self.membership };
+        Log::after((self.index, self.term), membership.clone())
+            .with_settings(self.settings.clone())
+            .with_time(self.log_time)
+    }
+
+    pub(crate) fn emit(&self) -> Bytes {
         let (membership, settings) = (self.membership.emit(), self.settings.emit());
         let mut to = Vec::with_capacity(
             HEAD_LEN + 12 + membership.len() + settings.len() + REQUEST_LEN * self.sessionless.len(),
@@ -76,7 +118,7 @@ impl Meta {
     }
 
     /// Parses metadata; `None` if the bytes are malformed or of another format version.
-    pub(in crate::node) fn parse(mut from: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(mut from: &[u8]) -> Option<Self> {
         if !is_readable(from) {
             return None;
         }
@@ -130,12 +172,12 @@ pub fn cluster_of_snapshot(meta: &[u8]) -> Option<ClusterId> {
 }
 
 /// Whether metadata that begins with these bytes has the format version that this program reads.
-pub(super) fn is_readable(from: &[u8]) -> bool {
+pub(crate) fn is_readable(from: &[u8]) -> bool {
     version_of(from) == Some(VERSION)
 }
 
 /// Format version of metadata that begins with these bytes; `None` if they are too short.
-pub(super) fn version_of(mut from: &[u8]) -> Option<u16> {
+pub(crate) fn version_of(mut from: &[u8]) -> Option<u16> {
     from.try_get_u16().ok()
 }
 
@@ -184,9 +226,9 @@ mod tests {
         assert!(!is_readable(&bytes) && Meta::parse(&bytes).is_none());
         let info = SnapshotInfo { id: 1, index: sample().index, term: sample().term, len: 9 };
         let newer = Err(StorageError::Version { found: VERSION + 1, known: VERSION });
-        assert_eq!(super::super::parse_meta(&info, Some(&bytes)), newer);
-        assert_eq!(super::super::parse_meta(&info, Some(&sample().emit())), Ok(sample()));
-        assert!(matches!(super::super::parse_meta(&info, Some(&[])), Err(StorageError::Damaged(_))));
+        assert_eq!(Meta::of(&info, Some(&bytes)), newer);
+        assert_eq!(Meta::of(&info, Some(&sample().emit())), Ok(sample()));
+        assert!(matches!(Meta::of(&info, Some(&[])), Err(StorageError::Damaged(_))));
     }
 
     #[test]

@@ -11,38 +11,53 @@
 //!
 //! A received snapshot replaces the log, the state of the service, and the remembered sessionless
 //! requests. The archive has it safely before that. So a crash at any moment leaves either the old
-//! state or the snapshot, and [`Node::restart`](super::Node::restart) continues from the newer one.
+//! state or the snapshot, and a restart continues from the newer one.
+//!
+//! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
+//! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at a
+//! time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
-mod installing;
-mod leader;
 mod meta;
-mod receiver;
-mod receiving;
-mod serving;
-mod taking;
-#[cfg(test)]
-mod tests;
+mod transfer;
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
 use r2p2::Instant;
 
-pub(super) use installing::{log_after, parse_meta, remembered};
-pub use meta::{cluster_of_snapshot, for_new_group};
-pub(super) use receiver::Receiver;
-
-use super::Node;
-use crate::config::{Mode, SnapshotLimits};
+use self::meta::SESSIONLESS_MAX;
+use super::bodies::Bodies;
+use super::execution::Execution;
+use super::output::{AdminRequest, Outbox};
+use super::status::Queue;
+use crate::admin::{AdminReply, ChunkReport, RefusalReason};
+use crate::applier::Work;
+use crate::config::{NodeConfig, SnapshotLimits};
+use crate::consensus::Consensus;
 use crate::entry::ENTRY_LEN;
-use crate::id::{LogIndex, Term};
-use crate::log::LogRecord;
-use crate::snapshot::{ArchiveEvent, ArchiveWork, Sealed, SnapshotInfo};
+use crate::id::{LogIndex, MemberId, Term};
+use crate::log::{Log, LogRecord};
+use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::settings::Settings;
+use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
+
+pub(super) use self::meta::Meta;
+pub use self::meta::{cluster_of_snapshot, for_new_group};
+pub(super) use self::transfer::Transfer;
 
 /// Maximum number of snapshots that a node keeps, including the one that it is taking: the newest,
 /// and older ones while other nodes read them.
-pub(super) const KEPT_MAX: usize = 4;
+const KEPT_MAX: usize = 4;
 
-/// State of a node's snapshots.
+/// Factor by which the journal may grow beyond its limit while another node reads a snapshot, which
+/// a new one would remove.
+const GROWTH_WHILE_READ: usize = 4;
+
+/// The snapshots in a node's archive, and the one that it is taking.
 #[derive(Debug)]
 pub(super) struct Snapshots {
+    config: Arc<NodeConfig>,
     /// The snapshots in the archive, by index.
     kept: Vec<Kept>,
     /// Index and term of the snapshot that is being taken.
@@ -51,16 +66,12 @@ pub(super) struct Snapshots {
     wanted: Option<LogIndex>,
     /// Growth of the journal since the last snapshot.
     written: Growth,
-    /// The part of it that remains when the snapshot that is being taken is complete.
+    /// Growth of the journal since the index of the snapshot that is being taken.
     written_since_taking: Growth,
     /// When another snapshot may be taken after a failure.
     retry_at: Option<Instant>,
     /// The journal was told to drop the entries up to this index.
     compacted: LogIndex,
-    /// Index of the snapshot that the applier is installing.
-    pub(super) installing: Option<LogIndex>,
-    /// The transfer of a snapshot to this node.
-    pub(super) receiver: Option<Receiver>,
     /// Number of chunks that the archive is reading for others.
     reads: usize,
 }
@@ -95,21 +106,52 @@ impl Growth {
     }
 }
 
+/// The snapshots in the archive.
 impl Snapshots {
     /// State after a start. `kept` is the snapshot in the archive, if there is one. The journal
-    /// begins after `compacted`.
-    pub(super) fn new(now: Instant, kept: Option<SnapshotInfo>, compacted: LogIndex) -> Self {
+    /// begins after `compacted`, and `log` was restored from it.
+    pub(super) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        kept: Option<SnapshotInfo>,
+        compacted: LogIndex,
+        log: &Log,
+    ) -> Self {
+        let mut written = Growth::default();
+        (log.first()..=log.last()).filter_map(|index| log.get(index)).for_each(|record| written.add(record));
         Self {
+            config: Arc::clone(config),
             kept: kept.into_iter().map(|info| Kept { info, used: now, is_read: false }).collect(),
             taking: None,
             wanted: None,
-            written: Growth::default(),
-            written_since_taking: Growth::default(),
+            written,
+            written_since_taking: written,
             retry_at: None,
             compacted,
-            installing: None,
-            receiver: None,
             reads: 0,
+        }
+    }
+
+    /// The snapshots in the archive, by index.
+    pub(super) fn kept(&self) -> impl Iterator<Item = SnapshotInfo> {
+        self.kept.iter().map(|kept| kept.info)
+    }
+
+    /// Index of the newest snapshot; 0 if there is none.
+    fn newest(&self) -> LogIndex {
+        self.kept.last().map_or(0, |kept| kept.info.index)
+    }
+
+    /// Index of the newest snapshot, including one that is being taken; 0 if there is none.
+    pub(super) fn newest_begun(&self) -> LogIndex {
+        self.newest().max(self.taking.map_or(0, |(index, _)| index))
+    }
+
+    /// Notes that the archive has a snapshot.
+    pub(super) fn keep(&mut self, now: Instant, info: SnapshotInfo) {
+        if self.kept.iter().all(|kept| kept.info != info) {
+            self.kept.push(Kept { info, used: now, is_read: false });
+            self.kept.sort_by_key(|kept| kept.info.index);
         }
     }
 
@@ -134,49 +176,33 @@ impl Snapshots {
         is_news.then_some((info.index, info.term))
     }
 
-    /// Notes that the applier does not take the snapshot that it was asked for.
-    pub(super) fn forget_taking(&mut self) {
-        self.taking = None;
+    /// Notes that a received snapshot has replaced the log, so that the journal begins anew.
+    pub(super) fn log_replaced(&mut self) {
+        (self.written, self.written_since_taking) = (Growth::default(), Growth::default());
     }
 
-    /// Number of snapshots in the archive.
-    pub(super) fn kept_count(&self) -> usize {
-        self.kept.len()
-    }
-
-    /// Number of chunks that the archive is reading for others.
-    pub(super) fn reads(&self) -> usize {
-        self.reads
-    }
-
-    /// Index of the newest snapshot; 0 if there is none.
-    fn newest(&self) -> LogIndex {
-        self.kept.last().map_or(0, |kept| kept.info.index)
-    }
-
-    /// Index of the newest snapshot, including one that is being taken; 0 if there is none.
-    pub(super) fn newest_begun(&self) -> LogIndex {
-        self.newest().max(self.taking.map_or(0, |(index, _)| index))
-    }
-
-    fn keep(&mut self, now: Instant, info: SnapshotInfo) {
-        if self.kept.iter().all(|kept| kept.info != info) {
-            self.kept.push(Kept { info, used: now, is_read: false });
-            self.kept.sort_by_key(|kept| kept.info.index);
+    /// Does what snapshots need at every tick.
+    pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
+        self.remove_unused(now, execution, out);
+        if self.retry_at.is_some_and(|at| now >= at) {
+            self.retry_at = None;
         }
     }
 
-    /// Whether others have read any of the snapshots lately.
-    fn is_read(&self, now: Instant, limits: &SnapshotLimits) -> bool {
-        self.kept.iter().any(|kept| kept.is_read && now.since(kept.used) < limits.keep_after_use)
+    /// Removes the snapshots that are no longer needed.
+    pub(super) fn remove_unused(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
+        if let Some(before) = self.removable(now, execution.installing().is_some()) {
+            self.kept.retain(|kept| kept.info.index >= before);
+            out.archive(ArchiveWork::RemoveBefore(before));
+        }
     }
 
     /// The index below which snapshots can be removed; `None` if there are none.
-    fn removable(&self, now: Instant, limits: &SnapshotLimits, durable: bool) -> Option<LogIndex> {
-        let newest = self.newest();
+    fn removable(&self, now: Instant, is_installing: bool) -> Option<LogIndex> {
+        let (newest, limits, durable) = (self.newest(), &self.config.limits.snapshots, self.config.durable);
         let in_use = |kept: &&Kept| now.since(kept.used) < limits.keep_after_use && (kept.is_read || !durable);
         let oldest_used = self.kept.iter().find(in_use).map(|kept| kept.info.index);
-        let needed = durable || self.taking.is_some() || self.installing.is_some();
+        let needed = durable || self.taking.is_some() || is_installing;
         let before = match oldest_used {
             Some(index) => index,
             None if needed => newest,
@@ -189,57 +215,238 @@ impl Snapshots {
         let before = crowded.map_or(before, |index| before.max(index.min(newest)));
         self.kept.first().is_some_and(|kept| kept.info.index < before).then_some(before)
     }
+
+    /// The kept snapshots and the chunks that are read for others, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 2] {
+        [
+            Queue::new("snapshots", self.kept.len(), KEPT_MAX),
+            Queue::new("snapshot chunks read for others", self.reads, self.config.limits.snapshots.reads_in_flight_max),
+        ]
+    }
+
+    /// Checks that snapshots are kept in order, and cover only committed entries of this node's own.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        invariant!(self.kept().is_sorted_by_key(|info| info.index), "the snapshots are not in order");
+        let taking = self.taking.map_or(0, |(index, _)| index);
+        invariant!(taking <= raft.commit(), "a snapshot is taken at entry {taking}, which is not committed");
+        invariant!(self.config.durable || self.compacted == 0, "a node without a disk has compacted its journal");
+        Ok(())
+    }
 }
 
-impl Node {
-    /// The snapshots in the archive, by index, without those that may contain a diverged state.
-    pub fn snapshots(&self) -> impl Iterator<Item = SnapshotInfo> {
-        self.snapshots.kept.iter().map(|kept| kept.info).filter(|info| info.index >= self.divergence.trusted_from)
+/// Taking snapshots.
+impl Snapshots {
+    /// Asks for a snapshot of the entries up to `dispatched`. Returns false if it would contain
+    /// nothing new.
+    pub(super) fn want(&mut self, dispatched: LogIndex) -> bool {
+        let is_new = dispatched > self.newest();
+        if is_new {
+            (self.wanted, self.retry_at) = (self.wanted.max(Some(dispatched)), None);
+        }
+        is_new
     }
 
-    /// Whether this node takes, gives and receives snapshots.
-    pub(super) fn has_snapshots(&self) -> bool {
-        self.config.mode != Mode::Unreplicated
-    }
-
-    /// Handles a report of the archive about work of [`Output::Archive`](super::Output::Archive),
-    /// or of the applier about [`Work::Snapshot`](crate::applier::Work::Snapshot) and
-    /// [`Work::Install`](crate::applier::Work::Install).
-    pub fn handle_archive(&mut self, now: Instant, event: ArchiveEvent) {
-        if self.is_stopped {
+    /// Takes a snapshot if the journal has grown enough, or if another node or an operator wants
+    /// one.
+    pub(super) fn take_if_due(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        execution: &Execution,
+        bodies: &Bodies,
+        out: &mut Outbox,
+    ) {
+        let (limits, log) = (&self.config.limits.snapshots, raft.log());
+        let index = execution.dispatched();
+        let newest = self.newest();
+        self.wanted = self.wanted.filter(|wanted| *wanted > newest);
+        let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
+        let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
+        let is_due = self.config.durable && self.written.reaches(limits, times);
+        let is_possible = self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX && index > newest && execution.halted().is_none() && execution.divergence().diverged_at().is_none()
+// A node that has not seen the decision to skip an entry may have executed the entry.
+&& (log.settings().skipped.is_empty() || log.settings_since() <= index);
+        if !is_possible || !(is_wanted || is_due) {
             return;
         }
-        self.is_unsettled = true;
-        match event {
-            ArchiveEvent::Taken(info) => self.snapshot_taken(now, info),
-            ArchiveEvent::NotTaken(index) => self.snapshot_not_taken(now, index),
-            ArchiveEvent::Read { to, info, chunk } => self.send_chunk(to, info, chunk),
-            ArchiveEvent::NotHere { to, id, .. } => self.refuse_chunk(to, id),
-            ArchiveEvent::Received { number, received } => self.chunk_written(now, number, received),
-            ArchiveEvent::NotReceived(info) => self.not_received(now, info),
-            ArchiveEvent::Sealed { sealed: Sealed::Whole(info), meta } => self.snapshot_received(now, info, meta),
-            ArchiveEvent::Sealed { sealed, .. } => self.not_sealed(now, sealed),
-            ArchiveEvent::Installed(info) => {
-                self.snapshot_installed(info.index);
-                self.handle_applied(now, info.index);
+        let Some(term) = raft.log().term_at(index) else { return };
+        let meta = meta_at(now, (index, term), raft, bodies).emit();
+        self.taking = Some((index, term));
+        self.retry_at = None;
+        self.written_since_taking = Growth::default();
+        for record in (index + 1..=raft.persisted()).filter_map(|at| log.get(at)) {
+            self.written_since_taking.add(record);
+        }
+        out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
+    }
+
+    /// Whether others have read any of the snapshots lately.
+    fn is_read(&self, now: Instant, limits: &SnapshotLimits) -> bool {
+        self.kept.iter().any(|kept| kept.is_read && now.since(kept.used) < limits.keep_after_use)
+    }
+
+    /// Handles the report that the archive has the snapshot that was being taken.
+    pub(super) fn handle_taken(&mut self, now: Instant, info: SnapshotInfo, execution: &Execution, out: &mut Outbox) {
+        out.counters_mut().snapshots_taken += 1;
+        self.taking = None;
+        self.written = self.written_since_taking;
+        self.keep(now, info);
+        self.remove_unused(now, execution, out);
+    }
+
+    /// Handles the report that the archive has no room for the snapshot that was being taken.
+    pub(super) fn handle_not_taken(&mut self, now: Instant, index: LogIndex, out: &mut Outbox) {
+        tracing::warn!(node = %self.config.me.node(), index, "no room for a snapshot; the journal keeps growing");
+        out.counters_mut().snapshots_out_of_space += 1;
+        self.taking = None;
+        self.retry_at = Some(now + self.config.limits.snapshots.retry_after);
+    }
+
+    /// Notes that the applier does not take the snapshot that it was asked for.
+    pub(super) fn forget_taking(&mut self) {
+        self.taking = None;
+    }
+}
+
+/// Giving chunks to other nodes and to operators.
+impl Snapshots {
+    /// Position of the newest snapshot that answers a request: the one with its id, or with id 0 any
+    /// that is new enough.
+    pub(super) fn find(&self, &SnapshotFetch { id, min, .. }: &SnapshotFetch, execution: &Execution) -> Option<usize> {
+        let trusted_from = if mutated!(DivergedServes) { 0 } else { execution.divergence().trusted_from() };
+        let suits =
+            |info: &SnapshotInfo| info.index >= trusted_from && if id == 0 { info.index >= min } else { info.id == id };
+        self.kept.iter().rposition(|kept| suits(&kept.info))
+    }
+
+    /// Lets the archive read the chunks that another node asks for, or tells it that the snapshot is
+    /// missing.
+    pub(super) fn handle_fetch(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        fetch: &SnapshotFetch,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        let SnapshotFetch { id, min, first, count } = *fetch;
+        let reads_max = self.config.limits.snapshots.reads_in_flight_max;
+        let Some(kept) = self.find(fetch, execution).map(|at| &mut self.kept[at]) else {
+            let soon = id == 0 && execution.divergence().diverged_at().is_none() && self.can_take_soon(min, raft);
+            if soon {
+                self.wanted = self.wanted.max(Some(min));
+            }
+            out.send(from.node(), raft.term(), &Message::SnapshotMissing(SnapshotMissing { id, min, soon }));
+            return;
+        };
+        (kept.used, kept.is_read) = (now, true);
+        let info = kept.info;
+        for number in (first..info.chunks()).take(count as usize) {
+            if self.reads >= reads_max {
+                out.counters_mut().snapshot_chunks_refused += 1;
+                break;
+            }
+            self.reads += 1;
+            out.archive(ArchiveWork::Read { to: Reader::Peer(from.node()), id: info.id, number });
+        }
+    }
+
+    /// Reads a chunk for an operator's backup. If too many chunks are being read, there is no
+    /// answer, and the operator's program asks again.
+    pub(super) fn read_for_operator(
+        &mut self,
+        now: Instant,
+        request: &AdminRequest,
+        id: u64,
+        number: u64,
+        out: &mut Outbox,
+    ) {
+        if self.reads >= self.config.limits.snapshots.reads_in_flight_max {
+            out.counters_mut().snapshot_chunks_refused += 1;
+            return;
+        }
+        if let Some(kept) = self.kept.iter_mut().find(|kept| kept.info.id == id) {
+            (kept.used, kept.is_read) = (now, true);
+        }
+        self.reads += 1;
+        let to = Reader::Operator { from: request.from, rid: request.rid, key: request.key, nonce: request.nonce };
+        out.archive(ArchiveWork::Read { to, id, number });
+    }
+
+    /// Sends a chunk that the archive has read.
+    pub(super) fn send_chunk(
+        &mut self,
+        to: Reader,
+        info: SnapshotInfo,
+        chunk: Chunk,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        if info.index < execution.divergence().trusted_from() && !mutated!(DivergedServes) {
+            return self.refuse_chunk(to, info.id, raft, out);
+        }
+        self.reads = self.reads.saturating_sub(1);
+        out.counters_mut().snapshot_chunks_sent += 1;
+        match to {
+            Reader::Peer(to) => {
+                out.send(to, raft.term(), &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+            }
+            Reader::Operator { from, rid, key, nonce } => {
+                let answer = ChunkReport { info, chunk }.encode();
+                let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
+                out.respond_to_admin(&request, raft.committed_membership().epoch, &answer);
             }
         }
     }
 
-    /// Does what snapshots need at every tick.
-    pub(super) fn maintain_snapshots(&mut self, now: Instant) {
-        self.remove_snapshots(now);
-        if self.snapshots.retry_at.is_some_and(|at| now >= at) {
-            self.snapshots.retry_at = None;
+    /// Tells a reader that the snapshot was removed before the archive could read its chunk.
+    pub(super) fn refuse_chunk(&mut self, to: Reader, id: u64, raft: &Consensus, out: &mut Outbox) {
+        self.reads = self.reads.saturating_sub(1);
+        match to {
+            Reader::Peer(to) => {
+                let missing = SnapshotMissing { id, min: 0, soon: false };
+                out.send(to, raft.term(), &Message::SnapshotMissing(missing));
+            }
+            Reader::Operator { from, rid, key, nonce } => {
+                let refused =
+                    AdminReply::refused(RefusalReason::Other, "the snapshot was removed; start the backup again");
+                let request = AdminRequest { from, rid, key, nonce, body: Bytes::new() };
+                out.respond_to_admin(&request, raft.committed_membership().epoch, &refused.encode());
+            }
         }
     }
 
-    /// Removes the snapshots that are no longer needed.
-    fn remove_snapshots(&mut self, now: Instant) {
-        let before = self.snapshots.removable(now, &self.config.limits.snapshots, self.config.durable);
-        if let Some(before) = before {
-            self.snapshots.kept.retain(|kept| kept.info.index >= before);
-            self.outbox.archive(ArchiveWork::RemoveBefore(before));
-        }
+    /// Whether this node is taking a snapshot of at least this index, or can do so at once.
+    fn can_take_soon(&self, min: LogIndex, raft: &Consensus) -> bool {
+        let is_taking = self.taking.is_some_and(|(index, _)| index >= min);
+        is_taking || self.retry_at.is_none() && raft.commit() >= min
+    }
+}
+
+/// Makes the metadata with which a node core can continue from a snapshot of this index.
+fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodies: &Bodies) -> Meta {
+    let log = raft.log();
+    // Later entries may still be replaced. Their requests would then count as ordered although
+    // they are not.
+    let later: BTreeSet<_> = (index + 1..=log.last())
+        .filter_map(|at| log.get(at))
+        .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())
+        .map(|record| record.entry.request.identity)
+        .collect();
+    let ordered = bodies.sessionless().newest(now, SESSIONLESS_MAX);
+    Meta {
+        index,
+        term,
+        known_in: raft.term(),
+        log_time: log.time_at(index),
+        membership: log.membership_at(index).clone(),
+        settings: if mutated!(SnapshotWithoutVersion) {
+            Settings { service_version: 0, ..log.settings_at(index).clone() }
+        } else {
+            log.settings_at(index).clone()
+        },
+        sessionless: ordered.filter(|(_, identity, _)| !later.contains(identity)).collect(),
     }
 }

@@ -1,0 +1,392 @@
+//! The bodies of requests on their way into the log (protocol.md §5.2, §7.1).
+//!
+//! The log orders only metadata. A body arrives by multicast, waits in the unordered set, and moves
+//! into the log with its entry. If multicast has lost it, this part fetches it from another member.
+//! It also recognises copies of requests, so that no request is ordered twice.
+
+mod return_paths;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::{Address, Digest, Instant};
+
+use self::return_paths::ReturnPaths;
+use super::output::Outbox;
+use super::status::Queue;
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::entry::{RequestHead, identity};
+use crate::fetcher::Fetcher;
+use crate::id::{LogIndex, MemberId, Term};
+use crate::log::{Log, LogRecord};
+use crate::message::{AppendEntry, Message};
+use crate::sessionless_dedup::SessionlessDedup;
+use crate::unordered::UnorderedSet;
+
+use crate::message::{self, Body, Fetch, FetchItem};
+
+/// The bodies that a node has outside its log, and those that it misses.
+pub(super) struct Bodies {
+    config: Arc<NodeConfig>,
+    /// Bodies that no log entry names yet.
+    unordered: UnorderedSet,
+    /// Bodies that are missing here.
+    fetcher: Fetcher,
+    /// Sessionless requests that were ordered lately.
+    sessionless: SessionlessDedup,
+    return_paths: ReturnPaths,
+}
+
+/// Whether a node has seen a request before.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Known {
+    No,
+    /// The request waits to be ordered, or has no session and was ordered lately.
+    Copy,
+    /// The request has a session, and the log has its entry at this index.
+    Logged(LogIndex),
+}
+
+/// A request that the unordered set has just taken, and that a leader has to order.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Queued {
+    /// Number of the client's key, by which the leader shares its time among clients.
+    pub(super) key: u32,
+    pub(super) identity: Digest,
+    /// Number of the request's stay in the unordered set.
+    pub(super) stay: u64,
+}
+
+/// The unordered set.
+impl Bodies {
+    /// Creates the part without bodies. `sessionless` are the requests in the restored log.
+    pub(super) fn new(config: &Arc<NodeConfig>, sessionless: SessionlessDedup) -> Self {
+        Self {
+            config: Arc::clone(config),
+            unordered: UnorderedSet::new(config.limits.unordered),
+            fetcher: Fetcher::new(config.limits.fetch, config.seed ^ 0xf37c),
+            sessionless,
+            return_paths: ReturnPaths::default(),
+        }
+    }
+
+    pub(super) fn unordered(&self) -> &UnorderedSet {
+        &self.unordered
+    }
+
+    pub(super) fn sessionless(&self) -> &SessionlessDedup {
+        &self.sessionless
+    }
+
+    /// Whether a sessionless request was ordered so recently that the same bytes are a copy of it.
+    pub(super) fn was_ordered(&mut self, now: Instant, head: &RequestHead) -> bool {
+        head.session.is_none() && self.sessionless.knows(now, head.client, &head.identity)
+    }
+
+    /// Finds out whether a request that has arrived is a copy, and counts it if so.
+    pub(super) fn recognise(&mut self, now: Instant, head: &RequestHead, raft: &Consensus, out: &mut Outbox) -> Known {
+        if let Some(waiting) = self.unordered.get(&head.identity) {
+            if now.since(waiting.at) < self.config.timing.order_age_max {
+                out.counters_mut().requests_duplicate += 1;
+                if !mutated!(CopyIgnored) {
+                    self.unordered.note_copy(head);
+                }
+                return Known::Copy;
+            }
+            // The old copy can no longer be ordered, but the client still wants the operation. The
+            // new copy replaces it.
+            self.unordered.take(&head.identity);
+        }
+        // While a sessionless write is remembered, the same bytes are a copy of it. After that they
+        // are a new request, even if the log still has the old one.
+        let known = if head.session.is_some() {
+            raft.log().find(&head.identity).map_or(Known::No, Known::Logged)
+        } else if self.was_ordered(now, head)
+            || !raft.is_leader() && self.sessionless.take_expected(now, &head.identity)
+        {
+            Known::Copy
+        } else {
+            Known::No
+        };
+        out.counters_mut().requests_duplicate += u64::from(known != Known::No);
+        known
+    }
+
+    /// Notes that a client asks for a session, so that the answer finds it behind NAT (§7.16).
+    pub(super) fn note_opening(&mut self, head: RequestHead) {
+        self.return_paths.note_opening(head);
+    }
+
+    /// Adds a request to the unordered set. Returns `None` if that is full.
+    pub(super) fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Option<Queued> {
+        let stay = self.unordered.insert(now, head, body).ok()?;
+        Some(Queued { key: head.key, identity: head.identity, stay })
+    }
+
+    /// Adds a body for which an entry waits, even if the unordered set is full.
+    pub(super) fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
+        self.unordered.insert_needed(now, head, body);
+    }
+
+    /// Removes a request from the unordered set.
+    pub(super) fn discard(&mut self, identity: &Digest) {
+        self.unordered.take(identity);
+    }
+
+    /// Removes the requests that have waited too long.
+    ///
+    /// A leader drops requests earlier than its followers do: it may no longer order them, and they
+    /// would take the room of others.
+    pub(super) fn expire(&mut self, now: Instant, is_leader: bool, out: &mut Outbox) {
+        let age_max = self.config.timing.order_age_max;
+        let expired = if is_leader { self.unordered.expire_older(now, age_max) } else { self.unordered.expire(now) };
+        out.counters_mut().unordered_requests_expired += expired as u64;
+    }
+
+    /// Whether this node has the body of a request.
+    pub(super) fn has(&self, identity: &Digest, log: &Log) -> bool {
+        self.unordered.contains(identity) || log.find(identity).is_some()
+    }
+
+    /// Length of the body of a request, if this node has it. An entry that names another length is
+    /// about another request.
+    pub(super) fn len_of(&self, identity: &Digest, log: &Log) -> Option<usize> {
+        let waiting = self.unordered.get(identity).map(|waiting| waiting.body.len());
+        waiting.or_else(|| body_in_log(identity, log).map(|body| body.len()))
+    }
+
+    /// Computes the identity of a request, by which entries name it.
+    pub(super) fn identity_of(&self, head: &RequestHead, body: &[u8]) -> Digest {
+        identity(&self.config.digest_key, head.client, head.number(), head.session.as_ref(), head.key, body)
+    }
+}
+
+/// Bodies that enter and leave the log.
+impl Bodies {
+    /// Joins the next entry of `log` with its body, which leaves the unordered set.
+    pub(super) fn join(
+        &mut self,
+        now: Instant,
+        term: Term,
+        AppendEntry { entry, body }: AppendEntry,
+        log: &Log,
+    ) -> LogRecord {
+        if !entry.is_request() {
+            return LogRecord { term, entry, body: body.unwrap_or_default(), at: now };
+        }
+        let identity = entry.request.identity;
+        if entry.request.session.is_none() {
+            self.sessionless.ordered(now, &entry);
+            if entry.read_only && self.unordered.get(&identity).is_none_or(|waiting| waiting.is_ordered) {
+                self.sessionless.expect_copy(now, identity);
+            }
+        }
+        self.fetcher.done(&identity);
+        let waiting = if mutated!(OrderedStaysUnordered) {
+            self.unordered.get(&identity).cloned()
+        } else {
+            self.unordered.take(&identity)
+        };
+        let waiting = match waiting {
+            None if entry.request.opens_session() => {
+                self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
+            }
+            waiting => waiting,
+        };
+        if let Some(waiting) = &waiting
+            && entry.replier == self.config.me.node()
+            && waiting.head.client != entry.request.client
+            && !mutated!(AnswerAtLoggedAddress)
+        {
+            self.return_paths.insert(log.last() + 1, &entry.request, waiting.head.client);
+        }
+        let waiting = waiting.map(|waiting| (waiting.body, waiting.at));
+        // If a read is ordered again, or two leaders have ordered the same write, the log already
+        // has the body.
+        let body = waiting.or_else(|| body_in_log(&identity, log).map(|body| (body, now)));
+        let (body, at) = match body {
+            Some(found) if entry.needs_body() => found,
+            Some((_, at)) => (Bytes::new(), at),
+            None => {
+                let excused = mutated!(AcknowledgeWithoutBody);
+                assert!(!entry.needs_body() || excused, "Raft gets an entry only when this node has its body");
+                (Bytes::new(), now)
+            }
+        };
+        LogRecord { term, entry, body, at }
+    }
+
+    /// Takes the request of an entry that another leader has replaced, so that it can be ordered
+    /// again.
+    pub(super) fn put_back(&mut self, record: LogRecord) {
+        if record.entry.is_request() {
+            self.sessionless.withdraw(&record.entry.request.identity);
+            if !mutated!(ReplacedBodyLost) {
+                self.unordered.put_back(record.at, record.entry.request, record.body);
+            }
+        }
+    }
+
+    /// Continues from a received snapshot, which remembers the requests in `sessionless`.
+    ///
+    /// `replaced` are the uncommitted records of the old log that this process has appended itself.
+    pub(super) fn restore(
+        &mut self,
+        now: Instant,
+        sessionless: SessionlessDedup,
+        replaced: impl Iterator<Item = LogRecord>,
+        out: &mut Outbox,
+    ) {
+        self.fetcher.clear();
+        // The snapshot does not say which of these requests it contains. As the next leader this
+        // node would order them again, and until then they would take the room of new ones.
+        out.counters_mut().unordered_requests_expired += self.unordered.expire_older(now, Duration::ZERO) as u64;
+        self.sessionless = sessionless;
+        for record in replaced {
+            if record.entry.is_request() && !self.was_ordered(now, &record.entry.request) {
+                self.unordered.put_back(record.at, record.entry.request, record.body);
+            }
+        }
+    }
+
+    /// Returns the address at which this node has heard the client of a committed entry, if the
+    /// entry states another one (§7.16).
+    pub(super) fn take_return_path(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
+        self.return_paths.take(index, request)
+    }
+}
+
+/// Recovery of bodies that multicast has lost.
+impl Bodies {
+    /// Notes that a body is missing. `index` is that of its entry, 0 if there is none; `ask_first`
+    /// is a member known to have it.
+    pub(super) fn note_missing(
+        &mut self,
+        now: Instant,
+        identity: Digest,
+        index: LogIndex,
+        ask_first: Option<MemberId>,
+        out: &mut Outbox,
+    ) {
+        if !self.fetcher.wants(&identity) {
+            out.counters_mut().bodies_missing += 1;
+        }
+        if !self.fetcher.want(now, identity, index, ask_first) {
+            out.counters_mut().fetches_skipped += 1;
+        }
+    }
+
+    /// Stops asking for a body. Returns whether it was missing.
+    pub(super) fn stop_fetching(&mut self, identity: &Digest) -> bool {
+        self.fetcher.done(identity)
+    }
+
+    /// Stops asking for all bodies, because the leader has changed. The next leader names those that
+    /// are still needed. Those of the last one may no longer exist anywhere.
+    pub(super) fn forget_missing(&mut self) {
+        self.fetcher.clear();
+    }
+
+    /// Number of missing bodies.
+    pub(super) fn missing(&self) -> usize {
+        self.fetcher.len()
+    }
+
+    /// When to call [`Self::fetch`].
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.fetcher.next_due()
+    }
+
+    /// Asks the members `sources` for the missing bodies that are due.
+    pub(super) fn fetch(&mut self, now: Instant, sources: &[MemberId], raft: &Consensus, out: &mut Outbox) {
+        for (peer, fetch) in self.fetcher.ask(now, sources) {
+            out.counters_mut().fetches_sent += 1;
+            out.send(peer.node(), raft.term(), &Message::Fetch(fetch));
+        }
+    }
+
+    /// Answers a Fetch with the bodies that are here, in messages of one datagram if possible, and
+    /// with the identities of the others.
+    pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, raft: &Consensus, out: &mut Outbox) {
+        let budget = out.packet_max().saturating_sub(128);
+        let mut answer = message::Bodies { found: Vec::new(), missing: Vec::new() };
+        let mut len = 0;
+        for item in &fetch.items {
+            let Some(body) = self.find(item, raft.log()) else {
+                out.counters_mut().bodies_unavailable += 1;
+                answer.missing.push(item.identity);
+                len += 16;
+                continue;
+            };
+            out.counters_mut().bodies_sent += 1;
+            if raft.leader() == Some(to) {
+                self.unordered.note_sent(&item.identity, raft.term());
+            }
+            if len > 0 && len + body.encoded_len() > budget {
+                let full = std::mem::replace(&mut answer, message::Bodies { found: Vec::new(), missing: Vec::new() });
+                out.send(to.node(), raft.term(), &Message::Bodies(full));
+                len = 0;
+            }
+            len += body.encoded_len();
+            answer.found.push(body);
+        }
+        if len > 0 {
+            out.send(to.node(), raft.term(), &Message::Bodies(answer));
+        }
+    }
+
+    /// Notes the bodies that the member `from` does not have, so that another one is asked.
+    pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest]) {
+        for identity in identities {
+            self.fetcher.withdraw(from, identity);
+            self.fetcher.not_there(now, identity);
+        }
+    }
+
+    /// Returns a body from another member, if its bytes match the identity and length in its head.
+    pub(super) fn verify(&self, Body { mut head, body }: Body) -> Option<(RequestHead, Bytes)> {
+        if let Some(session) = head.session.as_mut().filter(|_| mutated!(FetchedFenceLost)) {
+            session.first_unacked = 0;
+        }
+        let is_genuine = head.body_len as usize == body.len() && self.identity_of(&head, &body) == head.identity;
+        (is_genuine || mutated!(FetchedBodyUnchecked)).then_some((head, body))
+    }
+
+    fn find(&self, item: &FetchItem, log: &Log) -> Option<Body> {
+        let in_log = |index| {
+            log.get(index).filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
+        };
+        if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
+            return Some(Body { head: record.entry.request, body: record.body.clone() });
+        }
+        let waiting = self.unordered.get(&item.identity)?;
+        Some(Body { head: waiting.head, body: Bytes::clone(&waiting.body) })
+    }
+
+    /// The missing bodies and the remembered requests, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 3] {
+        let limits = &self.config.limits;
+        [
+            Queue::new("missing bodies", self.fetcher.len(), limits.fetch.wanted_max),
+            Queue::new("bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
+            Queue::new("remembered sessionless requests", self.sessionless.len(), limits.plain.count_max),
+        ]
+    }
+
+    /// Checks that the unordered set counts the requests and bytes that it has, and that only missing
+    /// bodies are asked for.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let waiting = || self.unordered.in_arrival_order();
+        let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());
+        let counted = (self.unordered.len(), self.unordered.bytes());
+        invariant!(found == counted, "the unordered set has {found:?} requests and bytes, but counts {counted:?}");
+        invariant!(self.fetcher.in_flight() <= self.fetcher.len(), "more bodies are asked for than are missing");
+        Ok(())
+    }
+}
+
+fn body_in_log(identity: &Digest, log: &Log) -> Option<Bytes> {
+    log.find(identity).and_then(|index| log.get(index)).map(|record| record.body.clone())
+}

@@ -1,0 +1,489 @@
+//! Decides on changes of the membership, the settings and the leader (protocol.md §7.5, §7.6, §7.11,
+//! §7.12), whether an operator commands them or the leader begins them itself. Nothing here changes
+//! the node: each decision is a [`Change`], which the node carries out.
+//!
+//! [`crate::membership`] says what the next membership of a change is; this module decides when a
+//! leader proposes it.
+//!
+//! The latest entry of kind [`Settings`](crate::entry::EntryKind::Settings) in the log says which
+//! settings are in force, so all replicas change over at the same index. The first leader of a
+//! cluster begins with those of its configuration, and draws the id.
+//!
+//! Every [`crate::StateMachine`] has a version. The first leader of a cluster begins with its own
+//! version. Later leaders raise it when every member has reported, in its acknowledgements, that it
+//! can execute the new one. A member that cannot be heard must come back or be removed first. The
+//! version is never lowered. A node with an older service stops before it executes an entry of a
+//! version that it does not have.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use r2p2::Instant;
+
+use super::execution::Execution;
+use super::leader::Leader;
+use super::peers::Peers;
+use super::replica::Replica;
+use super::snapshots::Snapshots;
+use super::time::Timekeeper;
+use crate::admin::{AdminCommand, AdminReply, LeaderHint, Refusal, RefusalReason};
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::Consensus;
+use crate::entry::{Entry, EntryKind};
+use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
+use crate::log::LogRecord;
+use crate::membership::{Addresses, ChangeError, MemberRole, Membership};
+use crate::message::AppendEntry;
+use crate::settings::{SettingError, Settings};
+
+/// Number of terms that a node skips when it continues alone. The members that it lost may have
+/// elected leaders in the meantime.
+const RECOVERY_TERMS: u64 = 1 << 20;
+
+/// Role of a learner that becomes a voter as soon as it has caught up.
+const WANTS_VOTE: MemberRole = MemberRole::Learner { promote: true };
+
+/// Reason why a node does not carry out a command about its group.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum CommandError {
+    /// Only the leader can carry out the command.
+    #[error("this node does not lead; {}", leader.map_or("no leader is known, try again".to_owned(), |leader| format!("node {leader} does")))]
+    NotLeader {
+        /// The leader, if this node knows it.
+        leader: Option<NodeId>,
+    },
+    /// The leader was elected only just now, or is transferring leadership.
+    #[error("this node has only just been elected, or is transferring leadership; try again")]
+    NotNow,
+    /// The membership does not permit the change.
+    #[error(transparent)]
+    Change(#[from] ChangeError),
+    /// The setting cannot be changed in this way.
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+    /// The entry cannot be skipped.
+    #[error("entry {index} cannot be skipped: {reason}")]
+    CannotSkip {
+        /// Index of the entry.
+        index: LogIndex,
+        /// The reason.
+        reason: String,
+    },
+    /// The group still has a majority.
+    #[error(
+        "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other nodes \
+         acknowledge would be lost. Remove the lost nodes with `hovercraft cluster remove`"
+    )]
+    NotLost {
+        /// The leader that this node follows.
+        leader: NodeId,
+    },
+    /// The node has no log.
+    #[error("an unreplicated node has no group")]
+    Unreplicated,
+}
+
+/// What a node does about a command, or of its own accord.
+#[derive(Debug)]
+pub(super) enum Change {
+    /// Nothing, because the demanded state has been reached or is on its way.
+    None,
+    /// Nothing, because the group has added the node as this member.
+    Admitted(MemberId),
+    /// It proposes this membership entry.
+    Membership(AppendEntry),
+    /// It proposes this settings entry.
+    Settings(AppendEntry),
+    /// It transfers leadership to this member.
+    Transfer(MemberId),
+    /// It transfers leadership, if there is a successor, and refuses the command for now. A leader
+    /// does not remove itself.
+    StepDown(Option<MemberId>),
+    /// It appends this membership without any other member, and continues alone.
+    Recover(LogRecord),
+    /// It follows the clocks although they have jumped.
+    AcceptTime,
+    /// It takes a snapshot, unless the last one has everything.
+    Snapshot,
+}
+
+/// The parts of a node on which changes depend, at one time.
+pub(super) struct Changes<'a> {
+    pub(super) now: Instant,
+    pub(super) config: &'a NodeConfig,
+    pub(super) replica: &'a Replica,
+    pub(super) leader: Option<&'a Leader>,
+    pub(super) peers: &'a Peers,
+    pub(super) execution: &'a Execution,
+    pub(super) snapshots: &'a Snapshots,
+}
+
+/// Commands of operators. They are repeated, so one that demands the present state is accepted too.
+impl Changes<'_> {
+    /// Decides on a command.
+    ///
+    /// # Errors
+    /// The refusal for the operator.
+    pub(super) fn command(&self, command: &AdminCommand) -> Result<Change, AdminReply> {
+        let (raft, refused) = (self.raft(), |reason, why| Err(AdminReply::refused(reason, why)));
+        let decided = match *command {
+            AdminCommand::Add { node, addresses, after, learner } => {
+                let present = raft.membership().of_node(node).filter(|(id, _)| id.incarnation() > after);
+                match present.filter(|(_, member)| member.addresses != addresses) {
+                    Some((id, _)) => Err(ChangeError::AlreadyMember(id).into()),
+                    None => self.admit(node, addresses, !learner, after),
+                }
+            }
+            AdminCommand::Remove { node } => {
+                let committed = raft.committed_membership();
+                let is_removed = committed.removed.contains_key(&node) && !committed.awaited.contains(&node);
+                if is_removed { Ok(Change::None) } else { self.remove(node) }
+            }
+            AdminCommand::Transfer { to } if to.is_some() && to == raft.leader().map(MemberId::node) => {
+                Ok(Change::None)
+            }
+            AdminCommand::Transfer { to } => self.transfer(to),
+            AdminCommand::Set { ref name, value } => self.set(name, value),
+            AdminCommand::Revoke { key, undo } => self.revoke(key, undo),
+            AdminCommand::AcceptTime => Ok(Change::AcceptTime),
+            AdminCommand::Skip { index } => self.skip(index),
+            AdminCommand::Recover { node } if node == self.config.me.node() => {
+                let has_recovered = raft.is_leader() && raft.membership().members.len() == 1;
+                if has_recovered { Ok(Change::None) } else { self.recover() }
+            }
+            AdminCommand::Recover { node } => Err(ChangeError::Unknown(node).into()),
+            AdminCommand::Status | AdminCommand::Members | AdminCommand::Snapshots | AdminCommand::Chunk { .. } => {
+                return refused(RefusalReason::InvalidCommand, "this request is a query, not a command");
+            }
+            AdminCommand::Snapshot if self.config.mode == Mode::Unreplicated => {
+                return refused(RefusalReason::Unsupported, "an unreplicated node takes no snapshots");
+            }
+            AdminCommand::Snapshot if self.execution.divergence().diverged_at().is_some() => {
+                return refused(RefusalReason::Busy, "the state of this replica has diverged; try again");
+            }
+            AdminCommand::Snapshot if self.execution.halted().is_some() => {
+                let why = "the service has panicked on this node, which takes no snapshot since then; read its log";
+                return refused(RefusalReason::Conflict, why);
+            }
+            AdminCommand::Snapshot => Ok(Change::Snapshot),
+        };
+        decided.map_err(|error| self.reply(Err(error)))
+    }
+
+    /// The answer to a command that was carried out or refused.
+    pub(super) fn reply(&self, done: Result<Option<MemberId>, CommandError>) -> AdminReply {
+        match done {
+            Ok(member) => AdminReply::Accepted { epoch: self.raft().membership().epoch, member },
+            Err(error) => AdminReply::Refused(Refusal {
+                reason: reason(&error),
+                text: error.to_string(),
+                leader: self.leader_hint(),
+            }),
+        }
+    }
+
+    fn leader_hint(&self) -> Option<LeaderHint> {
+        let leader = self.raft().leader()?;
+        let member = self.raft().membership().get(leader).or_else(|| self.raft().committed_membership().get(leader))?;
+        Some(LeaderHint { node: leader.node(), requests: member.addresses.requests })
+    }
+
+    fn raft(&self) -> &Consensus {
+        self.replica.raft()
+    }
+
+    /// Returns the leader, if this node is one.
+    fn must_lead(&self) -> Result<&Leader, CommandError> {
+        if self.config.mode == Mode::Unreplicated {
+            return Err(CommandError::Unreplicated);
+        }
+        self.leader.ok_or_else(|| CommandError::NotLeader { leader: self.raft().leader().map(MemberId::node) })
+    }
+}
+
+/// The membership and the leader.
+impl Changes<'_> {
+    /// Takes the next step in adding a node as a learner. If its incarnation `after` is still a member,
+    /// that is removed first.
+    pub(super) fn admit(
+        &self,
+        node: NodeId,
+        addresses: Addresses,
+        promote: bool,
+        after: Incarnation,
+    ) -> Result<Change, CommandError> {
+        self.may_change()?;
+        let (latest, committed) = (self.raft().membership(), self.raft().committed_membership());
+        match latest.of_node(node).map(|(id, _)| id) {
+            Some(member) if member.incarnation() > after => {
+                Ok(committed.get(member).map_or(Change::None, |_| Change::Admitted(member)))
+            }
+            Some(_) => self.removal(node, &latest.without(node)?.awaiting([node])),
+            None => self.membership(&latest.with_learner(node, addresses, promote, after)?.1),
+        }
+    }
+
+    /// Begins to remove a node.
+    pub(super) fn remove(&self, node: NodeId) -> Result<Change, CommandError> {
+        self.may_change()?;
+        self.removal(node, &self.raft().membership().without(node)?)
+    }
+
+    fn removal(&self, node: NodeId, next: &Membership) -> Result<Change, CommandError> {
+        if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(next) }
+    }
+
+    /// Lets this node continue alone, unless it follows a leader.
+    pub(super) fn recover(&self) -> Result<Change, CommandError> {
+        if self.config.mode == Mode::Unreplicated {
+            return Err(CommandError::Unreplicated);
+        }
+        if let Some(leader) = self.raft().leader() {
+            return Err(CommandError::NotLost { leader: leader.node() });
+        }
+        let me = self.config.me;
+        let alone = self.raft().membership().alone(me).ok_or(ChangeError::Unknown(me.node()))?;
+        tracing::warn!(
+        node = %me.node(),
+        last = self.raft().log().last(),
+        members = ?self.raft().membership().members.keys(),
+        "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
+        );
+        let body = Bytes::from(alone.emit());
+        let entry = Entry::membership(body.len(), self.raft().log().time_at(self.raft().log().last()));
+        Ok(Change::Recover(LogRecord { term: self.raft().term() + RECOVERY_TERMS, entry, body, at: self.now }))
+    }
+
+    /// Transfers leadership to a voter: to the node `to`, or to the follower with the longest log.
+    pub(super) fn transfer(&self, to: Option<NodeId>) -> Result<Change, CommandError> {
+        self.must_lead()?;
+        match to {
+            None => Ok(self.successor().map_or(Change::None, Change::Transfer)),
+            Some(to) if to == self.config.me.node() => Ok(Change::None),
+            Some(to) => {
+                let (id, member) = self.raft().membership().of_node(to).ok_or(ChangeError::Unknown(to))?;
+                if member.role.is_incoming() {
+                    Ok(Change::Transfer(id))
+                } else {
+                    Err(ChangeError::NotCaughtUp(id).into())
+                }
+            }
+        }
+    }
+
+    /// The follower with the longest log that may lead, if this node leads.
+    pub(super) fn successor(&self) -> Option<MemberId> {
+        self.leader?.replicator().successor(self.now, self.raft())
+    }
+
+    /// Returns the next step of the change that is under way, or the promotion of a learner that has
+    /// caught up.
+    #[inline]
+    pub(super) fn next_step(&self) -> Option<Change> {
+        let membership = self.raft().membership();
+        let is_idle = !membership.is_joint() && !membership.members.values().any(|member| member.role == WANTS_VOTE);
+        if is_idle || self.may_change().is_err() || mutated!(ChangeNotCompleted) {
+            return None;
+        }
+        if let Some(next) = membership.settled() {
+            // The leader would otherwise lead a group to which it does not belong, and the `raft` crate
+            // would panic.
+            let is_leaving = next.get(self.config.me).is_none() && !mutated!(LeaderRemovesItself);
+            return if is_leaving { self.successor().map(Change::Transfer) } else { self.membership(&next).ok() };
+        }
+        let (replicator, last) = (self.leader?.replicator(), self.raft().log().last());
+        let mut learners = membership.members.iter().filter(|(_, member)| member.role == WANTS_VOTE);
+        let (ready, _) = learners.find(|(id, _)| replicator.has_caught_up(self.now, **id, last))?;
+        self.membership(&membership.promoting(*ready).ok()?).ok()
+    }
+
+    /// Makes the entry for a membership, if the leader has lately heard a quorum of its voters.
+    pub(super) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
+        let within = self.config.timing.election_min();
+        let (now, leader) = (self.now, self.must_lead()?);
+        let heard: BTreeSet<MemberId> =
+            leader.replicator().acknowledging(now, within).chain([self.config.me]).collect();
+        if !next.is_quorum(|id| heard.contains(&id)) && !mutated!(ChangeWithoutQuorum) {
+            let removed = self.raft().membership().members.iter().find(|(id, member)| {
+                next.get(**id).is_none_or(|then| then.role == MemberRole::Leaving && then.role != member.role)
+            });
+            let voters: Vec<MemberId> = next.incoming().collect();
+            let heard_voters = voters.iter().filter(|id| heard.contains(id)).count();
+            let about = removed.map_or(self.config.me, |(id, _)| *id);
+            return Err(ChangeError::NoQuorum(about, heard_voters, voters.len()).into());
+        }
+        let body = next.emit();
+        let entry = Entry::membership(body.len(), leader.time(now));
+        Ok(Change::Membership(AppendEntry { entry, body: Some(body.into()) }))
+    }
+
+    /// Whether this node may propose a membership. Only one change may be under way, and an entry
+    /// of this leader's term must be committed: before that it does not know which changes earlier
+    /// leaders have committed.
+    pub(super) fn may_change(&self) -> Result<(), CommandError> {
+        self.must_lead()?;
+        let is_under_way = self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
+        let knows_changes = self.raft().commit_is_current() || mutated!(ChangeBeforeOwnEntry);
+        if self.raft().is_transferring() || !self.replica.is_term_safe() || !knows_changes {
+            return Err(CommandError::NotNow);
+        }
+        if is_under_way { Err(ChangeError::UnderWay.into()) } else { Ok(()) }
+    }
+}
+
+/// The settings.
+impl Changes<'_> {
+    /// Returns the entry with the first settings of a new cluster, or with the highest version of the
+    /// service that all members can execute, and that version.
+    #[inline]
+    /// Proposes the first settings of a new cluster, or the highest version of the service that all
+    /// members can execute. Only a leader does so.
+    pub(super) fn next_settings(&self, time: &Timekeeper) -> Option<(AppendEntry, u32)> {
+        let is_current = self.peers.has_own_settings(self.raft())
+            && self.raft().settings().service_version >= self.config.service_version;
+        let leader = self.leader.filter(|leader| !is_current && self.may_propose_settings(leader))?;
+        let current = self.raft().settings();
+        let (version, ours) = (current.service_version, self.config.service_version);
+        let next_version = if version == 0 || mutated!(VersionBeforeAllCan) {
+            ours
+        } else {
+            leader.replicator().lowest_version().unwrap_or(version).min(ours).max(version)
+        };
+        if next_version == version && self.peers.has_own_settings(self.raft()) {
+            return None;
+        }
+        let mut next = if version == 0 { self.first_settings() } else { current.clone() };
+        next.service_version = next_version;
+        next.cluster = match self.peers.cluster() {
+            known if known.is_complete() => known,
+            _ if current.cluster.is_complete() => current.cluster,
+            origin => origin.drawn(self.config.cluster_seed),
+        };
+        if !self.peers.has_own_settings(self.raft()) {
+            let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
+            // A backup may be older than the operator's last word on the wait.
+            let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
+            next.history = next.history.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
+        }
+        Some((self.settings_entry(&next, leader), next_version))
+    }
+
+    /// Changes the setting with this name.
+    pub(super) fn set(&self, name: &str, value: u64) -> Result<Change, CommandError> {
+        self.must_lead()?;
+        self.settings(&self.raft().settings().with(name, value)?)
+    }
+
+    /// Revokes the client key with this number, or with `undo` accepts it again (protocol.md §3.5).
+    ///
+    /// A node refuses the requests of a revoked key as soon as the entry is in its log, and a leader
+    /// orders none behind it. Every replica ends their sessions when it executes the entry.
+    fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
+        self.must_lead()?;
+        self.settings(&self.raft().settings().revoking(key, undo)?)
+    }
+
+    /// Decides that no node executes an entry on which the service panics.
+    pub(super) fn skip(&self, index: LogIndex) -> Result<Change, CommandError> {
+        let leader = self.must_lead()?;
+        let has_request_panicked = self.execution.halted() == Some(index) && !self.execution.may_be_answered();
+        if self.raft().settings().skips(index)
+            && !(has_request_panicked && self.raft().settings().spared.contains(&index))
+        {
+            return Ok(Change::None);
+        }
+        let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
+        let record = self.raft().log().get(index).filter(|_| index <= self.raft().commit());
+        if self.execution.applied() >= index && !mutated!(ExecutedSkipped) {
+            return refused(format!("{} has executed it", self.config.me.node()));
+        }
+        if self.execution.halted().is_none_or(|at| at > index) && !mutated!(ExecutedSkipped) {
+            return refused("the service has not panicked on it, or before it".to_owned());
+        }
+        if let Some(at) = self.execution.halted().filter(|at| *at < index && self.config.has_partitions) {
+            return refused(format!("a node may have answered it already; skip entry {at} first"));
+        }
+        if !self.can_restore_before(index) {
+            return refused("no state from before it is left, so all nodes would stop".to_owned());
+        }
+        if record.is_none_or(|record| record.entry.kind != EntryKind::Request && self.execution.halted() != Some(index))
+        {
+            return refused("it is no committed request".to_owned());
+        }
+        for peer in self.peers.members() {
+            let follower = leader.replicator().follower(*peer);
+            match follower.and_then(|follower| follower.heard().map(|_| follower.applied())) {
+                None => {
+                    let peer = peer.node();
+                    return refused(format!(
+                        "{peer} may have executed it, and does not answer; start or remove {peer}"
+                    ));
+                }
+                Some(applied) if applied >= index && !mutated!(ExecutedSkipped) => {
+                    return refused(format!("{} has executed it", peer.node()));
+                }
+                Some(_) => {}
+            }
+        }
+        match self.raft().settings().skipping(index) {
+            Some(mut next) => {
+                next.spared.retain(|spared| *spared != index);
+                next.spared.extend(self.execution.may_be_answered().then_some(index));
+                self.settings(&next)
+            }
+            None => refused("too many entries are skipped already".to_owned()),
+        }
+    }
+
+    /// Whether this node can execute its log again without the entry at `index`. A durable node can
+    /// do so at least after a restart.
+    fn can_restore_before(&self, index: LogIndex) -> bool {
+        let (first, at) = (self.raft().log().first(), self.execution.halted().unwrap_or(index));
+        let mut trusted = self.execution.trusted(self.snapshots.kept());
+        self.config.durable || first == 1 || trusted.any(|info| info.index < at && info.index + 1 >= first)
+    }
+
+    /// Makes the entry for the settings `next`, unless the log has them already.
+    pub(super) fn settings(&self, next: &Settings) -> Result<Change, CommandError> {
+        if next == self.raft().settings() {
+            return Ok(Change::None);
+        }
+        let leader =
+            self.leader.filter(|leader| self.peers.has_own_settings(self.raft()) && self.may_propose_settings(leader));
+        Ok(Change::Settings(self.settings_entry(next, leader.ok_or(CommandError::NotNow)?)))
+    }
+
+    /// Whether the leader may propose settings now. Only one change may be under way.
+    fn may_propose_settings(&self, leader: &Leader) -> bool {
+        let raft = self.raft();
+        raft.log().settings_since() <= raft.commit()
+            && !raft.is_transferring()
+            && leader.may_propose(self.now, self.replica)
+    }
+
+    fn settings_entry(&self, next: &Settings, leader: &Leader) -> AppendEntry {
+        let body = next.emit();
+        AppendEntry { entry: Entry::settings(body.len(), leader.time(self.now)), body: Some(body) }
+    }
+
+    /// The settings with which this node begins a new cluster.
+    fn first_settings(&self) -> Settings {
+        let limits = &self.config.limits;
+        Settings { reply_max: limits.reply_max, request_max: limits.request_max, ..self.config.settings.clone() }
+    }
+}
+
+fn reason(error: &CommandError) -> RefusalReason {
+    match error {
+        CommandError::NotLeader { .. } => RefusalReason::NotLeader,
+        CommandError::NotNow | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
+        CommandError::NotLost { .. } | CommandError::CannotSkip { .. } => RefusalReason::Conflict,
+        CommandError::Setting(_) => RefusalReason::InvalidCommand,
+        CommandError::Unreplicated => RefusalReason::Unsupported,
+        CommandError::Change(ChangeError::Unknown(_)) => RefusalReason::UnknownNode,
+        CommandError::Change(ChangeError::AlreadyMember(_) | ChangeError::AddressTaken(_)) => RefusalReason::Conflict,
+        CommandError::Change(ChangeError::LastVoter(_)) => RefusalReason::LastVoter,
+        CommandError::Change(ChangeError::NoQuorum(..)) => RefusalReason::NoQuorum,
+        CommandError::Change(ChangeError::Full | ChangeError::NotCaughtUp(_)) => RefusalReason::Other,
+    }
+}

@@ -1,0 +1,344 @@
+//! Elections: when a node suspects its leader, and when it stands for election (protocol.md §7.3).
+//!
+//! A suspicion does no harm: the node only becomes willing to vote, and asks the others whether
+//! they would vote for it. Nodes that could stand for election take turns. If two nodes ask each
+//! other, the one with the shorter log gives way, or else the one with the higher id. A node that
+//! is asked by one with a shorter log than its own stands for election at once.
+
+mod patience;
+mod transfer_pause;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use self::patience::{Patience, TICKS_MAX};
+use self::transfer_pause::TransferPause;
+use super::output::Outbox;
+use super::replica::Replica;
+use super::status::ElectionStatus;
+use crate::config::{NodeConfig, Timing};
+use crate::consensus::{Consensus, Role};
+use crate::id::{MemberId, Term};
+use crate::message::{Message, Vote, VoteReply};
+
+/// Reason why a node suspects that its leader has failed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SuspicionReason {
+    /// The operating system of the leader's machine has reported the end of its process.
+    ConnectionEnded,
+    /// The leader was silent for too long.
+    Silence,
+    /// The leader has asked this node to take over.
+    AskedTo,
+}
+
+impl SuspicionReason {
+    /// The name in [`ElectionStatus::suspected_because`].
+    fn name(self) -> &'static str {
+        match self {
+            Self::ConnectionEnded => "connection ended",
+            Self::Silence => "silence",
+            Self::AskedTo => "asked to",
+        }
+    }
+}
+
+/// The reaction of a node that collects pre-votes to the same question from another node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Rivalry {
+    /// Raft answers the request as it is.
+    Answer,
+    /// The other node has the better claim, so this one stops asking before it answers.
+    GiveWay,
+    /// The other node has this node's question too, and gives way. It gets no answer.
+    Withhold,
+}
+
+/// A node's view of the last and the next election.
+#[derive(Debug)]
+pub(super) struct Election {
+    config: Arc<NodeConfig>,
+    /// The leader that was heard last, and its term.
+    leader: Option<(Term, MemberId)>,
+    patience: Patience,
+    /// When and why a leader was last suspected.
+    suspected: Option<(Instant, SuspicionReason)>,
+    /// Whether the suspected leader has not been heard again.
+    is_suspected: bool,
+    /// When this node stands for election, unless it hears a leader or another candidate before.
+    stand_at: Option<Instant>,
+    /// Requests for pre-votes that came while this node still followed a leader.
+    early: BTreeMap<MemberId, (Instant, Term, Vote)>,
+    /// The election for which this node stands.
+    standing: Option<Standing>,
+    /// When this node was elected, if it leads the current term.
+    elected: Option<Instant>,
+    /// When this leader had committed the first entry of its term.
+    committed: Option<Instant>,
+    transfer_pause: TransferPause,
+}
+
+/// An election for which this node stands.
+#[derive(Clone, Copy, Debug)]
+struct Standing {
+    since: Instant,
+    /// When to repeat the requests for votes.
+    again_at: Instant,
+    /// The wait that ends at `again_at`.
+    wait: Duration,
+    /// Whether the last leader has asked for the election.
+    is_transfer: bool,
+}
+
+/// Suspicion of the leader.
+impl Election {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            leader: None,
+            patience: Patience::default(),
+            suspected: None,
+            is_suspected: false,
+            stand_at: None,
+            early: BTreeMap::new(),
+            standing: None,
+            elected: None,
+            committed: None,
+            transfer_pause: TransferPause::default(),
+        }
+    }
+
+    /// Whether the sender of a leader's message may still be alive. Messages that arrive just after
+    /// the end of its process were sent before.
+    pub(super) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term) -> bool {
+        let Self { leader, suspected, is_suspected, .. } = self;
+        let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
+            reason == SuspicionReason::ConnectionEnded && now.since(at) < self.config.timing.tick
+        };
+        !(*is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended))
+            || mutated!(DeadLeaderBelieved)
+    }
+
+    /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same term,
+    /// that was a false alarm.
+    pub(super) fn note_leader_alive(&mut self, from: MemberId, term: Term, out: &mut Outbox) {
+        let heard = Some((term, from));
+        if self.leader == heard {
+            self.patience.heard();
+            if self.is_suspected {
+                out.counters_mut().leader_suspicions_withdrawn += 1;
+            }
+        } else {
+            self.patience.begin();
+            self.leader = heard;
+        }
+        self.is_suspected = false;
+        self.stand_at = None;
+    }
+
+    /// Counts the silence of the leader, at every tick of a follower. Returns whether it is too long.
+    pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
+        let is_too_long = self.patience.tick() && !mutated!(SilenceTolerated);
+        is_too_long && raft.leader().is_some() && raft.is_voter()
+    }
+
+    /// Counts how long this leader has not heard a quorum, at every tick. Returns whether that is too
+    /// long.
+    ///
+    /// It counts its own ticks, as followers do, and tolerates as much as they would. On an
+    /// overloaded machine, a node often does not run for longer than an election timeout. A leader
+    /// that went by the clock would then stop its heartbeats, although followers would answer them.
+    pub(super) fn is_quorum_silent(&mut self, has_heard_quorum: bool, replica: &mut Replica) -> bool {
+        let patience = &mut self.patience;
+        if has_heard_quorum {
+            patience.heard();
+        }
+        let is_too_long = patience.tick() && patience.silent() >= Timing::ELECTION_TICKS as u32;
+        // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
+        // followers that do not run cannot elect another leader, and will answer the heartbeats
+        // that wait in their sockets.
+        if patience.silent() < TICKS_MAX && !mutated!(FollowersNotExcused) {
+            replica.excuse_followers();
+        }
+        is_too_long
+    }
+
+    /// Notes that the leader is replaced, and why.
+    pub(super) fn note_suspicion(&mut self, now: Instant, reason: SuspicionReason, out: &mut Outbox) {
+        let counters = out.counters_mut();
+        *match reason {
+            SuspicionReason::ConnectionEnded => &mut counters.leader_suspected_process_ended,
+            SuspicionReason::Silence => &mut counters.leader_suspected_silent,
+            SuspicionReason::AskedTo => &mut counters.leader_suspected_transfer,
+        } += 1;
+        self.suspected = Some((now, reason));
+    }
+
+    /// Suspects that the leader has failed, and waits for this node's turn to stand for election.
+    /// Returns the recent requests for pre-votes that this node has refused because of that leader.
+    #[must_use]
+    pub(super) fn suspect(
+        &mut self,
+        now: Instant,
+        reason: SuspicionReason,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> Vec<(MemberId, Term, Vote)> {
+        self.note_suspicion(now, reason, out);
+        tracing::info!(node = %self.config.me.node(), reason = reason.name(), "the leader is suspected");
+        let leader = replica.raft().leader();
+        replica.doubt_leader();
+        self.is_suspected = true;
+        let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
+        let turns = replica.raft().membership().incoming().filter(is_earlier).count() as u32;
+        self.stand_at = Some(now + turn(&self.config.timing) * turns);
+        let is_recent = |at| now.since(at) <= self.config.timing.append_retry_max;
+        let early = std::mem::take(&mut self.early).into_iter();
+        early.filter_map(|(from, (at, term, vote))| is_recent(at).then_some((from, term, vote))).collect()
+    }
+
+    /// The last leader, if it is suspected and has not been heard again.
+    pub(super) fn suspected_leader(&self) -> Option<MemberId> {
+        self.leader.filter(|_| self.is_suspected).map(|(_, leader)| leader)
+    }
+
+    /// The transfers of leaders that did not hear their clients.
+    pub(super) fn transfer_pause(&mut self) -> &mut TransferPause {
+        &mut self.transfer_pause
+    }
+}
+
+/// Votes and turns.
+impl Election {
+    /// Decides between this node and `from`, if both collect pre-votes for the same term.
+    pub(super) fn rivalry(&self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) -> Rivalry {
+        if !is_question(term, vote, raft) || !raft.is_asking() || mutated!(TurnsIgnored) {
+            Rivalry::Answer
+        } else if (raft.last(), Reverse(self.config.me)) < ((vote.last_term, vote.last), Reverse(from)) {
+            Rivalry::GiveWay
+        } else if self.standing.is_some_and(|standing| now.since(standing.since) < self.config.timing.tick) {
+            Rivalry::Withhold
+        } else {
+            Rivalry::Answer
+        }
+    }
+
+    /// Adjusts this node's turn after Raft has answered a request for a vote.
+    pub(super) fn note_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) {
+        let is_question = is_question(term, vote, raft);
+        if raft.leader().is_some() {
+            if is_question && !raft.is_leader() {
+                let early = &mut self.early;
+                early.retain(|_, (at, ..)| now.since(*at) <= self.config.timing.append_retry_max);
+                early.insert(from, (now, term, *vote));
+            }
+            return;
+        }
+        // A node with a shorter log cannot get this node's vote. Waiting until it has found that
+        // out would only cost time.
+        if raft.last() > (vote.last_term, vote.last) {
+            self.stand_at = Some(now);
+        } else if is_question && self.is_suspected {
+            self.stand_at = Some(now + self.config.timing.tick);
+        }
+    }
+
+    /// Whether a vote is for this very process. An earlier process with this identity may have led the
+    /// same term with the same vote (§7.5).
+    pub(super) fn is_for_this_process(&self, reply: &VoteReply) -> bool {
+        (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process()) || mutated!(VotesInherited)
+    }
+
+    /// Whether it is this node's turn to stand for election. Each turn is reported once.
+    pub(super) fn take_turn(&mut self, now: Instant, raft: &Consensus) -> bool {
+        self.stand_at.take_if(|at| now >= *at).is_some() && raft.role() == Role::Follower && raft.leader().is_none()
+    }
+
+    /// Repeats the requests for votes, if they may have been lost.
+    pub(super) fn repeat_requests(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
+        let raft = replica.raft();
+        let timing = self.config.timing;
+        let Some(standing) = self.standing.as_mut().filter(|standing| now >= standing.again_at) else {
+            return;
+        };
+        standing.wait = (standing.wait * 2).min(timing.append_retry_max);
+        standing.again_at = now + standing.wait;
+        let is_transfer = standing.is_transfer;
+        // The first requests wait until the term is persisted, and have not been sent yet.
+        if !replica.is_term_safe() {
+            return;
+        }
+        let Some((term, vote)) = raft.request_for_votes(is_transfer) else { return };
+        for voter in raft.membership().voters().filter(|voter| *voter != self.config.me) {
+            out.send(voter.node(), term, &Message::Vote(vote));
+        }
+    }
+
+    /// When [`Self::take_turn`] or [`Self::repeat_requests`] is due.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let again = self.standing.map(|standing| standing.again_at);
+        self.stand_at.into_iter().chain(again).min()
+    }
+
+    /// Begins the new term or role of this node. `before` are the former ones.
+    pub(super) fn follow_role(&mut self, now: Instant, before: (Term, Role), raft: &Consensus, out: &mut Outbox) {
+        let (term, role) = (raft.term(), raft.role());
+        let wait = self.config.timing.tick;
+        // A candidate that has not asked first whether it could win was told to stand by the
+        // leader.
+        let is_transfer = before.1 == Role::Follower && term > before.0;
+        self.standing =
+            (role == Role::Candidate).then_some(Standing { since: now, again_at: now + wait, wait, is_transfer });
+        self.elected = (role == Role::Leader).then_some(now);
+        self.committed = None;
+        if role != Role::Follower || term > before.0 {
+            self.stand_at = None;
+        }
+        if role == Role::Leader {
+            self.patience.begin();
+        }
+        out.counters_mut().elections_started += u64::from(role != Role::Follower && term > before.0);
+    }
+
+    /// Notes when a new leader has committed the first entry of its term.
+    pub(super) fn note_first_commit(&mut self, now: Instant, raft: &Consensus) {
+        if self.committed.is_none() && raft.commit_is_current() {
+            self.committed = Some(now);
+        }
+    }
+
+    /// The last change of leaders, as this node saw it.
+    pub(super) fn status(&self, now: Instant) -> ElectionStatus {
+        let ago = |at: Instant| now.since(at).as_nanos() as u64;
+        ElectionStatus {
+            suspected_ns_ago: self.suspected.map(|(at, _)| ago(at)),
+            suspected_because: self.suspected.map_or_else(String::new, |(_, reason)| reason.name().to_owned()),
+            elected_ns_ago: self.elected.map(ago),
+            committed_ns_ago: self.committed.map(ago),
+        }
+    }
+
+    /// Checks that the state fits the role.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        let role = raft.role();
+        invariant!(self.standing.is_some() == (role == Role::Candidate), "a {role:?} stands for {:?}", self.standing);
+        invariant!(self.elected.is_some() == (role == Role::Leader), "a {role:?} was elected at {:?}", self.elected);
+        invariant!(self.committed.is_none() || self.elected.is_some(), "a {role:?} has committed its own first entry");
+        invariant!(!self.is_suspected || self.suspected.is_some(), "the leader is suspected without a reason");
+        Ok(())
+    }
+}
+
+/// Whether a request is the pre-vote for the term that follows this node's.
+fn is_question(term: Term, vote: &Vote, raft: &Consensus) -> bool {
+    vote.pre && term == raft.term() + 1
+}
+
+/// Time between the turns of two nodes that could stand for election.
+fn turn(timing: &Timing) -> Duration {
+    timing.tick / 8
+}

@@ -1,0 +1,445 @@
+//! Hands committed entries to the applier, and knows how far it has come (protocol.md §5.7).
+//!
+//! This part also decides when the applier gets nothing: after its service has panicked (§7.9), and
+//! while its state differs from that of the majority (§7.13). Both end with a snapshot, so several
+//! methods take `kept`, the snapshots in the archive by index.
+
+mod divergence;
+mod lag;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use r2p2::Instant;
+
+use self::divergence::Divergence;
+use self::lag::Lag;
+use super::bodies::Bodies;
+use super::output::{Outbox, StopReason};
+use super::status::Queue;
+use crate::applier::{Committed, Halt, Work};
+use crate::checkpoints::Checkpoint;
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::Consensus;
+use crate::entry::{Entry, EntryKind};
+use crate::id::{LogIndex, MemberId, NodeId};
+use crate::log::Log;
+use crate::message::StateHash;
+use crate::snapshot::{ArchiveWork, SnapshotInfo};
+
+/// How far this node has executed its log.
+pub(super) struct Execution {
+    config: Arc<NodeConfig>,
+    /// Highest index that the applier was given.
+    dispatched: LogIndex,
+    /// Highest index that the applier has executed.
+    applied: LogIndex,
+    /// Highest index that was in the log before this process started and has not been replaced.
+    /// Such an entry is executed without an answer.
+    restored: LogIndex,
+    /// Highest index that the applier was ever given.
+    reached: LogIndex,
+    /// The entry on which the service has panicked here.
+    halted: Option<LogIndex>,
+    /// Whether a replica may have answered the request of the halted entry, before a timer has panicked.
+    may_be_answered: bool,
+    /// The entry on which the service had panicked before its state was restored, and whether its
+    /// request was spared.
+    revived: Option<(LogIndex, bool)>,
+    /// Entries that the applier was told to skip.
+    skipped: BTreeSet<LogIndex>,
+    /// Index of the snapshot that the applier is installing.
+    installing: Option<LogIndex>,
+    /// Entries given to the applier and not reported applied yet, of which this node is the
+    /// replier.
+    owed: VecDeque<LogIndex>,
+    lag: Lag,
+    divergence: Divergence,
+}
+
+/// Progress of the applier.
+impl Execution {
+    /// Creates the part for an applier with an empty service, and the `log` that was restored.
+    pub(super) fn new(config: &Arc<NodeConfig>, log: &Log) -> Self {
+        Self {
+            config: Arc::clone(config),
+            dispatched: log.first() - 1,
+            applied: 0,
+            restored: log.last(),
+            reached: 0,
+            halted: None,
+            may_be_answered: false,
+            revived: None,
+            skipped: BTreeSet::new(),
+            installing: None,
+            owed: VecDeque::new(),
+            lag: Lag::default(),
+            divergence: Divergence::new(config),
+        }
+    }
+
+    /// Highest index that the applier was given.
+    pub(super) fn dispatched(&self) -> LogIndex {
+        self.dispatched
+    }
+
+    /// Highest index that the applier has executed.
+    pub(super) fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Index of the snapshot that the applier is installing.
+    pub(super) fn installing(&self) -> Option<LogIndex> {
+        self.installing
+    }
+
+    /// The entry on which the service has panicked here.
+    pub(super) fn halted(&self) -> Option<LogIndex> {
+        self.halted
+    }
+
+    /// Whether a replica may have answered the request of the [halted](Self::halted) entry, because
+    /// only a timer after it has panicked.
+    pub(super) fn may_be_answered(&self) -> bool {
+        self.may_be_answered
+    }
+
+    pub(super) fn divergence(&self) -> &Divergence {
+        &self.divergence
+    }
+
+    /// Notes that the applier has executed the entries up to `index`. Returns how many of them this
+    /// node has answered.
+    pub(super) fn handle_applied(&mut self, index: LogIndex) -> usize {
+        assert!(index <= self.dispatched, "the applier executes only entries that it was given");
+        self.applied = index;
+        self.handle_installed(index);
+        let mut answered = 0;
+        while self.owed.front().is_some_and(|owed| *owed <= index) {
+            self.owed.pop_front();
+            answered += 1;
+        }
+        answered
+    }
+
+    /// Notes that the applier has installed the snapshot of `index`, or executed entries beyond it.
+    pub(super) fn handle_installed(&mut self, index: LogIndex) {
+        self.installing.take_if(|installing| *installing <= index);
+    }
+
+    /// Notes that the service has panicked on an entry, or that its state was restored since. Returns
+    /// whether that is new.
+    pub(super) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
+        let index = halt.map(|halt| halt.index);
+        self.may_be_answered = halt.is_some_and(|halt| halt.is_in_timer && self.config.has_partitions);
+        let is_new = !out.is_stopped() && index != self.halted;
+        if is_new {
+            self.halted = index;
+            out.counters_mut().halts += u64::from(index.is_some());
+        }
+        is_new
+    }
+
+    /// Notes the leader's commit index, which this node has to execute to be up to date.
+    ///
+    /// Only an entry of the current term proves that a leader knows all that is committed. After a
+    /// restart of all nodes, for example, its commit index begins far below the stored entries.
+    pub(super) fn note_commit_of_leader(&mut self, now: Instant, commit: LogIndex, raft: &Consensus) {
+        if raft.commit_is_current() {
+            self.lag.note(now, commit.max(raft.commit()), self.applied);
+        }
+    }
+
+    /// The last time for which this node has executed everything that was committed then.
+    pub(super) fn up_to_date_at(&self) -> Option<Instant> {
+        self.lag.reached(self.applied)
+    }
+
+    /// Notes that another leader's entries replace the log from `first` on. They are new on this
+    /// node, so their replier answers them.
+    pub(super) fn replace_from(&mut self, first: LogIndex) {
+        assert!(first > self.dispatched, "a committed entry is never replaced");
+        self.restored = self.restored.min(first - 1);
+    }
+
+    /// Lets the applier execute the entries up to `last` without answers or messages to clients.
+    pub(super) fn silence_up_to(&mut self, last: LogIndex) {
+        self.restored = last;
+    }
+
+    /// The entries that the applier has and the answers that it owes, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 2] {
+        let window = self.config.limits.window_entries_max;
+        [
+            Queue::new("entries with the applier", (self.dispatched - self.applied) as usize, window),
+            Queue::new("replies owed", self.owed.len(), window),
+        ]
+    }
+
+    /// Checks that the applier has only committed entries, and owes answers only for unapplied ones.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        let Self { applied, dispatched, .. } = *self;
+        invariant!(applied <= dispatched, "entry {applied} is applied, but the applier has only {dispatched}");
+        let is_committed = dispatched <= raft.commit() || self.config.mode == Mode::Unreplicated;
+        invariant!(is_committed, "the applier has entry {dispatched}, which is not committed");
+        invariant!(self.installing <= Some(dispatched), "the applier has a later snapshot than entry {dispatched}");
+        let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|owed| *owed > applied);
+        invariant!(is_ordered, "answers are owed for {:?}, and entry {applied} is applied", self.owed);
+        Ok(())
+    }
+}
+
+/// Work for the applier.
+impl Execution {
+    /// Gives the applier the entries that are committed and persisted, in order. At most a window
+    /// of them may be unapplied, so that a slow service does not accumulate work without bound.
+    pub(super) fn dispatch(
+        &mut self,
+        raft: &Consensus,
+        kept: impl Iterator<Item = SnapshotInfo>,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) {
+        if self.divergence.diverged_at().is_some() || !self.may_execute(raft, kept, out) {
+            return;
+        }
+        let ahead_max = self.config.limits.window_entries_max as u64;
+        let applicable = raft.applicable().min(self.applied + ahead_max);
+        while self.dispatched < applicable {
+            let index = self.dispatched + 1;
+            let log = raft.log();
+            let record = log.get(index).expect("the log keeps entries until they are applied");
+            let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
+            let committed = Committed { index, entry: record.entry, body: record.body.clone(), replayed };
+            if record.entry.kind == EntryKind::Settings
+                && !(self.can_execute(log.settings_at(index).service_version, out)
+                    && self.agrees_with_skips(index, log, out))
+            {
+                return;
+            }
+            if !log.settings().skipped.is_empty() {
+                if raft.committed_settings().skips(index) {
+                    self.skipped.insert(index);
+                    let is_spared = raft.committed_settings().spared.contains(&index);
+                    out.apply(if is_spared { Work::SkipCallbacks(index) } else { Work::Skip(index) });
+                } else if log.settings().skips(index) {
+                    return; // The decision to skip this entry is not committed yet.
+                }
+            }
+            #[cfg(feature = "mutations")]
+            let committed = mutate_dispatch(committed, applicable, self.config.me.node(), raft);
+            self.dispatched = index;
+            let is_new = index > self.reached;
+            self.reached = self.reached.max(index);
+            if committed.entry.replier == self.config.me.node() && !replayed && is_new {
+                self.owed.push_back(index);
+                if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
+                    out.apply(Work::AnswerAt(index, seen));
+                }
+                out.counters_mut().replies_assigned += 1;
+            }
+            let begins_period = self.divergence.begins_period(committed.entry.time);
+            out.apply(Work::Apply(committed));
+            // The other members have long forgotten their hashes of replayed entries.
+            if begins_period && !replayed {
+                self.divergence.request_checkpoint(index, out);
+            }
+        }
+    }
+
+    /// Gives the applier the next entry in mode `unreplicated`, which has no log.
+    pub(super) fn dispatch_alone(&mut self, entry: Entry, body: Bytes, out: &mut Outbox) {
+        self.dispatched += 1;
+        out.apply(Work::Apply(Committed { index: self.dispatched, entry, body, replayed: false }));
+    }
+
+    /// Whether the applier executes entries. If the service has panicked on an entry that is
+    /// skipped now, its state is restored first.
+    fn may_execute(&mut self, raft: &Consensus, kept: impl Iterator<Item = SnapshotInfo>, out: &mut Outbox) -> bool {
+        let log = raft.log();
+        // If the log begins after the entry, a snapshot from behind it has replaced the state.
+        let is_open = |at: &LogIndex| *at >= log.first() && self.revived != Some(skip_decision(*at, raft));
+        let Some(at) = self.halted.filter(is_open) else { return true };
+        if !raft.committed_settings().skips(at) {
+            return false;
+        }
+        let snapshot = self.trusted(kept).filter(|info| info.index < at && info.index + 1 >= log.first()).last();
+        if snapshot.is_none() && log.first() > 1 {
+            out.stop(StopReason::CannotSkip { index: at });
+            return false;
+        }
+        tracing::info!(node = %self.config.me.node(), skipped = at, "the service starts again and skips an entry");
+        self.revived = Some(skip_decision(at, raft));
+        self.restored = self.restored.max(self.applied);
+        self.dispatched = snapshot.map_or(0, |info| info.index);
+        out.apply(Work::Reset);
+        if let Some(info) = snapshot {
+            self.install(info, log, out);
+        }
+        true
+    }
+
+    /// Whether this node has executed no entry that the settings at `index` begin to skip. If it
+    /// has, it stops, because its state differs from that of the others.
+    fn agrees_with_skips(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
+        let before = log.settings_at(index - 1);
+        let begins = log
+            .settings_at(index)
+            .skipped
+            .iter()
+            .find(|skipped| !before.skips(**skipped) && !self.skipped.contains(skipped));
+        let Some(executed) = begins.copied() else { return true };
+        if executed > self.applied {
+            // The applier has the entry, and has not reported yet whether the service panics on it.
+            return false;
+        }
+        out.stop(StopReason::HasExecuted { index: executed });
+        false
+    }
+
+    /// Whether this program has the version `needed` of the service. If not, the node stops.
+    pub(super) fn can_execute(&self, needed: u32, out: &mut Outbox) -> bool {
+        let has = self.config.service_version;
+        if needed > has {
+            out.stop(StopReason::ServiceTooOld { has, needed });
+        }
+        needed <= has
+    }
+
+    /// Lets the applier continue from a snapshot.
+    pub(super) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
+        self.divergence.note_state_replaced(info.index, out);
+        self.dispatched = info.index;
+        self.installing = Some(info.index);
+        out.apply(Work::Install(info));
+        let epoch = log.membership_at(info.index).epoch;
+        out.apply(Work::Epoch(epoch));
+    }
+
+    /// Continues from the snapshot in the archive after a restart, if this program can execute it.
+    pub(super) fn resume(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
+        if self.can_execute(log.settings_at(info.index).service_version, out) {
+            out.archive(ArchiveWork::RemoveBefore(info.index));
+            self.install(info, log, out);
+        }
+    }
+
+    /// Notes that a received snapshot of `index` replaces the log. Returns the highest index that
+    /// the old log had before this process started.
+    pub(super) fn replace_log(&mut self, index: LogIndex) -> LogIndex {
+        let restored = self.restored;
+        self.restored = restored.min(index);
+        restored
+    }
+}
+
+/// Comparison of the state with the other `members`, and its repair.
+impl Execution {
+    /// Returns those of the `kept` snapshots that cannot contain a diverged state.
+    pub(super) fn trusted<I: Iterator<Item = SnapshotInfo>>(
+        &self,
+        kept: I,
+    ) -> impl Iterator<Item = SnapshotInfo> + use<I> {
+        let trusted_from = self.divergence.trusted_from();
+        kept.filter(move |info| info.index >= trusted_from)
+    }
+
+    /// Sends a hash of this replica to the other members. Returns whether it counts, so that
+    /// [`Self::judge_state`] is due.
+    pub(super) fn share_checkpoint(
+        &mut self,
+        now: Instant,
+        checkpoint: Checkpoint,
+        members: &[MemberId],
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> bool {
+        let counts = self.divergence.add_own(checkpoint);
+        if counts {
+            self.divergence.send_hash(now, self.dispatched, members, raft.term(), out);
+        }
+        counts
+    }
+
+    /// Notes the hash of another member. Returns whether it counts, so that [`Self::judge_state`] is
+    /// due.
+    pub(super) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
+        self.divergence.add_other(from, state)
+    }
+
+    /// Compares the hashes. `newest_snapshot` is the index of the newest one that this node has begun.
+    pub(super) fn judge_state(&mut self, now: Instant, newest_snapshot: LogIndex, raft: &Consensus, out: &mut Outbox) {
+        // A restart loads the newest snapshot, so a fresh one must be newer than all of this node.
+        let untouched = self.dispatched.max(self.applied).max(newest_snapshot + 1);
+        self.divergence.judge(now, raft.membership(), untouched, out);
+    }
+
+    /// Sends the newest hash again, if that is due. To be called at every tick.
+    pub(super) fn repeat_state_hash(&mut self, now: Instant, members: &[MemberId], raft: &Consensus, out: &mut Outbox) {
+        self.divergence.repeat_hash(now, self.dispatched, members, raft.term(), out);
+    }
+
+    /// Replaces a diverged state by a trusted snapshot. If there is none, returns the lowest index of
+    /// one to fetch. The log stays, because its entries were acknowledged.
+    pub(super) fn repair_state(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        kept: impl Iterator<Item = SnapshotInfo>,
+        out: &mut Outbox,
+    ) -> Option<LogIndex> {
+        let Some(info) = self.trusted(kept).last() else {
+            return self.divergence.may_repair(now).then(|| self.divergence.trusted_from());
+        };
+        if info.index <= raft.applicable() {
+            self.divergence.begin_repair(now);
+            // The snapshot also revives a service that has panicked.
+            self.revived = self.halted.map(|at| skip_decision(at, raft));
+            self.install(info, raft.log(), out);
+        }
+        None
+    }
+
+    /// Uses a diverged state again, because an operator lets this node continue alone.
+    pub(super) fn accept_state(&mut self, out: &mut Outbox) {
+        self.divergence.accept(out);
+    }
+}
+
+/// Returns the index of a skipped entry, and whether the committed settings still execute its
+/// request. [`Execution::revived`] stores this pair.
+fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, bool) {
+    (at, raft.committed_settings().spared.contains(&at))
+}
+
+/// Deliberate mistakes on the way to the applier.
+#[cfg(feature = "mutations")]
+fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: NodeId, raft: &Consensus) -> Committed {
+    let replier = raft.membership().of_node(committed.entry.replier).and_then(|(id, _)| raft.peer(id));
+    if mutated!(ReplierRechosen) && raft.is_leader() && replier.is_some_and(|(matched, _)| matched < committed.index) {
+        committed.entry.replier = me;
+    }
+    if mutated!(ReadBeforeItsPlace) {
+        let log = raft.log();
+        let swaps = |index: LogIndex| {
+            let (Some(one), Some(two)) = (log.get(index), log.get(index + 1)) else { return false };
+            index < applicable
+                && one.entry.kind == EntryKind::Request
+                && !one.entry.read_only
+                && two.entry.read_only
+                && two.entry.replier == me
+        };
+        let place = match committed.index {
+            index if swaps(index) => index + 1,
+            index if swaps(index - 1) => index - 1,
+            index => index,
+        };
+        if let Some(record) = log.get(place) {
+            let time = committed.entry.time;
+            committed.entry = Entry { time, ..record.entry };
+            committed.body = record.body.clone();
+        }
+    }
+    committed
+}

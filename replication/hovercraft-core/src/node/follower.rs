@@ -1,0 +1,644 @@
+//! The follower's side of replication (protocol.md §5.4 to §5.6, §6.2, §6.6, §7.2).
+//!
+//! A follower takes Appends into its log in order, and only with their bodies. Those that come too
+//! early wait in [`PendingAppends`]. It acknowledges once per batch of datagrams, and commits what
+//! the notices of its leader allow.
+//!
+//! The part exists in every role, because some of its knowledge outlasts a term.
+
+use std::sync::Arc;
+
+use r2p2::{Digest, Instant};
+
+use super::bodies::Bodies;
+use super::execution::Execution;
+use super::output::Outbox;
+use super::peers::Peers;
+use super::replica::Replica;
+use super::status::Queue;
+use super::time::Timekeeper;
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::entry::EntryKind;
+use crate::id::{LogIndex, MemberId, Term};
+use crate::log::Log;
+use crate::membership::Membership;
+use crate::message::{AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message};
+use crate::pending_appends::PendingAppends;
+use crate::request_index::RequestIndex;
+
+/// Maximum number of entries by which a follower may be behind its leader when it hints at
+/// unordered requests. A leader recognises at least twice as many of its newest entries by their
+/// requests.
+const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
+
+/// State of a node as a follower.
+#[derive(Debug)]
+pub(super) struct Follower {
+    config: Arc<NodeConfig>,
+    /// Appends that wait for an earlier one or for a body.
+    pending: PendingAppends,
+    /// When this node last may have missed that requests were ordered long ago: its log was far
+    /// behind the leader's, or requests had waited in its sockets.
+    behind: Option<Instant>,
+    term: InTerm,
+}
+
+/// The part of a follower's state that ends with each term or role.
+#[derive(Debug, Default)]
+struct InTerm {
+    ack_due: bool,
+    /// Whether the next acknowledgement also answers a heartbeat.
+    heartbeat_ack_due: bool,
+    /// Whether an unanswered heartbeat has come to the group, and not only as a copy.
+    heard_group: bool,
+    /// Highest commit index that a notice of this term has announced.
+    notice: LogIndex,
+    /// The last AggCommit of this term that this node could not verify. It is kept for another
+    /// attempt, because it may have overtaken its Append.
+    unproved: Option<AggCommit>,
+    /// Highest index that the leader of this term has reported persisted.
+    leader_persisted: LogIndex,
+    /// Number of sent replies that the leader does not know of yet.
+    unreported: usize,
+    /// When the oldest reply was sent that the leader does not know of yet.
+    unreported_since: Option<Instant>,
+    /// Time of the last Hint.
+    hinted: Option<Instant>,
+    /// When this node last took entries.
+    appended_at: Option<Instant>,
+    /// Arm id under which acknowledgements go to the aggregator; 0 if they go to the leader.
+    arm: u64,
+    /// Contents of the last acknowledgement to the aggregator: arm id, matched index, applied
+    /// index.
+    folded: (u64, LogIndex, LogIndex),
+}
+
+/// What [`Follower::appended`] must know of an Append that Raft has been given.
+#[derive(Debug)]
+pub(super) struct Receipt {
+    /// Bodies that came with the Append, and that this node did not have.
+    inline: Vec<Digest>,
+    /// The leader's persisted index.
+    persisted: LogIndex,
+    /// The arm id from now on, if the Append shows it.
+    arm: Option<u64>,
+}
+
+/// Appends.
+impl Follower {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            pending: PendingAppends::new(config.limits.held),
+            behind: None,
+            term: InTerm::default(),
+        }
+    }
+
+    /// Begins a new term or role, in which nothing is owed to the last leader.
+    pub(super) fn reset(&mut self) {
+        self.term = InTerm::default();
+    }
+
+    /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.
+    pub(super) fn drop_pending(&mut self) {
+        self.pending.clear();
+    }
+
+    /// Removes and returns a pending Append that may fit the log now.
+    pub(super) fn take_ready(&mut self, raft: &Consensus) -> Option<Append> {
+        self.pending.take_ready(raft.term(), raft.log().last())
+    }
+
+    /// Gives up on the gap in front of a pending Append, if it has lasted too long. Returns that Append
+    /// without its entries: Raft rejects it, and the leader goes back. All other pending Appends are
+    /// dropped, since they lie behind the same gap and one rejection is enough.
+    pub(super) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
+        let append = self.pending.take_overdue(now, raft.term(), raft.log().last())?;
+        self.pending.clear();
+        Some(Append { entries: AppendEntries::default(), ..append })
+    }
+
+    /// When [`Self::take_overdue`] is due.
+    pub(super) fn next_overdue(&self, raft: &Consensus) -> Option<Instant> {
+        self.pending.next_overdue(raft.log().last())
+    }
+
+    /// Whether the leader has sent entries within the last tick, so that more are likely.
+    pub(super) fn expects_append(&self, now: Instant) -> bool {
+        self.term.appended_at.is_some_and(|at| now.since(at) < self.config.timing.tick)
+    }
+
+    /// Returns the longest prefix of an Append whose bodies are here, for Raft. The rest becomes a
+    /// pending Append, and its missing bodies are noted. `None` if the log can take nothing.
+    pub(super) fn prepare(
+        &mut self,
+        now: Instant,
+        append: Append,
+        raft: &Consensus,
+        execution: &Execution,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) -> Option<(Append, Receipt)> {
+        let term = raft.term();
+        if !append.entries.0.is_empty() && self.is_full(raft, execution) {
+            out.counters_mut().appends_dropped_log_full += 1;
+            return None;
+        }
+        if append.prev > raft.log().last() {
+            self.note_lag(now, append.prev, raft);
+            self.hold(now, term, append, out);
+            return None;
+        }
+        let append = self.before_own_removal(after_commit(append, raft));
+        let inline: Vec<Digest> =
+            append.entries.0.iter().filter_map(|item| take_inline_body(now, item, raft.log(), bodies)).collect();
+        let entries = &append.entries.0;
+        let commit = raft.commit();
+        // A late copy of an Append may name entries that were committed long ago and whose bodies
+        // have left the log. If their bodies were fetched, they would wait to be ordered again, and
+        // a sessionless request would be executed twice.
+        let has_body = |item: &AppendEntry, index: LogIndex| {
+            let request = &item.entry.request;
+            index <= commit
+                || mutated!(AcknowledgeWithoutBody)
+                || !item.entry.needs_body()
+                || bodies.len_of(&request.identity, raft.log()) == Some(request.body_len as usize)
+        };
+        let numbered = || entries.iter().zip(append.prev + 1..);
+        let taken = numbered().take_while(|(item, index)| has_body(item, *index)).count();
+        let missing: Vec<_> = numbered()
+            .skip(taken)
+            .filter(|(item, index)| !has_body(item, *index))
+            .map(|(item, index)| (item.entry.request.identity, index))
+            .collect();
+        let is_complete = taken == entries.len();
+        if !is_complete {
+            for (identity, index) in missing {
+                bodies.note_missing(now, identity, index, None, out);
+            }
+            self.hold(now, term, rest_of(&append, taken), out);
+        }
+        if taken == 0 && !is_complete {
+            // No body is lost here, because the pending Append keeps its own copies.
+            inline.iter().for_each(|identity| bodies.discard(identity));
+            return None;
+        }
+        let mut prefix = append;
+        prefix.entries.0.truncate(taken);
+        let reaches_end = prefix.last() >= raft.log().last();
+        if !prefix.entries.0.is_empty() {
+            self.term.appended_at = Some(now);
+        }
+        // A late copy of an armed Append does not show whether later Appends are armed too.
+        let arm = (prefix.arm == 0 || reaches_end).then_some(prefix.arm);
+        let receipt = Receipt { inline, persisted: prefix.persisted, arm };
+        Some((prefix, receipt))
+    }
+
+    /// Commits what has become possible after Raft has been given the prefix from [`Self::prepare`].
+    pub(super) fn appended(
+        &mut self,
+        receipt: Receipt,
+        replica: &mut Replica,
+        peers: &Peers,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) {
+        // If Raft has refused the entries, their inline bodies must go: they have bypassed the limits
+        // of the unordered set.
+        receipt.inline.iter().for_each(|identity| bodies.discard(identity));
+        self.term.leader_persisted = self.term.leader_persisted.max(receipt.persisted);
+        self.term.arm = receipt.arm.unwrap_or(self.term.arm);
+        self.commit_early(replica, peers, out);
+        let is_proved = self.term.unproved.as_ref().is_some_and(|said| self.is_proved(said, replica.raft(), peers));
+        let overtaking = self.term.unproved.take_if(|_| is_proved);
+        self.take_notice(overtaking.map_or(0, |said| said.commit), replica);
+    }
+
+    /// Cuts an Append off before the entry that removes this node from the group. The remaining
+    /// voters may need this node's vote until that entry is committed. With the entry this node
+    /// would have a longer log than they have, and would refuse its vote.
+    fn before_own_removal(&self, mut append: Append) -> Append {
+        let removes = |item: &AppendEntry| {
+            item.entry.kind == EntryKind::Membership
+                && item.body.as_deref().and_then(Membership::parse).is_some_and(|next| next.was_removed(self.config.me))
+        };
+        if let Some(at) = append.entries.0.iter().position(removes)
+            && !mutated!(OwnRemovalTaken)
+        {
+            append.entries.0.truncate(at);
+        }
+        append
+    }
+
+    /// Whether the log is full and cannot be compacted, because a slow service has not executed the
+    /// committed entries. The leader repeats refused Appends, and does not choose such a node as a
+    /// replier (§5.3, §7.4).
+    ///
+    /// Entries that are not known to be committed do not count. The leader's window limits them,
+    /// and the node needs further Appends to learn that they are committed.
+    fn is_full(&self, raft: &Consensus, execution: &Execution) -> bool {
+        let (log, limits) = (raft.log(), &self.config.limits);
+        // Entries that a snapshot covers are never executed here.
+        let covered = execution.installing().unwrap_or(0);
+        let behind = raft.commit() - execution.applied().max(covered);
+        let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
+        let bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
+        behind >= entries_max || behind > 0 && log.bytes() >= bytes_max && log.first() > execution.applied()
+    }
+
+    fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
+        out.counters_mut().appends_deferred += 1;
+        if !self.pending.hold(now, term, append) {
+            out.counters_mut().appends_dropped_full += 1;
+        }
+    }
+
+    /// The pending Appends, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 2] {
+        let limits = &self.config.limits.held;
+        [
+            Queue::new("pending Appends", self.pending.len(), limits.count_max),
+            Queue::new("entries in pending Appends", self.pending.entries(), limits.entries_max),
+        ]
+    }
+
+    /// Checks that a leader has no pending Appends, and that unreported replies have a deadline.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        invariant!(!raft.is_leader() || self.pending.is_empty(), "the leader has pending Appends");
+        let InTerm { unreported, unreported_since, .. } = self.term;
+        invariant!(
+            (unreported > 0) == unreported_since.is_some(),
+            "{unreported} replies wait since {unreported_since:?}"
+        );
+        Ok(())
+    }
+}
+
+/// The commit index.
+impl Follower {
+    /// Follows a heartbeat of the current leader, which Raft has been given.
+    pub(super) fn handle_heartbeat(&mut self, now: Instant, heartbeat: &Heartbeat, replica: &mut Replica) {
+        self.term.heard_group |= !heartbeat.is_copy;
+        #[cfg(feature = "mutations")]
+        if mutated!(HeartbeatCommitUnclamped) {
+            replica.step(|raft| raft.commit_unclamped(heartbeat.commit));
+        }
+        self.take_notice(heartbeat.commit, replica);
+        self.note_lag(now, heartbeat.last, replica.raft());
+    }
+
+    /// Handles a commit notice.
+    pub(super) fn handle_notice(
+        &mut self,
+        from: MemberId,
+        term: Term,
+        commit: LogIndex,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) {
+        // A notice is about the log of its own term. If it is dropped, the next Append or heartbeat
+        // repeats it.
+        if term == replica.raft().term() && replica.raft().other_leader() == Some(from) {
+            self.take_notice(commit, replica);
+        } else {
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+        }
+    }
+
+    /// Commits as much as the highest notice of this term allows now. The rest follows when the log
+    /// has grown.
+    fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
+        self.term.notice = self.term.notice.max(commit);
+        replica.commit_by_notice(self.term.notice);
+    }
+
+    /// In a group of three voters, commits the entries that both this node and its leader have
+    /// persisted (§5.6).
+    ///
+    /// This node counts its own copy as the leader would count its acknowledgement. So the leader
+    /// must have welcomed this process: an earlier one may have voted in a later term.
+    pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
+        let raft = replica.raft();
+        if !self.config.early_commit || raft.is_leader() {
+            return;
+        }
+        if !peers.is_welcome_at_leader(raft) && !mutated!(EarlyCommitUnwelcome) {
+            return;
+        }
+        let is_one_of_three =
+            raft.membership().has_three_voters() && (raft.is_voter() || mutated!(EarlyCommitByLearner));
+        if is_one_of_three || mutated!(EarlyCommitAnySize) {
+            out.counters_mut().entries_committed_without_notice +=
+                replica.commit_with_leader(self.term.leader_persisted);
+        }
+    }
+
+    /// Treats the commit index of an AggCommit as a notice, if it is of the current term and of the
+    /// epoch in this node's log.
+    pub(super) fn handle_agg_commit(
+        &mut self,
+        term: Term,
+        commit: &AggCommit,
+        replica: &mut Replica,
+        peers: &Peers,
+        out: &mut Outbox,
+    ) {
+        let membership = replica.raft().membership();
+        if term != replica.raft().term() && !mutated!(AggCommitOfAnyTerm) {
+            out.counters_mut().agg_commits_ignored_other_term += 1;
+            return;
+        }
+        if membership.is_joint() || membership.epoch != commit.epoch && !mutated!(AggCommitOfAnyTerm) {
+            out.counters_mut().agg_commits_ignored_other_epoch += 1;
+            return;
+        }
+        out.counters_mut().agg_commits_received += 1;
+        #[cfg(feature = "mutations")]
+        if mutated!(AggCommitUnverified) {
+            replica.step(|consensus| consensus.commit_unverified(commit.commit));
+        }
+        if self.is_proved(commit, replica.raft(), peers) {
+            self.take_notice(commit.commit, replica);
+        } else {
+            out.counters_mut().agg_commit_indexes_ignored_unproved += 1;
+            self.term.unproved = Some(commit.clone());
+        }
+    }
+
+    /// Whether a majority has provably stored the index that an AggCommit announces, in the present
+    /// term.
+    fn is_proved(&self, said: &AggCommit, raft: &Consensus, peers: &Peers) -> bool {
+        if peers.trusts_aggregator() || said.commit <= raft.commit() {
+            return true;
+        }
+        // The leader acknowledges by its Appends, which this node has checked itself.
+        let leader = raft.leader().filter(|_| self.term.leader_persisted >= said.commit);
+        let has_stored = |id| {
+            let figures = said.members.iter().find(|figures| figures.id == id && figures.matched >= said.commit);
+            leader == Some(id) || figures.is_some_and(|figures| peers.is_genuine(said.arm, figures, raft))
+        };
+        // A majority commits only an entry of the present term (Raft paper, §5.4.2).
+        let log = raft.log();
+        log.term_at(said.commit.min(log.last())) == Some(raft.term()) && raft.membership().is_quorum(has_stored)
+    }
+}
+
+/// Acknowledgements and hints.
+impl Follower {
+    /// Makes an acknowledgement due with the next batch.
+    pub(super) fn owe_ack(&mut self) {
+        self.term.ack_due = true;
+    }
+
+    /// Makes an acknowledgement due that also answers a heartbeat.
+    pub(super) fn owe_heartbeat_ack(&mut self) {
+        (self.term.ack_due, self.term.heartbeat_ack_due) = (true, true);
+    }
+
+    /// Notes that `count` more replies were sent to clients.
+    ///
+    /// The leader learns that from the next acknowledgement. If none is due, one is sent at once when
+    /// a quarter of the replier's queue is free, or else a little later, so that reports do not double
+    /// the traffic.
+    pub(super) fn note_replies(&mut self, now: Instant, count: usize) {
+        let term = &mut self.term;
+        term.unreported += count;
+        if term.unreported > 0 {
+            term.unreported_since.get_or_insert(now);
+        }
+        term.ack_due |= term.unreported >= self.config.limits.replier_queue_max.div_ceil(4);
+    }
+
+    /// When sent replies must be reported at the latest.
+    pub(super) fn report_at(&self) -> Option<Instant> {
+        self.term.unreported_since.map(|since| since + self.config.timing.applied_report)
+    }
+
+    /// Forgets all acknowledgements that are due.
+    pub(super) fn forget_reports(&mut self) {
+        let term = &mut self.term;
+        (term.ack_due, term.heartbeat_ack_due, term.heard_group) = (false, false, false);
+        (term.unreported, term.unreported_since) = (0, None);
+    }
+
+    /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
+    pub(super) fn acknowledge(
+        &mut self,
+        now: Instant,
+        replica: &Replica,
+        peers: &Peers,
+        execution: &Execution,
+        time: &Timekeeper,
+        out: &mut Outbox,
+    ) {
+        let raft = replica.raft();
+        let is_report_due = self.report_at().is_some_and(|at| now >= at);
+        if !self.term.ack_due && !is_report_due {
+            return;
+        }
+        let Some(leader) = raft.other_leader() else {
+            // The next leader rebuilds the queues of the repliers from its log.
+            self.forget_reports();
+            return;
+        };
+        let ack = self.make_ack(now, replica, execution, time, out);
+        self.term.heartbeat_ack_due = false;
+        self.term.heard_group = false;
+        // The answer to a heartbeat always goes to the leader too, because nothing else tells it
+        // that this node lives.
+        if self.acknowledge_folded(&ack, raft, peers, out) && !ack.heartbeat {
+            return;
+        }
+        out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
+    }
+
+    /// Makes an acknowledgement of the current state, which then counts as reported.
+    pub(super) fn make_ack(
+        &mut self,
+        now: Instant,
+        replica: &Replica,
+        execution: &Execution,
+        time: &Timekeeper,
+        out: &mut Outbox,
+    ) -> AppendAck {
+        let raft = replica.raft();
+        out.counters_mut().acks_sent += 1;
+        self.term.ack_due = false;
+        self.term.unreported = 0;
+        self.term.unreported_since = None;
+        // Until the term is persisted, a restart could take this node back to an earlier term,
+        // whose leader could then replace entries that were acknowledged.
+        let matched = if replica.is_term_safe() { raft.verified().min(raft.persisted()) } else { 0 };
+        #[cfg(feature = "mutations")]
+        let matched = if mutated!(AcknowledgeHeld) { matched.max(self.pending.end()) } else { matched };
+        let matched = if mutated!(AcknowledgeBeforeDisk) { raft.verified() } else { matched };
+        AppendAck {
+            matched,
+            applied: execution.applied(),
+            commit: raft.commit(),
+            arm: 0,
+            epoch: 0,
+            tag: 0,
+            clock: time.stated_clock(now),
+            version: self.config.service_version,
+            heartbeat: self.term.heartbeat_ack_due,
+            of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
+            reject: None,
+        }
+    }
+
+    /// Sends an acknowledgement to the aggregator, if that is where it belongs. Returns whether it was
+    /// sent.
+    fn acknowledge_folded(&mut self, ack: &AppendAck, raft: &Consensus, peers: &Peers, out: &mut Outbox) -> bool {
+        let arm = self.term.arm;
+        let membership = raft.membership();
+        if arm == 0 || out.aggregator().is_none() || membership.is_joint() {
+            return false;
+        }
+        // The aggregator checks only the boot id, which an old copy of this node's data has too.
+        if !peers.is_welcome_at_leader(raft) && !mutated!(AggregatedUnwelcome) {
+            return false;
+        }
+        let epoch = membership.epoch;
+        // The answer to a heartbeat goes to the leader. The aggregator gets a copy only if that
+        // tells it something new.
+        let contents = (arm, ack.matched, ack.applied);
+        if std::mem::replace(&mut self.term.folded, contents) == contents && ack.heartbeat {
+            return false;
+        }
+        let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
+        let ack = AppendAck { arm, epoch, tag, clock: 0, heartbeat: false, ..*ack };
+        out.counters_mut().acks_sent_to_aggregator += 1;
+        out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
+        true
+    }
+
+    /// Notes that this node may not know that the requests it has now were ordered long ago.
+    pub(super) fn note_behind(&mut self, now: Instant) {
+        self.behind = Some(now);
+    }
+
+    /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
+    fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
+        if theirs > raft.log().last() + HINT_LAG_MAX {
+            self.note_behind(now);
+        }
+    }
+
+    /// Handles the leader's message that its log begins behind the entry `min`. Returns whether this
+    /// node needs a snapshot.
+    pub(super) fn handle_behind(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        term: Term,
+        min: LogIndex,
+        replica: &Replica,
+        out: &mut Outbox,
+    ) -> bool {
+        let raft = replica.raft();
+        if term != raft.term() || raft.leader() != Some(from) {
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return false;
+        }
+        if mutated!(BehindIgnored) {
+            return false;
+        }
+        if raft.commit() >= min {
+            Self::report_installed(replica, out);
+            return false;
+        }
+        // The leader no longer recognises the requests of entries that this node has missed.
+        if !mutated!(HintsBehindLog) {
+            self.note_behind(now);
+        }
+        true
+    }
+
+    /// Tells the leader that this node has everything up to its commit index, and the term of that
+    /// entry.
+    pub(super) fn report_installed(replica: &Replica, out: &mut Outbox) {
+        let raft = replica.raft();
+        let index = raft.commit();
+        let (Some(leader), Some(term)) = (raft.other_leader(), raft.log().term_at(index)) else { return };
+        if index > 0 && replica.is_term_safe() && index <= raft.persisted() {
+            let installed = Message::Installed(Installed { index, term });
+            out.send(leader.node(), raft.term(), &installed);
+        }
+    }
+
+    /// Tells the leader about requests that have waited too long to be ordered (H): the leader may
+    /// not have received them.
+    ///
+    /// Requests that came while this node was far behind, or late, are left out. They may have been
+    /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
+    /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
+    ///
+    /// A request stays here if the leader fetches it and then answers from its cache, or refuses
+    /// it. Its hints must end all the same, because each of them moves the whole body.
+    pub(super) fn send_hint(&mut self, now: Instant, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) {
+        let after = self.config.timing.hint_after;
+        let behind = self.behind;
+        let Some(leader) = raft.leader() else { return };
+        if !self.config.mode.is_spread()
+            || mutated!(HintsNotSent)
+            || self.term.hinted.is_some_and(|at| now.since(at) < after)
+        {
+            return;
+        }
+        let identities: Vec<_> = bodies
+            .unordered()
+            .in_arrival_order()
+            .take_while(|waiting| now.since(waiting.at) >= after)
+            .filter(|waiting| !waiting.is_ordered)
+            .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
+            .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
+            .take(crate::message::ITEMS_MAX)
+            .map(|waiting| waiting.head.identity)
+            .collect();
+        if !identities.is_empty() {
+            self.term.hinted = Some(now);
+            out.counters_mut().hints_sent += 1;
+            out.send(leader.node(), raft.term(), &Message::Hint(Hint { identities }));
+        }
+    }
+}
+
+/// Removes the entries up to the commit index from an Append. The crate would refuse an Append
+/// that begins before the commit index as a whole, and the leader would learn that only from a
+/// timeout.
+fn after_commit(append: Append, raft: &Consensus) -> Append {
+    let (commit, log) = (raft.commit(), raft.log());
+    let overlaps = append.prev < commit && commit < append.last();
+    // If the terms are equal, it is the same entry, and so are all entries before it.
+    if overlaps && log.term_at(commit) == Some(append.entries_term) {
+        return rest_of(&append, (commit - append.prev) as usize);
+    }
+    append
+}
+
+/// Takes a body that travels with its entry, as in mode `raft`. Returns its identity if the
+/// node did not have it.
+fn take_inline_body(now: Instant, item: &AppendEntry, log: &Log, bodies: &mut Bodies) -> Option<Digest> {
+    let head = item.entry.request;
+    let body = item.body.as_ref()?;
+    let is_new =
+        item.entry.needs_body() && !bodies.has(&head.identity, log) && bodies.identity_of(&head, body) == head.identity;
+    if is_new {
+        bodies.insert_needed(now, head, body.clone());
+    }
+    is_new.then_some(head.identity)
+}
+
+/// The part of an Append behind its first `taken` entries.
+fn rest_of(append: &Append, taken: usize) -> Append {
+    Append {
+        prev: append.prev + taken as u64,
+        prev_term: if taken > 0 { append.entries_term } else { append.prev_term },
+        entries: AppendEntries(append.entries.0[taken..].to_vec()),
+        ..append.clone()
+    }
+}

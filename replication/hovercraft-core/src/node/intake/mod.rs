@@ -1,0 +1,473 @@
+//! The node's side towards clients (protocol.md §5.2, §7.8): it puts requests together, checks them,
+//! and gives the answers that need no execution. It also reports to gateways and routers (§9).
+
+mod forwarders;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use r2p2::message::Message;
+use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
+use r2p2::wire::{ClientKey, Extensions, Policy, ReplyStatus, Session, write_drop_for};
+use r2p2::{Address, Instant};
+
+use self::forwarders::Forwarders;
+use super::bodies::{Bodies, Known, Queued};
+use super::execution::Execution;
+use super::output::{AdminRequest, Outbox, Output};
+use super::status::Queue;
+use crate::admin::{AdminCommand, AdminReply, RefusalReason};
+use crate::applier::Work;
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::Consensus;
+use crate::entry::{Entry, EntryKind, RequestHead};
+use crate::id::{ClusterId, LogIndex, NodeId};
+use crate::message::NUMBER_MAX;
+use crate::service::Class;
+use crate::settings::Settings;
+
+/// The error with which a node answers a write of a client whose key lacks that right.
+pub const ONLY_READS: &str = "not executed: the key of this client permits only reads";
+
+/// The endpoint for clients.
+pub(super) struct Intake {
+    config: Arc<NodeConfig>,
+    server: Server,
+    /// Tells reads from writes; see [`crate::StateMachine::classify`].
+    classify: fn(&[u8]) -> Class,
+    /// Maximum length of a request in bytes, by the latest settings in the log.
+    request_max: usize,
+    /// The cluster whose requests the node takes. Before the first settings are committed, it is
+    /// the one that they name.
+    serves: ClusterId,
+    forwarders: Forwarders,
+}
+
+/// Something that a client has sent and that has passed all checks.
+#[derive(Debug)]
+pub(super) enum Incoming {
+    /// A request for the log.
+    Request { via: Via, head: RequestHead, body: Bytes },
+    /// A read that this node answers without an entry of its own (§5.8).
+    DirectRead { head: RequestHead, body: Bytes },
+    /// A keep-alive or the end of a session (§5.9).
+    SessionUpdate { via: Via, head: RequestHead, body: Bytes },
+    /// The first packet of a sessionless request of several packets. Its client waits for an
+    /// acknowledgement.
+    Handshake { from: Address, rid: u16, extensions: Extensions },
+}
+
+/// Datagrams of clients.
+impl Intake {
+    pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(&[u8]) -> Class) -> Self {
+        Self {
+            config: Arc::clone(config),
+            server: Server::new(server_config(config)),
+            classify,
+            request_max: config.limits.request_max,
+            serves: ClusterId::UNKNOWN,
+            forwarders: Forwarders::new(now, config),
+        }
+    }
+
+    pub(super) fn server(&self) -> &Server {
+        &self.server
+    }
+
+    /// Adopts the cluster of this node and the length limit in the latest `settings`. All nodes need
+    /// the same limit, or some would lack the bodies of entries.
+    pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
+        let serves = if cluster.is_complete() { cluster } else { settings.cluster };
+        if serves != self.serves {
+            self.serves = serves;
+            self.server.set_cluster(if serves.is_complete() { serves.0 } else { 0 });
+        }
+        if settings.request_max != self.request_max && settings.is_complete() {
+            self.request_max = settings.request_max;
+            self.server.set_request_max(settings.request_max);
+        }
+    }
+
+    /// Takes a datagram. [`Self::poll`] returns the request that it completes.
+    pub(super) fn handle_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+        if via == Via::Group {
+            self.forwarders.received_shared(from);
+        }
+        self.server.handle_datagram(now, via, from, packet);
+    }
+
+    /// Forgets incomplete requests that are too old.
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        self.server.handle_timeout(now);
+    }
+
+    /// Returns the next thing that a client has sent. Requests that fail a check are counted and
+    /// skipped, and those of operators go to the driver.
+    #[inline]
+    pub(super) fn poll(&mut self, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) -> Option<Incoming> {
+        loop {
+            match self.server.poll_event()? {
+                ServerEvent::Request(request) => {
+                    if let Some(incoming) = self.screen(request, raft, bodies, out) {
+                        return Some(incoming);
+                    }
+                }
+                ServerEvent::Handshake { from, rid, extensions } => {
+                    return Some(Incoming::Handshake { from, rid, extensions });
+                }
+                ServerEvent::Feedback { .. } => out.counters_mut().peer_messages_ignored_unexpected += 1,
+            }
+        }
+    }
+
+    /// Checks a request, and finds out of which kind it is.
+    #[inline]
+    fn screen(
+        &mut self,
+        request: IncomingRequest,
+        raft: &Consensus,
+        bodies: &Bodies,
+        out: &mut Outbox,
+    ) -> Option<Incoming> {
+        let IncomingRequest { from, via, message } = request;
+        if message.extensions.admin {
+            let Extensions { key, entry_index: nonce, .. } = message.extensions;
+            let admin = AdminRequest { from, rid: message.rid, key, nonce, body: message.body };
+            out.push(Output::Admin(admin));
+            return None;
+        }
+        let (session, client_key) = (message.extensions.session, message.extensions.key);
+        let key = client_key.map_or(0, |key| key.number);
+        if raft.settings().revokes(key) {
+            out.counters_mut().requests_refused_revoked += 1;
+            // A gateway knows no revocations, and has given the request a credit.
+            self.forwarders.finished(&RequestHead { client: from, rid: message.rid, ..RequestHead::NONE });
+            return None;
+        }
+        if session.is_none() && key != 0 && !self.config.sessionless_clients {
+            out.counters_mut().requests_forbidden += 1;
+            return None;
+        }
+        let mut head = RequestHead::new(from, message.rid, &message.extensions);
+        head.body_len = message.body.len() as u32;
+        if !head.updates_session() && self.is_direct_read(&message) {
+            return Some(Incoming::DirectRead { head, body: message.body });
+        }
+        head.identity = bodies.identity_of(&head, &message.body);
+        if head.updates_session() {
+            return Some(Incoming::SessionUpdate { via, head, body: message.body });
+        }
+        if self.is_forbidden(&head, client_key, &message.body, raft, out) {
+            return None;
+        }
+        // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
+        // session, may be any number.
+        if session.is_some_and(|s| s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX) {
+            out.counters_mut().requests_refused_invalid_session += 1;
+            return None;
+        }
+        if self.config.mode == Mode::Raft && !raft.is_leader() {
+            out.counters_mut().requests_ignored_not_leader += 1;
+            return None;
+        }
+        Some(Incoming::Request { via, head, body: message.body })
+    }
+
+    /// Whether the client's key does not permit this request. The leader tells the client so.
+    fn is_forbidden(
+        &self,
+        head: &RequestHead,
+        key: Option<ClientKey>,
+        body: &[u8],
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> bool {
+        let may_write = key.is_none_or(|key| key.may(ClientKey::WRITE)) || mutated!(ReadersWrite);
+        if may_write || head.opens_session() || (self.classify)(body) == Class::Read {
+            return false;
+        }
+        out.counters_mut().requests_forbidden += 1;
+        if (raft.is_leader() || self.config.mode == Mode::Unreplicated) && head.session.is_some() {
+            let extensions =
+                Extensions { session: head.session, status: Some(ReplyStatus::ServiceError), ..Extensions::default() };
+            respond(head, extensions, ONLY_READS.as_bytes(), raft, out);
+        }
+        true
+    }
+
+    /// Whether this node answers a request by itself, without an entry for it. The client may only
+    /// ask for that; the service decides whether the request is a read.
+    fn is_direct_read(&self, message: &Message) -> bool {
+        message.policy == Policy::Fixed
+            && self.config.mode != Mode::Unreplicated
+            && message.extensions.session.is_some_and(|session| session.client != 0)
+            && message.extensions.forwarded.is_none()
+            && ((self.classify)(&message.body) == Class::Read || mutated!(PolicyBelieved))
+    }
+
+    /// Whether the service takes this request for a read.
+    pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
+        !head.opens_session() && (self.classify)(body) == Class::Read
+    }
+
+    /// Makes the entry that orders a request.
+    pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
+        let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
+        Entry { kind, read_only: self.is_read(head, body), replier, request: *head, time }
+    }
+
+    /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns a
+    /// request that was ignored because it names another cluster or none.
+    pub(super) fn flush(&mut self, raft: &Consensus, out: &mut Outbox) -> Option<Misdirected> {
+        while let Some(request) = self.server.poll_too_long() {
+            out.counters_mut().requests_refused_too_long += 1;
+            // Of all nodes that have received the request only the leader answers. But it may be
+            // deaf to clients, so the receiver of a copy for a single node answers too.
+            let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
+            let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
+            if raft.is_leader() || self.config.mode == Mode::Unreplicated || answers_alone {
+                let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
+                self.refuse(&head, Some(ReplyStatus::TooLarge), raft, out);
+            }
+        }
+        while let Some((to, packet)) = self.server.poll_transmit() {
+            out.send_to_client(to, packet);
+        }
+        self.server.take_misdirected()
+    }
+
+    /// Sets whether the R2P2 server asks this node to acknowledge handshakes.
+    pub(super) fn set_acknowledging(&mut self, acknowledges: bool) {
+        self.server.set_acknowledging(acknowledges);
+    }
+
+    /// Tells the client of a [handshake](Incoming::Handshake) to send the rest of its request.
+    pub(super) fn acknowledge(&mut self, to: Address, rid: u16, extensions: &Extensions) {
+        self.server.acknowledge(to, rid, extensions);
+    }
+
+    /// Decodes the request of an operator.
+    ///
+    /// # Errors
+    /// The refusal to send, if the request is malformed or its key lacks the right.
+    pub(super) fn decode_admin(
+        request: &AdminRequest,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Result<AdminCommand, AdminReply> {
+        let may_operate = request.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
+        match AdminCommand::decode(&request.body) {
+            _ if request.key.is_some_and(|key| raft.settings().revokes(key.number)) => {
+                out.counters_mut().requests_refused_revoked += 1;
+                Err(AdminReply::refused(RefusalReason::Forbidden, "this key is revoked; ask an operator for a new one"))
+            }
+            Ok(command) if command != AdminCommand::Members && !may_operate => {
+                out.counters_mut().admin_requests_forbidden += 1;
+                let why = "this key has no right to operate the cluster; use the key file of the cluster, or one from \
+                           `hovercraft key client --operate`";
+                Err(AdminReply::refused(RefusalReason::Forbidden, why))
+            }
+            Ok(command) => Ok(command),
+            Err(error) => {
+                out.counters_mut().admin_requests_invalid += 1;
+                Err(AdminReply::refused(RefusalReason::InvalidCommand, error.to_string()))
+            }
+        }
+    }
+
+    /// The incomplete requests, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 2] {
+        let requests = self.server.reassembler();
+        [
+            Queue::new("incomplete requests", requests.held_messages(), requests.limits().slots_max),
+            Queue::new("bytes of incomplete requests", requests.held_bytes(), requests.limits().bytes_max),
+        ]
+    }
+
+    /// Checks that this node takes the requests of its `cluster`, up to the length in its `settings`.
+    pub(super) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
+        invariant!(!cluster.is_complete() || self.serves == cluster, "a node of {cluster} serves {}", self.serves);
+        let (ours, agreed) = (self.server.reassembler().limits().message_max, settings.request_max);
+        invariant!(!settings.is_complete() || ours == agreed, "requests may have {ours} bytes instead of {agreed}");
+        Ok(())
+    }
+}
+
+/// Requests for the log, their copies, and refusals.
+impl Intake {
+    /// Takes a request into the unordered set, unless it is a copy. Only the leader reacts to the
+    /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry: until
+    /// then the replier's answer is still to come.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        now: Instant,
+        (head, body): (RequestHead, Bytes),
+        raft: &Consensus,
+        applied: LogIndex,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) -> Option<Queued> {
+        let must_order = match bodies.recognise(now, &head, raft, out) {
+            Known::No => true,
+            Known::Copy => false,
+            Known::Logged(index) => raft.is_leader() && index <= applied && self.answer_again(&head, index, raft, out),
+        };
+        if !must_order {
+            return None;
+        }
+        if head.opens_session() {
+            bodies.note_opening(head);
+        }
+        out.counters_mut().requests_received += 1;
+        self.insert(now, head, body, raft, bodies, out)
+    }
+
+    /// Adds a request to the unordered set. If that is full, the leader refuses the request.
+    pub(super) fn insert(
+        &mut self,
+        now: Instant,
+        head: RequestHead,
+        body: Bytes,
+        raft: &Consensus,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) -> Option<Queued> {
+        let queued = bodies.insert(now, head, body);
+        if queued.is_none() {
+            out.counters_mut().requests_refused_full += 1;
+            if raft.is_leader() {
+                self.refuse(&head, None, raft, out);
+            }
+        }
+        queued
+    }
+
+    /// Returns the index at which this follower has `applied` a request that was sent to it alone.
+    ///
+    /// A client sends copies to single nodes only after two timeouts. The leader may be deaf to
+    /// clients, so that it would never react. So the follower answers such a copy itself.
+    pub(super) fn applied_as_follower(head: &RequestHead, raft: &Consensus, applied: LogIndex) -> Option<LogIndex> {
+        let may_answer = head.session.is_some() && !raft.is_leader() && !mutated!(DeafLeaderAnswersAlone);
+        may_answer.then(|| raft.log().find(&head.identity))?.filter(|index| *index <= applied)
+    }
+
+    /// Answers a request whose entry is applied here. Returns whether it must be executed again
+    /// instead, because it is a read.
+    pub(super) fn answer_again(
+        &mut self,
+        head: &RequestHead,
+        index: LogIndex,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> bool {
+        let Some(record) = raft.log().get(index) else { return false };
+        let entry = record.entry;
+        match (entry.kind, head.session) {
+            (EntryKind::SessionOpen | EntryKind::Request, Some(_)) if mutated!(RetransmissionsIgnored) => false,
+            (EntryKind::SessionOpen, Some(nonce)) => {
+                out.counters_mut().requests_answered_from_cache += 1;
+                let session = Session { client: index, seq: nonce.seq, first_unacked: nonce.first_unacked };
+                let extensions =
+                    Extensions { session: Some(session), entry_index: Some(index), ..Extensions::default() };
+                respond(head, extensions, &[], raft, out);
+                self.forwarders.finished(head);
+                false
+            }
+            (EntryKind::Request, Some(_)) if entry.read_only => {
+                out.counters_mut().reads_ordered_again += 1;
+                true
+            }
+            (EntryKind::Request, Some(_)) => {
+                out.counters_mut().requests_answered_from_cache += 1;
+                out.apply(Work::Answer { request: *head });
+                false
+            }
+            // A sessionless request is answered once, by its replier.
+            (EntryKind::Request | EntryKind::SessionOpen, None)
+            | (EntryKind::TermStart | EntryKind::Membership | EntryKind::Settings | EntryKind::Upkeep, _) => false,
+        }
+    }
+
+    /// Executes a request in mode `unreplicated`, which has no log: requests are executed in the
+    /// order in which they arrive.
+    pub(super) fn execute_alone(
+        &self,
+        now: Instant,
+        head: &RequestHead,
+        body: Bytes,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
+        out.counters_mut().requests_received += 1;
+        out.counters_mut().replies_assigned += 1;
+        execution.dispatch_alone(self.entry_for(head, &body, self.config.me.node(), now), body, out);
+    }
+
+    /// Refuses a request: with a status if there is one and the client understands it, else by
+    /// DROP, which means "not accepted now".
+    ///
+    /// A sessionless client takes a DROP of its only copy for "certainly not executed". For a
+    /// request to a group this is true only if every node refuses it, as with one that is too long.
+    /// Otherwise a follower may have the request, and the next leader may order it. In that case
+    /// the client gets no answer and waits for its timeout.
+    pub(super) fn refuse(
+        &mut self,
+        head: &RequestHead,
+        status: Option<ReplyStatus>,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        self.forwarders.finished(head);
+        let may_be_ordered = self.config.mode != Mode::Unreplicated && !mutated!(PlainRefused);
+        if status.is_none() && head.session.is_none() && may_be_ordered {
+            return;
+        }
+        match (status, head.session) {
+            (Some(status), Some(session)) => {
+                let extensions = Extensions { session: Some(session), status: Some(status), ..Extensions::default() };
+                let limit = (self.request_max as u64).to_be_bytes();
+                respond(head, extensions, if status == ReplyStatus::TooLarge { &limit } else { &[] }, raft, out);
+            }
+            _ => out.send_to_client(head.client, write_drop_for(head.rid, &head.name())),
+        }
+    }
+}
+
+/// Gateways and routers.
+impl Intake {
+    /// Sets the addresses of the gateways and routers, for this node and its applier.
+    pub(super) fn set_forwarders(&mut self, addresses: Vec<Address>, out: &mut Outbox) {
+        if self.forwarders.set_addresses(&addresses) {
+            self.server.set_forwarders(&addresses);
+            out.apply(Work::Forwarders(addresses));
+        }
+    }
+
+    pub(super) fn forwarders(&self) -> &Forwarders {
+        &self.forwarders
+    }
+
+    pub(super) fn forwarders_mut(&mut self) -> &mut Forwarders {
+        &mut self.forwarders
+    }
+}
+
+fn server_config(config: &NodeConfig) -> ServerConfig {
+    let mut server = ServerConfig::default();
+    server.reassembly.message_max = config.limits.request_max;
+    // Clients compute the digests of long requests with the published key. Only nodes know that of
+    // the identities.
+    server.digest_key = r2p2::DigestKey::default();
+    server.anonymous = config.sessionless_clients;
+    server.forwarders = config.forwarders.iter().copied().collect();
+    server
+}
+
+/// Answers a client that has a session or is opening one. The answer names the epoch of the
+/// membership.
+fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], raft: &Consensus, out: &mut Outbox) {
+    let epoch = Some(raft.committed_membership().epoch);
+    let extensions = Extensions { epoch, key: ClientKey::of_answer(head.key), ..extensions };
+    out.respond(head.client, head.rid, extensions, body);
+}

@@ -1,0 +1,240 @@
+//! Signs that a leader should hand over: it does not hear its clients, or its disk or service hangs
+//! (protocol.md §7.1, §7.7). Its heartbeats go on, so no follower would start an election by itself.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::wire::ClientKey;
+use r2p2::{Instant, Recurring};
+
+use crate::config::{NodeConfig, Timing};
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId};
+use crate::message::Message;
+use crate::node::election::Election;
+use crate::node::output::Outbox;
+
+/// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
+/// not.
+const DEAF_MIN: u64 = 16;
+
+/// Signs that a leader should hand over leadership.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    /// Start of the window in which the requests below are counted.
+    since: Option<Instant>,
+    /// Requests ordered.
+    ordered: u64,
+    /// Ordered requests that the leader knew only because a follower had sent a Hint, by client
+    /// key.
+    by_hint: BTreeMap<u32, u64>,
+    /// Windows in which only one client made this leader seem deaf.
+    doubted: Recurring,
+    /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
+    postponed: Recurring,
+    /// The last follower that has hinted at a request or retransmission that this leader missed.
+    hinter: Option<MemberId>,
+    /// The applied index, and the time from which committed entries have waited behind it.
+    executed: Option<(LogIndex, Instant)>,
+    /// An entry that is committed and not persisted here, and the time at which that began.
+    unpersisted: Option<(LogIndex, Instant)>,
+    /// Total time that committed entries have waited for this disk. One short wait resets it.
+    lagged: Duration,
+    /// The commit index at the last tick, if it was persisted here.
+    in_time: Option<LogIndex>,
+    /// The last commit index, and the time that its entry needed to commit.
+    committed: (LogIndex, Duration),
+}
+
+impl Health {
+    /// Counts an ordered request. `hinted` is the key of its client, if it came by hint.
+    pub(super) fn ordered(&mut self, hinted: Option<u32>) {
+        self.ordered += 1;
+        if let Some(key) = hinted {
+            *self.by_hint.entry(key).or_default() += 1;
+        }
+    }
+
+    /// Notes that a follower has received a request that this leader has not.
+    pub(super) fn hinted_by(&mut self, follower: MemberId) {
+        self.hinter = Some(follower);
+    }
+
+    /// Returns a follower that hears the clients and shall lead, if this leader learns of most requests
+    /// from followers, and the pause after the last such transfer has ended.
+    pub(super) fn watch_for_deafness(
+        &mut self,
+        now: Instant,
+        config: &NodeConfig,
+        election: &mut Election,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Option<MemberId> {
+        let window = config.timing.deaf_window;
+        let has_keys = config.has_keys() && !mutated!(OneClientBelieved);
+        let hinter = self.deaf(now, window, has_keys).filter(|_| !mutated!(DeafLeaderStays))?;
+        let pause = election.transfer_pause().remaining(now, window);
+        if !pause.is_zero() && !mutated!(DeafTransfersNeverPause) {
+            out.counters_mut().leadership_transfers_postponed += 1;
+            if self.postponed.occurs(now) {
+                tracing::warn!(
+                node = %config.me.node(),
+                ?pause,
+                "most requests reach this leader only through followers, which delays them; an earlier leader has \
+                                     handed over for the same reason, so this one waits; to hand over now, run `hovercraft cluster \
+                                     transfer`"
+                );
+            }
+            return None;
+        }
+        tracing::warn!(
+        node = %config.me.node(),
+        to = %hinter.node(),
+        "client multicast does not reach this leader; transferring leadership"
+        );
+        out.counters_mut().leadership_transferred_multicast_lost += 1;
+        // Any member may be a later leader, and multicast may be what has failed.
+        let deaf = Message::Deaf(election.transfer_pause().begin(now, window));
+        for peer in raft.membership().members.keys().filter(|id| **id != config.me && !mutated!(DeafTransfersUntold)) {
+            out.send(peer.node(), raft.term(), &deaf);
+        }
+        Some(hinter)
+    }
+
+    /// Whether the disk or the service of this leader hangs. The whole group would stop, because the
+    /// heartbeats go on while the window fills. A disk that hangs briefly at each sync limits the group
+    /// in the same way. `time` is the log time.
+    pub(super) fn hangs(
+        &mut self,
+        now: Instant,
+        time: Instant,
+        timing: &Timing,
+        raft: &Consensus,
+        applied: LogIndex,
+    ) -> bool {
+        let (commit, patience) = (raft.commit(), timing.stuck_after);
+        if self.committed.0 != commit {
+            self.committed = (commit, time.since(raft.log().time_at(commit)));
+        }
+        // Among equally slow disks, this one may be late only because its syncs begin at other
+        // times.
+        let long = timing.election_min().max(self.committed.1 * 2);
+        let lag = self.lag(now, raft.persisted(), commit, long);
+        let is_slow = lag >= patience && !raft.is_transferring() && !mutated!(SlowLeaderStays);
+        (self.is_stuck(now, applied, commit, patience) || is_slow) && !mutated!(StuckLeaderStays)
+    }
+
+    /// Begins anew to count the waits for the disk, because a transfer has begun.
+    pub(super) fn forget_lag(&mut self) {
+        self.lagged = Duration::ZERO;
+    }
+
+    /// Decides at the end of each window whether this leader is deaf. Returns the follower that
+    /// shall lead instead.
+    fn deaf(&mut self, now: Instant, window: Duration, has_keys: bool) -> Option<MemberId> {
+        let since = *self.since.get_or_insert(now);
+        if now.since(since) < window {
+            return None;
+        }
+        let by_hint: u64 = self.by_hint.values().sum();
+        let is_deaf_without = |some| by_hint - some >= DEAF_MIN && (by_hint - some) * 2 > self.ordered - some;
+        let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
+        if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
+            tracing::warn!(
+            keys = ?self.by_hint.keys(),
+            "the requests of one client reach only followers; if multicast does not reach this leader, run \
+                             `hovercraft cluster transfer`"
+            );
+        }
+        let hinter = self.hinter.take();
+        (self.since, self.ordered, self.by_hint) = (Some(now), 0, BTreeMap::new());
+        hinter.filter(|_| is_deaf)
+    }
+
+    /// Number of requests by hint that prove nothing, because one client may have withheld them
+    /// from the leader. That is all without a key, and those of the key with the most. The owner of
+    /// the cluster could transfer leadership anyway.
+    fn of_one_client(&self) -> u64 {
+        let limited = self.by_hint.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
+        self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)
+    }
+
+    /// Returns the total time for which committed entries have waited for this node's disk. Only
+    /// consecutive waits of at least `long` count.
+    fn lag(&mut self, now: Instant, persisted: LogIndex, commit: LogIndex, long: Duration) -> Duration {
+        if let Some((_, since)) = self.unpersisted.take_if(|(index, _)| *index <= persisted) {
+            let waited = now.since(since);
+            self.lagged = if waited >= long { self.lagged + waited } else { Duration::ZERO };
+        }
+        if commit > persisted {
+            self.unpersisted.get_or_insert((commit, now));
+        } else if self.in_time.is_some_and(|before| before < commit) {
+            self.lagged = Duration::ZERO;
+        }
+        self.in_time = (commit <= persisted).then_some(commit);
+        self.lagged
+    }
+
+    /// Whether committed entries have waited here for `patience` while none was executed.
+    fn is_stuck(&mut self, now: Instant, applied: LogIndex, commit: LogIndex, patience: Duration) -> bool {
+        match self.executed {
+            Some((before, since)) if before == applied && commit > applied => now.since(since) >= patience,
+            _ => {
+                self.executed = Some((applied, now));
+                false
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{Incarnation, NodeId};
+
+    const PEER: MemberId = MemberId::new(NodeId(2), Incarnation(1));
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn a_leader_is_deaf_if_at_least_16_requests_and_the_majority_came_by_hint() {
+        let window = Duration::from_millis(100);
+        for (own, by_hint, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
+            let mut health = Health::default();
+            health.hinted_by(PEER);
+            assert_eq!(health.deaf(at(0), window, false), None, "the window begins");
+            (0..own).for_each(|_| health.ordered(None));
+            (0..by_hint).for_each(|_| health.ordered(Some(0)));
+            assert_eq!(health.deaf(at(99), window, false), None);
+            assert_eq!(health.deaf(at(100), window, false).is_some(), is_deaf, "{own} {by_hint}");
+            assert_eq!(health.deaf(at(200), window, false), None, "each window counts anew");
+        }
+    }
+
+    #[test]
+    fn only_long_waits_in_a_row_make_a_disk_slow() {
+        let mut health = Health::default();
+        let mut lag = |now, persisted, commit| health.lag(at(now), persisted, commit, Duration::from_millis(100));
+        let long = [lag(0, 1, 2), lag(100, 2, 2), lag(400, 2, 2), lag(500, 2, 3), lag(700, 3, 4)];
+        assert_eq!(long.map(|lag| lag.as_millis()), [0, 100, 100, 100, 300]);
+        assert!(lag(799, 4, 5).is_zero(), "a short wait");
+        assert!(!lag(900, 5, 5).is_zero() && lag(905, 6, 6).is_zero(), "no wait at all");
+    }
+
+    #[test]
+    fn a_leader_is_stuck_if_committed_entries_wait_and_none_is_executed() {
+        let patience = Duration::from_millis(100);
+        let mut health = Health::default();
+        assert!(!health.is_stuck(at(0), 5, 9, patience));
+        assert!(!health.is_stuck(at(99), 5, 9, patience));
+        assert!(health.is_stuck(at(100), 5, 9, patience));
+        assert!(!health.is_stuck(at(101), 6, 9, patience), "an entry was executed");
+        assert!(!health.is_stuck(at(150), 9, 9, patience));
+        assert!(!health.is_stuck(at(500), 9, 9, patience), "no entry waits");
+        assert!(!health.is_stuck(at(501), 9, 10, patience), "the entry has only just been committed");
+        assert!(!health.is_stuck(at(599), 9, 11, patience));
+        assert!(health.is_stuck(at(600), 9, 11, patience));
+    }
+}

@@ -1,0 +1,459 @@
+//! The leader of a term (protocol.md §5.3 to §5.6). It exists from the election until term or role
+//! change, and nothing of it outlasts that.
+//!
+//! | part | decides |
+//! |---|---|
+//! | [`Orderer`] | which requests get the next entries, and which node answers each |
+//! | [`Replicator`] | what each follower is sent, and when it is sent again |
+//! | [`Aggregation`] | whether followers acknowledge through the aggregator |
+//! | [`Health`] | whether another node should lead |
+//!
+//! The leader never steps Raft. It returns entries to propose, acknowledgements to count and
+//! members to transfer leadership to.
+
+mod aggregation;
+mod health;
+mod orderer;
+mod reach;
+mod replicator;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use r2p2::{Digest, Instant};
+
+use self::aggregation::Aggregation;
+use self::health::Health;
+use self::orderer::{Orderer, Position};
+use self::replicator::Replicator;
+use super::bodies::{Bodies, Queued};
+use super::election::Election;
+use super::intake::Intake;
+use super::output::Outbox;
+use super::peers::Peers;
+use super::reads::Reads;
+use super::replica::Replica;
+use super::status::{PeerStatus, Queue};
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::entry::RequestHead;
+use crate::id::{LogIndex, MemberId, NodeId};
+use crate::log::Log;
+use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
+
+/// State of a leader in its term.
+#[derive(Debug)]
+pub(super) struct Leader {
+    config: Arc<NodeConfig>,
+    /// Time of the election.
+    elected: Instant,
+    /// Log time at the election: that of the last heartbeat and the time since then, and at least
+    /// the time of the last entry.
+    log_time: Instant,
+    orderer: Orderer,
+    replicator: Replicator,
+    aggregation: Aggregation,
+    health: Health,
+    /// Entries whose replier has failed. This leader answers them.
+    inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
+}
+
+/// The term and its members.
+impl Leader {
+    /// Begins to lead at the log time `log_time`. The first entry of the new term is already in the
+    /// log.
+    pub(super) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        log_time: Instant,
+        raft: &Consensus,
+        applied: LogIndex,
+        peers: &Peers,
+        bodies: &Bodies,
+    ) -> Self {
+        let last = raft.log().last();
+        Self {
+            config: Arc::clone(config),
+            elected: now,
+            log_time,
+            orderer: Orderer::new(config, raft, applied, bodies),
+            replicator: Replicator::new(now, config, peers.members(), last),
+            aggregation: Aggregation::new(now, config, last),
+            health: Health::default(),
+            inherited: BTreeMap::new(),
+        }
+    }
+
+    /// Log time now. It never follows the wall clock and never goes back (§3.3).
+    pub(super) fn time(&self, now: Instant) -> Instant {
+        let start = if mutated!(LogTimeRestarts) { Instant::ZERO } else { self.log_time };
+        start + now.since(self.elected)
+    }
+
+    pub(super) fn replicator(&self) -> &Replicator {
+        &self.replicator
+    }
+
+    pub(super) fn replicator_mut(&mut self) -> &mut Replicator {
+        &mut self.replicator
+    }
+
+    /// Whether a quorum was heard within an election timeout.
+    pub(super) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {
+        self.replicator.heard_quorum(now, self.config.timing.election_min(), raft)
+    }
+
+    /// Whether a follower has acknowledged nothing for an election timeout.
+    pub(super) fn misses(&self, now: Instant, member: MemberId) -> bool {
+        self.replicator.acknowledging(now, self.config.timing.election_min()).all(|id| id != member)
+    }
+
+    /// Whether the leader may propose anything: it has a quorum, and its term is persisted.
+    ///
+    /// A node that is alone in its group waits for no votes, so it leads before its term is persisted.
+    /// If it crashed then, it would lead the same term again, with other entries at the same indices.
+    pub(super) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
+        replica.is_term_safe() && self.has_quorum(now, replica.raft())
+    }
+
+    /// Adopts the latest membership: `members` are the followers, and all voters may be repliers.
+    pub(super) fn set_members(&mut self, members: &[MemberId], raft: &Consensus) {
+        let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
+        self.replicator.set_members(members);
+        self.orderer.repliers_mut().set_nodes(&voters);
+    }
+
+    /// The report about a follower.
+    pub(super) fn status_of(&self, now: Instant, member: MemberId) -> Option<PeerStatus> {
+        Some(self.replicator.follower(member)?.status(now, self.orderer.repliers().owed(member.node())))
+    }
+
+    /// Everything that can accumulate in a leader, with its limit.
+    pub(super) fn queues(&self) -> [Queue; 3] {
+        self.orderer.queues()
+    }
+
+    /// Checks the invariants of all parts. `members` are the other members.
+    pub(super) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
+        self.orderer.check(raft.log().last())?;
+        self.replicator.check(members, raft)?;
+        self.aggregation.check()
+    }
+}
+
+/// Ordering.
+impl Leader {
+    /// Number of requests that wait to be ordered. Some of them may have left the unordered set.
+    pub(super) fn pending(&self) -> usize {
+        self.orderer.pending()
+    }
+
+    /// Queues a request for ordering. `is_by_hint` says that this node has fetched it after a Hint.
+    pub(super) fn enqueue(&mut self, queued: Queued, is_by_hint: bool) {
+        self.orderer.push(queued, is_by_hint);
+    }
+
+    /// See [`Orderer::drop_unorderable`].
+    pub(super) fn drop_unorderable(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        intake: &mut Intake,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) {
+        self.orderer.drop_unorderable(now, raft, intake, bodies, out);
+    }
+
+    /// Returns the next entries to propose, as far as repliers and window allow. They are announced to
+    /// their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
+    pub(super) fn next_batch(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        applied: LogIndex,
+        intake: &Intake,
+        bodies: &Bodies,
+        out: &mut Outbox,
+    ) -> Option<Vec<AppendEntry>> {
+        if self.orderer.pending() == 0 {
+            return None;
+        }
+        if !self.has_quorum(now, raft) {
+            out.counters_mut().ordering_stalls += 1;
+            return None;
+        }
+        let at = Position { last: raft.log().last(), applied, time: self.time(now) };
+        let (entries, is_stalled) = self.orderer.next_batch(now, at, &self.replicator, raft, intake, bodies);
+        out.counters_mut().ordering_stalls += u64::from(is_stalled);
+        (!entries.is_empty()).then_some(entries)
+    }
+
+    /// Notes that the `log` has taken the last batch, from the index `first` on.
+    pub(super) fn ordered(&mut self, first: LogIndex, log: &Log, out: &mut Outbox) {
+        out.counters_mut().batches_proposed += 1;
+        for index in first..=log.last() {
+            let is_by_hint = self.orderer.pop();
+            self.health.ordered(is_by_hint.then(|| log.get(index).map_or(0, |record| record.entry.request.key)));
+            out.counters_mut().requests_ordered += 1;
+            out.counters_mut().requests_ordered_by_hint += u64::from(is_by_hint);
+        }
+    }
+
+    /// Takes back the entries from the index `first` on, because Raft has refused them.
+    pub(super) fn retract(&mut self, first: LogIndex) {
+        self.orderer.retract(first);
+    }
+
+    /// Chooses the node that sends the answers of the next entry, which is no request. `None` if no node
+    /// has room.
+    pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
+        let at = Position { last: raft.log().last(), applied, time: self.time(now) };
+        self.orderer.announce(now, None, at, &self.replicator)
+    }
+
+    /// Notes that this node has executed the entries up to `index`, and has sent its answers.
+    pub(super) fn handle_applied(&mut self, index: LogIndex) {
+        self.orderer.repliers_mut().applied(self.config.me.node(), index);
+    }
+
+    /// Handles a follower's report of requests that have not been ordered. The leader fetches those
+    /// that it does not know: they were lost on their way to this node alone.
+    pub(super) fn handle_hint(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        hint: &Hint,
+        raft: &Consensus,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) {
+        out.counters_mut().hints_received += 1;
+        for identity in &hint.identities {
+            if self.wants_hinted(now, from, identity, raft, bodies) {
+                bodies.note_missing(now, *identity, 0, Some(from), out);
+                if raft.membership().may_lead(from) {
+                    self.health.hinted_by(from);
+                }
+            }
+        }
+    }
+
+    /// Whether to fetch a request at which the follower `by` has hinted. The leader may need it
+    /// even if its own log has the request, because the follower's copy has the client's present
+    /// address.
+    fn wants_hinted(
+        &self,
+        now: Instant,
+        by: MemberId,
+        identity: &Digest,
+        raft: &Consensus,
+        bodies: &mut Bodies,
+    ) -> bool {
+        if bodies.unordered().contains(identity) {
+            return false;
+        }
+        let log = raft.log();
+        let Some((index, record)) = log.find(identity).and_then(|index| Some((index, log.get(index)?))) else {
+            return true;
+        };
+        let has_applied = self.replicator.follower(by).is_some_and(|follower| follower.applied() >= index);
+        if record.entry.request.session.is_none() {
+            // When no node remembers a sessionless request any more, the same bytes are a new one.
+            // No node remembers a read, but the Hint may be older than the follower's entry.
+            let is_copy = bodies.was_ordered(now, &record.entry.request);
+            return !is_copy && (has_applied || !record.entry.read_only) && !mutated!(PlainHintIgnored);
+        }
+        // The entry has left the follower's log, and its client still retransmits. A Hint about a
+        // young entry does not show that: the follower may have sent it just before the Append
+        // arrived.
+        has_applied && now.since(record.at) >= self.config.timing.order_age_max && !mutated!(DeafLeaderAnswersAlone)
+    }
+
+    /// Notes the entries whose answers a failed member may have owed. A replier never owes more
+    /// than its queue holds, so only the last of its entries count.
+    pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log) {
+        if !self.config.mode.is_spread() || mutated!(NobodyInherits) {
+            return;
+        }
+        let window = self.config.limits.window_entries_max as u64;
+        let recent = (log.first().max(log.last().saturating_sub(window))..=log.last()).rev();
+        let owed = recent.filter_map(|index| {
+            let record =
+                log.get(index).filter(|record| record.entry.is_request() && record.entry.replier == gone.node())?;
+            // A short log may drop the entry as soon as it is applied.
+            Some((index, (record.entry.request, record.body.clone())))
+        });
+        self.inherited.extend(owed.take(self.config.limits.replier_queue_max));
+    }
+
+    /// Removes and returns an inherited request that is `applied` by now. The leader answers it as if its
+    /// client had sent it again, which the client would do later. A client that already has its answer
+    /// ignores the second one.
+    pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
+        loop {
+            let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
+            // A sessionless client could take the answer for that to another request.
+            if head.session.is_some() {
+                out.counters_mut().replies_taken_over += 1;
+                return Some((head, body));
+            }
+        }
+    }
+}
+
+/// Replication.
+impl Leader {
+    /// Sends followers and aggregator everything that is new since the last call.
+    pub(super) fn replicate(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        applied: LogIndex,
+        peers: &Peers,
+        reads: &Reads,
+        out: &mut Outbox,
+    ) {
+        let time = self.time(now);
+        let Self { config, orderer, replicator, aggregation, .. } = self;
+        if out.aggregator().is_some() && aggregation.maintain(now, replicator.has_deaf_follower(), raft, peers, out) {
+            replicator.repeat_now(now, aggregation, raft, out);
+        }
+        let is_awaited = |told, commit| {
+            orderer.pending() > 0
+                || orderer.repliers().others_owe(config.me.node(), told, commit)
+                || reads.others_wait(told, commit)
+        };
+        replicator.replicate(now, time, is_awaited, aggregation, raft, out);
+        aggregation.report_persisted(raft, applied, peers, out);
+    }
+
+    /// Repeats the entries that were not acknowledged in time.
+    pub(super) fn repeat_unacknowledged(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+        self.replicator.repeat_unacknowledged(now, &self.aggregation, raft, out);
+    }
+
+    /// Notes an acknowledgement of this term. Returns what Raft must count of it.
+    pub(super) fn note_ack(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        ack: &AppendAck,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Option<AppendAck> {
+        if ack.matched.max(ack.applied) > raft.log().last() {
+            out.counters_mut().acks_ignored_beyond_log += 1;
+            return None;
+        }
+        let counted = self.replicator.note_ack(now, self.time(now), from, ack, raft)?;
+        self.orderer.repliers_mut().applied(from.node(), ack.applied);
+        Some(counted)
+    }
+
+    /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If the
+    /// log begins later, the follower will be told to receive a newer snapshot.
+    pub(super) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
+        if index + 1 >= raft.log().first() {
+            self.replicator.hold(from, index);
+        }
+    }
+
+    /// Handles a follower's report that it has everything up to an entry, and returns the
+    /// acknowledgement that this amounts to. The follower may have the entry from a snapshot of a later
+    /// term, so the report counts only if the leader's own log has the same entry.
+    pub(super) fn handle_installed(
+        &mut self,
+        from: MemberId,
+        installed: Installed,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Option<AppendAck> {
+        let (applied, version) =
+            self.replicator.follower(from).map(|follower| (follower.applied(), follower.version()))?;
+        if raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
+            return Some(AppendAck { matched: installed.index, applied, version, ..AppendAck::default() });
+        }
+        if installed.index < raft.log().first() {
+            self.replicator.send_behind(from, raft, out);
+        } else {
+            out.counters_mut().snapshot_reports_ignored += 1;
+        }
+        None
+    }
+
+    /// When the aggregator must be armed, or its AggCommit is overdue.
+    pub(super) fn aggregator_due(&self, raft: &Consensus) -> Option<Instant> {
+        self.aggregation.next_due(raft)
+    }
+
+    pub(super) fn aggregation_mut(&mut self) -> &mut Aggregation {
+        &mut self.aggregation
+    }
+
+    /// Notes the figures of a member in an AggCommit with this `arm` id. Returns whether Raft must count
+    /// them as an acknowledgement.
+    pub(super) fn note_figures(
+        &mut self,
+        arm: u64,
+        figures: &Figures,
+        raft: &Consensus,
+        peers: &Peers,
+        out: &mut Outbox,
+    ) -> bool {
+        if figures.id == self.config.me || !self.aggregation.takes_figures(arm, figures, raft, peers, out) {
+            return false;
+        }
+        let Some(is_new) = self.replicator.note_figures(figures.id, figures.matched, figures.applied) else {
+            return false;
+        };
+        self.orderer.repliers_mut().applied(figures.id.node(), figures.applied);
+        is_new
+    }
+}
+
+/// Reasons to hand over. Each method returns the member that shall lead instead.
+impl Leader {
+    /// See [`Health::watch_for_deafness`].
+    pub(super) fn watch_for_deafness(
+        &mut self,
+        now: Instant,
+        election: &mut Election,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Option<MemberId> {
+        self.health.watch_for_deafness(now, &self.config, election, raft, out)
+    }
+
+    /// Returns a follower that has executed more, if the disk or the service of this leader hangs.
+    pub(super) fn watch_for_standstill(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        applied: LogIndex,
+        out: &mut Outbox,
+    ) -> Option<MemberId> {
+        if !self.health.hangs(now, self.time(now), &self.config.timing, raft, applied) {
+            return None;
+        }
+        let (to, _) = self.replicator.most_applied(now, raft).filter(|(_, theirs)| *theirs > applied)?;
+        tracing::warn!(
+        node = %self.config.me.node(),
+        to = %to.node(),
+        applied,
+        commit = raft.commit(),
+        "the disk or the service of this leader hangs; transferring leadership"
+        );
+        self.health.forget_lag();
+        out.counters_mut().leadership_transferred_hang += 1;
+        Some(to)
+    }
+
+    /// Returns the follower that has executed most, for a leader whose state has diverged. Other
+    /// diverged nodes execute nothing, so they are chosen last.
+    pub(super) fn abdicate(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
+        let (to, _) = self.replicator.most_applied(now, raft)?;
+        (!raft.is_transferring() && !mutated!(DivergedLeads)).then_some(to)
+    }
+}

@@ -1,0 +1,265 @@
+//! The leader puts requests in order and chooses the replier of each (protocol.md §5.3).
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use r2p2::{Address, Digest, Instant};
+
+use super::replicator::Replicator;
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::fair_queue::FairQueue;
+use crate::id::{LogIndex, MemberId, NodeId};
+use crate::message::AppendEntry;
+use crate::node::bodies::{Bodies, Queued};
+use crate::node::intake::Intake;
+use crate::node::output::Outbox;
+use crate::node::status::Queue;
+use crate::repliers::Repliers;
+
+/// The requests that wait for a leader, and the nodes that owe answers.
+#[derive(Debug)]
+pub(super) struct Orderer {
+    config: Arc<NodeConfig>,
+    /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
+    /// set. A request that has left the set and returned is queued again under its new number, so
+    /// no request is ordered twice.
+    pending: FairQueue<(Digest, u64)>,
+    /// Requests that this node knows only because a follower has sent a Hint.
+    by_hint: BTreeSet<Digest>,
+    window: ByteWindow,
+    repliers: Repliers,
+}
+
+/// The state of the log when a batch is made.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Position {
+    /// Index of the last entry.
+    pub(super) last: LogIndex,
+    /// Index of the last entry that the leader has applied.
+    pub(super) applied: LogIndex,
+    /// The log time.
+    pub(super) time: Instant,
+}
+
+impl Orderer {
+    /// State after an election: all requests in the unordered set wait, and the repliers of unapplied
+    /// entries owe their answers.
+    pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
+        let mut repliers = Repliers::new(
+            raft.membership().incoming().map(MemberId::node),
+            config.replier_choice,
+            config.limits.replier_queue_max,
+            config.seed ^ raft.term(),
+        );
+        // Entries that are already applied here are left out: the whole group waits for this loop,
+        // and the log may be long.
+        let log = raft.log();
+        for index in log.first().max(applied + 1)..=log.last() {
+            if let Some(record) = log.get(index) {
+                repliers.announce(record.entry.replier, index);
+            }
+        }
+        let mut pending = FairQueue::default();
+        for waiting in bodies.unordered().in_arrival_order().filter(|_| !mutated!(WaitingForgotten)) {
+            pending.push(waiting.head.key, (waiting.head.identity, waiting.stay));
+        }
+        Self { config: Arc::clone(config), pending, by_hint: BTreeSet::new(), window: ByteWindow::default(), repliers }
+    }
+
+    /// Number of requests in the queue. Some of them may have left the unordered set already.
+    pub(super) fn pending(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub(super) fn repliers(&self) -> &Repliers {
+        &self.repliers
+    }
+
+    pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
+        &mut self.repliers
+    }
+
+    /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
+    /// ordered or dropped.
+    pub(super) fn push(&mut self, Queued { key, identity, stay }: Queued, is_by_hint: bool) {
+        self.pending.push(key, (identity, stay));
+        if is_by_hint {
+            self.by_hint.insert(identity);
+        }
+    }
+
+    /// Drops requests from the front of the queue that have left the unordered set, those of
+    /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
+    pub(super) fn drop_unorderable(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        intake: &mut Intake,
+        bodies: &mut Bodies,
+        out: &mut Outbox,
+    ) {
+        let age_max = self.config.timing.order_age_max;
+        while let Some((identity, stay)) = self.pending.get(0).copied() {
+            let waiting = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay);
+            if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
+                if raft.settings().revokes(head.key) {
+                    out.counters_mut().requests_refused_revoked += 1;
+                } else if now.since(at) >= age_max {
+                    out.counters_mut().requests_refused_waited_too_long += 1;
+                } else {
+                    return;
+                }
+                bodies.discard(&identity);
+                intake.refuse(&head, None, raft, out);
+            }
+            self.pending.pop();
+            self.by_hint.remove(&identity);
+        }
+    }
+
+    /// Makes the entries for the requests at the front of the queue, and announces them to their
+    /// repliers. Also returns whether a full window or the lack of a replier has ended the batch.
+    pub(super) fn next_batch(
+        &mut self,
+        now: Instant,
+        at: Position,
+        replicator: &Replicator,
+        raft: &Consensus,
+        intake: &Intake,
+        bodies: &Bodies,
+    ) -> (Vec<AppendEntry>, bool) {
+        let Position { mut last, applied, time } = at;
+        self.window.applied(applied);
+        let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
+        let mut entries = Vec::with_capacity(count_max);
+        while let Some(&(identity, stay)) =
+            (entries.len() < count_max).then(|| self.pending.get(entries.len())).flatten()
+        {
+            // A request that cannot be ordered is dropped when it comes to the front of the queue.
+            let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
+            if now.since(waiting.at) >= self.config.timing.order_age_max || raft.settings().revokes(waiting.head.key) {
+                break;
+            }
+            let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
+            let (len, limits) = (waiting.body.len(), &self.config.limits);
+            let is_window_full = last - applied >= limits.window_entries_max as u64
+                || self.window.bytes() + len > limits.window_bytes_max;
+            if is_window_full && !mutated!(WindowUnbounded) {
+                return (entries, true);
+            }
+            let writer = (!entry.read_only).then_some(entry.request.client);
+            let Some(replier) = self.announce(now, writer, Position { last, ..at }, replicator) else {
+                return (entries, true);
+            };
+            last += 1;
+            entry.replier = replier;
+            self.window.announce(last, len);
+            entries.push(AppendEntry { entry, body: None });
+        }
+        (entries, false)
+    }
+
+    /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the client
+    /// of a write. `None` if no node has room.
+    pub(super) fn announce(
+        &mut self,
+        now: Instant,
+        writer: Option<Address>,
+        at: Position,
+        replicator: &Replicator,
+    ) -> Option<NodeId> {
+        let me = self.config.me.node();
+        let has_room = at.last - at.applied < self.config.limits.window_entries_max as u64;
+        let can_reply = |node| if node == me { has_room } else { replicator.can_reply(now, node, at.last) };
+        let replier = if self.config.mode.is_spread() { self.repliers.choose(me, writer, can_reply)? } else { me };
+        self.repliers.announce(replier, at.last + 1);
+        Some(replier)
+    }
+
+    /// Removes the request at the front of the queue, because it is ordered. Returns whether the leader
+    /// knew it only by a Hint.
+    pub(super) fn pop(&mut self) -> bool {
+        self.pending.pop().is_some_and(|(identity, _)| self.by_hint.remove(&identity))
+    }
+
+    /// Takes back the announcements from the index `first` on, because Raft has refused the entries.
+    pub(super) fn retract(&mut self, first: LogIndex) {
+        self.repliers.retract(first);
+        self.window.retract(first);
+    }
+
+    /// The announced bodies and the hinted requests, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 3] {
+        let limits = &self.config.limits;
+        [
+            Queue::new("announced bodies", self.window.len(), limits.window_entries_max),
+            Queue::new("bytes of announced bodies", self.window.bytes(), limits.window_bytes_max),
+            Queue::new("requests known by hint", self.by_hint.len(), self.pending.len()),
+        ]
+    }
+
+    /// Checks that the window counts the bytes that it has, and only entries up to `last`.
+    pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
+        let ByteWindow { bodies, sum } = &self.window;
+        invariant!(bodies.iter().map(|(_, len)| len).sum::<usize>() == *sum, "the window does not have {sum} bytes");
+        invariant!(bodies.back().is_none_or(|(index, _)| *index <= last), "a body is announced beyond entry {last}");
+        Ok(())
+    }
+}
+
+/// Bytes of the bodies that were announced and are not applied here yet. `window_bytes_max` limits
+/// their sum.
+#[derive(Debug, Default)]
+struct ByteWindow {
+    /// Index and length of each body, by index.
+    bodies: VecDeque<(LogIndex, usize)>,
+    sum: usize,
+}
+
+impl ByteWindow {
+    fn len(&self) -> usize {
+        self.bodies.len()
+    }
+
+    fn bytes(&self) -> usize {
+        self.sum
+    }
+
+    fn announce(&mut self, index: LogIndex, len: usize) {
+        self.bodies.push_back((index, len));
+        self.sum += len;
+    }
+
+    /// Removes the bodies up to `index`: they have been applied.
+    fn applied(&mut self, index: LogIndex) {
+        while self.bodies.front().is_some_and(|(announced, _)| *announced <= index) {
+            self.sum -= self.bodies.pop_front().map_or(0, |(_, len)| len);
+        }
+    }
+
+    /// Removes the bodies from `first` on: their proposal was dropped.
+    fn retract(&mut self, first: LogIndex) {
+        self.bodies.retain(|(index, _)| *index < first);
+        self.sum = self.bodies.iter().map(|(_, len)| len).sum();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_byte_window_forgets_applied_and_retracted_bodies() {
+        let mut window = ByteWindow::default();
+        for (index, len) in [(4, 10), (5, 20), (6, 30), (7, 40)] {
+            window.announce(index, len);
+        }
+        window.applied(4);
+        assert_eq!((window.len(), window.bytes()), (3, 90));
+        window.retract(6);
+        assert_eq!((window.len(), window.bytes()), (1, 20));
+        window.applied(9);
+        assert_eq!((window.len(), window.bytes()), (0, 0));
+    }
+}

@@ -1,0 +1,80 @@
+//! Replaces multicast for followers that it does not reach (protocol.md §7.15).
+
+use crate::message::AppendAck;
+
+/// Number of heartbeats to the group without an answer from which a follower counts as unreachable
+/// by multicast. The copies must begin well before its election timeout of ten heartbeats.
+const LOST: u32 = 5;
+/// Number of consecutive answers to copies from which the operator is told.
+const PERSISTENT: u32 = 20;
+
+/// How messages to the group reach a follower. Counted in heartbeats of the leader.
+#[derive(Debug)]
+pub(super) struct Reach {
+    /// Heartbeats since the follower has answered one that went to the group.
+    since_group: u32,
+    /// Heartbeats since any acknowledgement.
+    since_any: u32,
+    /// Consecutive answers to copies of heartbeats.
+    copies_answered: u32,
+}
+
+impl Reach {
+    /// At the beginning of a term nothing is known. Without copies of the first heartbeats, a
+    /// follower that multicast does not reach would start the next election.
+    pub(super) fn new() -> Self {
+        Self { since_group: LOST, since_any: 0, copies_answered: 0 }
+    }
+
+    /// Notes a heartbeat to the group. Returns whether the follower gets a copy.
+    pub(super) fn heartbeat(&mut self) -> bool {
+        self.since_group = self.since_group.saturating_add(1);
+        self.since_any = self.since_any.saturating_add(1);
+        self.since_group > LOST
+    }
+
+    /// Whether the follower gets copies of all other messages to the group: it answers, but not
+    /// what goes to the group.
+    pub(super) fn needs_copies(&self) -> bool {
+        self.since_group > LOST && self.since_any <= LOST
+    }
+
+    /// Whether the follower has answered only copies for so long that the operator is told.
+    pub(super) fn is_deaf(&self) -> bool {
+        self.copies_answered >= PERSISTENT
+    }
+
+    /// Notes an acknowledgement. Returns the result of [`is_deaf`](Self::is_deaf) if it has
+    /// changed.
+    pub(super) fn acknowledged(&mut self, ack: &AppendAck) -> Option<bool> {
+        let was_deaf = self.is_deaf();
+        self.since_any = 0;
+        if ack.of_copy {
+            self.copies_answered = self.copies_answered.saturating_add(1);
+        } else if ack.heartbeat {
+            (self.since_group, self.copies_answered) = (0, 0);
+        }
+        (self.is_deaf() != was_deaf).then_some(!was_deaf)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn copies_replace_multicast_until_it_works() {
+        let mut reach = Reach::new();
+        let ack = |heartbeat, of_copy| AppendAck { heartbeat, of_copy, ..AppendAck::default() };
+        assert!(reach.heartbeat(), "nothing is known yet");
+        reach.acknowledged(&ack(true, false));
+        assert!((0..LOST).all(|_| !reach.heartbeat() && !reach.needs_copies()));
+        assert!(reach.heartbeat() && !reach.needs_copies(), "it may be down");
+        let reported = (0..100).filter_map(|_| reach.acknowledged(&ack(true, true))).count();
+        assert_eq!(reported, 1);
+        assert!(reach.needs_copies());
+        assert_eq!(reach.acknowledged(&ack(true, false)), Some(false));
+        assert!(!reach.needs_copies());
+    }
+}

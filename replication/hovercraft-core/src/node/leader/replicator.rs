@@ -1,0 +1,789 @@
+//! Sends the leader's log to its followers, and follows their acknowledgements (protocol.md §5.4 to
+//! §5.6, §7.2).
+//!
+//! A follower is *in step* while it has been sent every entry of the log. All followers in step
+//! receive new entries by one shared Append. Any other follower is brought into step by unicast:
+//! Raft first finds the last entry that both logs share, then bursts of entries follow its
+//! acknowledgements.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::wire::Extensions;
+use r2p2::{Digest, Instant, RttEstimator};
+
+use super::aggregation::Aggregation;
+use super::reach::Reach;
+use crate::config::{Mode, NodeConfig, Timing};
+use crate::consensus::Consensus;
+use crate::entry::ENTRY_LEN;
+use crate::id::{LogIndex, MemberId, NodeId};
+use crate::message::{
+    APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
+};
+use crate::node::clocks::Reading;
+use crate::node::election::Election;
+use crate::node::output::{Destination, Outbox};
+use crate::node::replica::Replica;
+use crate::node::status::PeerStatus;
+
+/// Length in bytes up to which bodies travel with the entries for a follower that is far behind. A
+/// burst of these fits into a small socket buffer.
+const SHORT_BODY_MAX: usize = 128;
+
+/// The followers of a leader, and what each of them has been sent.
+#[derive(Debug)]
+pub(crate) struct Replicator {
+    config: Arc<NodeConfig>,
+    /// Time of the election.
+    elected: Instant,
+    followers: Vec<Progress>,
+    /// First index that has not been sent to the followers in step.
+    next: LogIndex,
+    /// Highest commit index that the followers in step were told.
+    commit_told: LogIndex,
+    /// Highest persisted index of this node that the followers in step were told.
+    persisted_told: LogIndex,
+    heartbeat_due: bool,
+    /// When this leader last noted that it had heard a quorum.
+    quorum_at: Instant,
+    /// Whether this leader has not heard a quorum for too long, so that it must not keep followers
+    /// from electing another leader.
+    is_cut_off: bool,
+}
+
+/// What other parts may know of the followers.
+impl Replicator {
+    /// The progress of a follower; `None` if it is no member.
+    pub(crate) fn follower(&self, member: MemberId) -> Option<&Progress> {
+        self.followers.iter().find(|follower| follower.member == member)
+    }
+
+    /// Members that have acknowledged anything in this term within the time `within`.
+    pub(crate) fn acknowledging(&self, now: Instant, within: Duration) -> impl Iterator<Item = MemberId> {
+        self.followers.iter().filter(move |follower| follower.is_fresh(now, within)).map(|follower| follower.member)
+    }
+
+    /// Whether a quorum, this leader included, was heard within the time `within`. Followers that have
+    /// not acknowledged anything yet count as heard at the election, because a majority has voted then.
+    pub(crate) fn heard_quorum(&self, now: Instant, within: Duration, raft: &Consensus) -> bool {
+        let is_heard = |follower: &Progress| now.since(follower.heard.unwrap_or(self.elected)) <= within;
+        raft.membership().is_quorum(|id| id == self.config.me || self.follower(id).is_some_and(is_heard))
+    }
+
+    /// The lowest service version of all followers; `None` until all have reported theirs.
+    pub(crate) fn lowest_version(&self) -> Option<u32> {
+        let versions = self.followers.iter().map(|follower| follower.version.ok_or(()));
+        versions.collect::<Result<Vec<u32>, ()>>().ok().map(|all| all.into_iter().min().unwrap_or(u32::MAX))
+    }
+
+    /// Whether a follower is in step and at most one batch of entries behind `last`.
+    pub(crate) fn has_caught_up(&self, now: Instant, member: MemberId, last: LogIndex) -> bool {
+        let follower = self.keeping_up(now).find(|follower| follower.member == member);
+        follower.is_some_and(|follower| follower.matched + self.config.limits.batch_entries_max as u64 >= last)
+    }
+
+    /// The follower with the longest log, of those that keep up and may lead.
+    pub(crate) fn successor(&self, now: Instant, raft: &Consensus) -> Option<MemberId> {
+        let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
+        able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
+    }
+
+    /// The follower with the highest applied index, and that index, of those that keep up and may lead.
+    pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<(MemberId, LogIndex)> {
+        let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
+        able.max_by_key(|follower| follower.applied).map(|follower| (follower.member, follower.applied))
+    }
+
+    /// Whether a follower can answer the entry after `last`: it is in step, was heard lately, and has
+    /// less than a window of entries to apply (§5.3).
+    pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
+        self.followers.iter().any(|follower| {
+            follower.member.node() == node
+                && (follower.in_step && follower.is_fresh(now, self.config.timing.fresh)
+                    || mutated!(SilentReplierChosen))
+                && last.saturating_sub(follower.applied) < self.config.limits.window_entries_max as u64
+        })
+    }
+
+    /// The lowest index behind which the log is kept for a follower that receives a snapshot and was
+    /// heard within an election timeout.
+    pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
+        let heard = self.followers.iter().filter(|follower| follower.is_fresh(now, self.config.timing.election_min()));
+        heard.filter_map(|follower| follower.hold).min()
+    }
+
+    /// Whether multicast has persistently failed to reach a follower.
+    pub(crate) fn has_deaf_follower(&self) -> bool {
+        self.followers.iter().any(|follower| follower.reach.is_deaf())
+    }
+
+    /// When to call [`Self::repeat_unacknowledged`].
+    pub(crate) fn next_repeat(&self) -> Option<Instant> {
+        self.followers.iter().filter_map(|follower| follower.repeat_at).min()
+    }
+
+    /// The followers that are in step and were heard lately.
+    fn keeping_up(&self, now: Instant) -> impl Iterator<Item = &Progress> {
+        self.followers
+            .iter()
+            .filter(move |follower| follower.in_step && follower.is_fresh(now, self.config.timing.fresh))
+    }
+}
+
+/// Changes of the followers, and their acknowledgements.
+impl Replicator {
+    /// State after an election. `last` is the index of the first entry of the new term.
+    pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, members: &[MemberId], last: LogIndex) -> Self {
+        // Raft's own first Appends were dropped, because they came before this state existed. So
+        // each follower is probed just before the new entry.
+        let probed =
+            |member: &MemberId| Progress { probe_due: Some(last - 1), ..Progress::new(*member, &config.timing) };
+        Self {
+            config: Arc::clone(config),
+            elected: now,
+            followers: members.iter().map(probed).collect(),
+            next: last + 1,
+            commit_told: 0,
+            persisted_told: 0,
+            heartbeat_due: true,
+            quorum_at: now,
+            is_cut_off: false,
+        }
+    }
+
+    /// Adopts a changed membership: `members` are the followers from now on.
+    pub(crate) fn set_members(&mut self, members: &[MemberId]) {
+        self.followers.retain(|follower| members.contains(&follower.member));
+        for member in members {
+            if self.followers.iter().all(|follower| follower.member != *member) {
+                self.followers.push(Progress::new(*member, &self.config.timing));
+            }
+        }
+    }
+
+    /// Notes that the process of a follower has ended. Until that member is heard again, nothing is
+    /// repeated for it and it is not chosen as a replier.
+    pub(crate) fn note_exit(&mut self, member: MemberId) {
+        if let Some(follower) = self.follower_mut(member) {
+            follower.heard = None;
+            follower.fall_out_of_step();
+            follower.sent = follower.matched;
+        }
+    }
+
+    /// Counts how long this leader has not heard a quorum, at every tick.
+    pub(crate) fn count_silence(&mut self, now: Instant, election: &mut Election, replica: &mut Replica) {
+        let is_heard = |id| self.follower(id).and_then(|follower| follower.heard).is_some_and(|at| at > self.quorum_at);
+        let has_heard_quorum = replica.raft().membership().is_quorum(|id| id == self.config.me || is_heard(id));
+        if has_heard_quorum {
+            self.quorum_at = now;
+        }
+        self.is_cut_off = election.is_quorum_silent(has_heard_quorum, replica);
+    }
+
+    /// Notes what a follower says of itself in an acknowledgement, which arrives at the log time `time`.
+    /// Returns the acknowledgement that Raft must count; `None` if the sender is no follower.
+    pub(crate) fn note_ack(
+        &mut self,
+        now: Instant,
+        time: Instant,
+        from: MemberId,
+        ack: &AppendAck,
+        raft: &Consensus,
+    ) -> Option<AppendAck> {
+        let me = self.config.me.node();
+        let follower = self.follower_mut(from)?;
+        follower.heard = Some(now);
+        if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
+            follower.clock = Some(Reading::new(ack.clock, time));
+        }
+        let is_deaf = follower.reach.acknowledged(ack);
+        if is_deaf == Some(false) {
+            tracing::info!(node = %me, member = %from.node(), "multicast reaches a member again");
+        } else if is_deaf == Some(true) {
+            tracing::warn!(
+            node = %me,
+            member = %from.node(),
+            "multicast of this node does not reach a member, which gets copies instead; check `interface`, firewalls \
+                             and switches (IGMP snooping)"
+            );
+        }
+        // The applied index may go back: a restarted node executes its log again, and is not a good
+        // replier meanwhile.
+        follower.applied = ack.applied;
+        follower.version = Some(ack.version);
+        // Once a follower's log is known to match up to some index, a rejection only means that
+        // entries behind that index are missing. The leader repeats them from there. If Raft saw
+        // the rejection, it would probe again, with one datagram per round trip.
+        let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
+        let is_gap = is_replicating && ack.reject.is_some();
+        if is_gap {
+            follower.fall_out_of_step();
+        }
+        Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
+    }
+
+    /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
+    /// sends it what only an acknowledgement shows to be missing.
+    pub(crate) fn follow_up_on_ack(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        ack: &AppendAck,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let Some((matched, is_replicating)) = raft.peer(from) else { return };
+        let first = raft.log().first();
+        // The log no longer has the entries that the follower needs next, or that the next probe
+        // would need.
+        let is_out_of_reach = raft.next(from).is_some_and(|next| next < first);
+        let Some(follower) = self.follower_mut(from) else { return };
+        follower.acknowledged(now, matched);
+        let needed_snapshot = follower.needs_snapshot;
+        follower.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
+        // The follower is told when it falls behind the log, and then once per heartbeat.
+        let tells_behind = follower.needs_snapshot && (ack.heartbeat || !needed_snapshot);
+        // A restarted follower has the entries that it acknowledged, but it may commit them only
+        // after it has heard in this term that its log matches. Without new entries only an empty
+        // Append tells it. A single low acknowledgement is ignored, since it may have been
+        // overtaken by a later one.
+        let is_less = is_replicating && ack.heartbeat && ack.reject.is_none() && ack.matched < matched;
+        let needs_append = is_less && follower.acknowledged_less && matched + 1 >= first;
+        follower.acknowledged_less = is_less;
+        if !is_replicating {
+            follower.fall_out_of_step();
+        } else if !follower.in_step && follower.repeat_at.is_none() {
+            // Entries that were sent before it fell out of step may have been lost.
+            follower.sent = follower.sent.min(matched);
+        }
+        if tells_behind {
+            self.send_behind(from, raft, out);
+        }
+        if needs_append {
+            send_append_to(from.node(), append_after(matched, raft), raft, out);
+        }
+    }
+
+    /// Notes the applied index that the aggregator reports of a follower. Returns whether `matched` is
+    /// new, so that Raft must count it; `None` if `from` is no follower. The report has no time, so the
+    /// follower does not count as heard.
+    pub(crate) fn note_figures(&mut self, from: MemberId, matched: LogIndex, applied: LogIndex) -> Option<bool> {
+        let follower = self.follower_mut(from)?;
+        follower.applied = follower.applied.max(applied);
+        Some(matched > follower.matched)
+    }
+
+    /// Adopts how far Raft has counted the log of a follower.
+    pub(crate) fn follow_raft(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
+        if let Some(((matched, _), follower)) = raft.peer(from).zip(self.follower_mut(from)) {
+            follower.acknowledged(now, matched);
+        }
+    }
+
+    /// Keeps the log behind `index` for a follower that receives the snapshot of that index.
+    pub(crate) fn hold(&mut self, member: MemberId, index: LogIndex) {
+        if let Some(follower) = self.follower_mut(member) {
+            follower.hold = Some(index);
+        }
+    }
+
+    /// Tells a follower that the log no longer has the entries that it needs.
+    pub(crate) fn send_behind(&mut self, to: MemberId, raft: &Consensus, out: &mut Outbox) {
+        let min = raft.log().first() - 1;
+        self.hold(to, min);
+        out.counters_mut().snapshots_offered += 1;
+        out.send(to.node(), raft.term(), &Message::Behind(Behind { min }));
+    }
+
+    fn follower_mut(&mut self, member: MemberId) -> Option<&mut Progress> {
+        self.followers.iter_mut().find(|follower| follower.member == member)
+    }
+
+    /// Checks that the followers are the other `members`, and that nothing beyond the log counts as
+    /// sent or acknowledged.
+    pub(crate) fn check(&self, members: &[MemberId], raft: &Consensus) -> Result<(), String> {
+        let are_members =
+            self.followers.len() == members.len() && members.iter().all(|id| self.follower(*id).is_some());
+        invariant!(are_members, "the followers are not the members {members:?}");
+        let last = raft.log().last();
+        invariant!(self.next <= last + 1, "entry {} is next, but the log ends at {last}", self.next);
+        invariant!(self.commit_told <= raft.commit(), "the followers were told that {} is committed", self.commit_told);
+        let beyond = self.followers.iter().find(|follower| follower.matched.max(follower.sent) > last);
+        invariant!(beyond.is_none(), "the log ends at {last}, but a follower has more: {beyond:?}");
+        Ok(())
+    }
+}
+
+/// Sending.
+impl Replicator {
+    /// Makes a heartbeat due with the next batch.
+    pub(crate) fn owe_heartbeat(&mut self) {
+        self.heartbeat_due = true;
+    }
+
+    /// Makes it due to ask a follower whether its log matches at `prev`.
+    pub(crate) fn owe_probe(&mut self, to: MemberId, prev: LogIndex) {
+        if let Some(follower) = self.follower_mut(to) {
+            follower.probe_due = Some(prev);
+        }
+    }
+
+    /// Sends what is new: entries to all followers in step at once, a commit notice, and a heartbeat
+    /// with the log time `time`. Followers that are not in step get their next burst.
+    ///
+    /// The notice is sent only if `is_awaited(told, commit)` says that a node waits for the entries
+    /// between these indexes.
+    pub(crate) fn replicate(
+        &mut self,
+        now: Instant,
+        time: Instant,
+        is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
+        aggregation: &mut Aggregation,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let (last, commit, persisted) = (raft.log().last(), raft.commit(), raft.persisted());
+        let fresh = self.config.timing.fresh;
+        let in_step_max = self.config.limits.in_step_entries_max;
+        self.send_probes(raft, out);
+        for follower in &mut self.followers {
+            if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
+                follower.fall_out_of_step();
+            }
+        }
+        let from = std::mem::replace(&mut self.next, last + 1);
+        let in_step: Vec<NodeId> =
+            self.followers.iter().filter(|follower| follower.in_step).map(|follower| follower.member.node()).collect();
+        let mut told = false;
+        if from <= last && !in_step.is_empty() {
+            for follower in self.followers.iter_mut().filter(|follower| follower.in_step) {
+                follower.was_sent(now, last);
+            }
+            self.persisted_told = persisted;
+            let is_single = from == last && commit + 1 == from && !aggregation.awaits();
+            let arm = aggregation.arm().filter(|_| !is_single);
+            if arm.is_some() {
+                aggregation.sent(now, last, persisted);
+            }
+            self.send_entries(&in_step, from..=last, arm.unwrap_or(0), aggregation, raft, out);
+            told = true;
+        }
+        // Every follower has received what the aggregator has announced.
+        self.commit_told = self.commit_told.max(aggregation.announced().min(commit));
+        if commit > self.commit_told && !in_step.is_empty() {
+            self.announce_commit(told, is_awaited, raft, out);
+        }
+        self.send_heartbeat(time, raft, out);
+        self.catch_up(now, raft, out);
+    }
+
+    /// Sends a commit notice if a node waits for it. `told` says that an Append has just carried
+    /// the commit index.
+    fn announce_commit(
+        &mut self,
+        told: bool,
+        is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let commit = raft.commit();
+        let is_known = told || commit <= self.persisted_told && self.all_commit_early(raft);
+        let is_awaited = !is_known && is_awaited(self.commit_told, commit);
+        if is_known || is_awaited {
+            self.commit_told = commit;
+        }
+        if is_awaited && !mutated!(NoticesOmitted) {
+            out.counters_mut().commit_notices_sent += 1;
+            self.send_to_group(&Message::CommitNotice(CommitNotice { commit }), raft, out);
+        }
+    }
+
+    /// Whether each follower commits the entries that it and the leader have persisted, without a
+    /// notice (§5.6).
+    fn all_commit_early(&self, raft: &Consensus) -> bool {
+        let membership = raft.membership();
+        self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()
+    }
+
+    fn send_heartbeat(&mut self, time: Instant, raft: &Consensus, out: &mut Outbox) {
+        // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
+        // these followers from electing a leader that does have a quorum (§7.7).
+        if !std::mem::take(&mut self.heartbeat_due) || self.followers.is_empty() || self.is_cut_off {
+            return;
+        }
+        out.counters_mut().heartbeats_sent += 1;
+        let heartbeat = Heartbeat { is_copy: false, last: raft.log().last(), commit: raft.commit(), time };
+        out.send_to(Destination::Group, raft.term(), &Message::Heartbeat(heartbeat));
+        if self.config.unicast || mutated!(MulticastTrusted) {
+            return;
+        }
+        // Each follower that may not receive the heartbeats to the group gets a copy.
+        let copy = Message::Heartbeat(Heartbeat { is_copy: true, ..heartbeat });
+        for follower in &mut self.followers {
+            if follower.reach.heartbeat() {
+                out.counters_mut().multicast_copies_sent += 1;
+                out.send(follower.member.node(), raft.term(), &copy);
+            }
+        }
+    }
+
+    /// Sends a message to the group, and a copy to each follower that multicast does not reach.
+    fn send_to_group(&self, message: &Message, raft: &Consensus, out: &mut Outbox) {
+        out.send_to(Destination::Group, raft.term(), message);
+        for follower in self.followers.iter().filter(|follower| follower.reach.needs_copies()) {
+            out.counters_mut().multicast_copies_sent += 1;
+            out.send(follower.member.node(), raft.term(), message);
+        }
+    }
+
+    /// Asks the followers whether their logs match where Raft wants to know it: by an Append that
+    /// begins there, with as many entries as fit one datagram.
+    fn send_probes(&mut self, raft: &Consensus, out: &mut Outbox) {
+        for at in 0..self.followers.len() {
+            let Some(prev) = self.followers[at].probe_due.take() else { continue };
+            let appends = self.appends(prev + 1..=raft.log().last(), 1, None, raft, out);
+            let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
+            let follower = &mut self.followers[at];
+            (follower.timed, follower.sent) = (None, append.last());
+            send_append_to(follower.member.node(), append, raft, out);
+        }
+    }
+
+    /// Sends each fresh follower that is not in step the next burst of entries, once it has
+    /// acknowledged the one before.
+    fn catch_up(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+        let (first, last, burst) = (raft.log().first(), raft.log().last(), self.config.limits.burst_entries_max);
+        let fresh = self.config.timing.fresh;
+        for at in 0..self.followers.len() {
+            let follower = &mut self.followers[at];
+            if follower.in_step || !follower.is_fresh(now, fresh) || follower.matched < follower.sent {
+                continue;
+            }
+            let member = follower.member;
+            let Some((matched, true)) = raft.peer(member) else { continue };
+            if matched + 1 < first {
+                follower.needs_snapshot = true;
+                continue;
+            }
+            follower.needs_snapshot = false;
+            let end = last.min(matched + burst);
+            if end == last {
+                follower.in_step = true;
+                follower.hold = None;
+            }
+            if end > matched {
+                follower.was_sent(now, end);
+                self.send_entries_to(member.node(), matched + 1..=end, raft, out);
+            }
+        }
+    }
+
+    /// Repeats the entries that were not acknowledged in time: by one Append for all if several
+    /// followers miss them, else by unicast.
+    pub(crate) fn repeat_unacknowledged(
+        &mut self,
+        now: Instant,
+        aggregation: &Aggregation,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let (first, burst) = (raft.log().first(), self.config.limits.burst_entries_max);
+        let fresh = self.config.timing.fresh;
+        if mutated!(AppendNotRepeated) {
+            self.followers.iter_mut().for_each(|follower| follower.repeat_at = None);
+        }
+        let mut due = Vec::new();
+        for follower in &mut self.followers {
+            if follower.repeat_at.is_none_or(|at| now < at) {
+                continue;
+            }
+            follower.timed = None;
+            if !follower.is_fresh(now, fresh) || follower.matched + 1 < first {
+                // A silent follower catches up after it is heard again.
+                follower.fall_out_of_step();
+                follower.sent = follower.matched;
+                continue;
+            }
+            follower.rtt.timed_out(follower.wait);
+            follower.wait = follower.rtt.doubled(follower.wait);
+            follower.repeat_at = Some(now + follower.wait);
+            due.push((follower.member.node(), follower.matched, follower.sent));
+        }
+        let from = due.iter().map(|(_, matched, _)| matched + 1).min();
+        let to = due.iter().map(|(_, _, sent)| *sent).max();
+        let (Some(from), Some(to)) = (from, to) else { return };
+        out.counters_mut().appends_retransmitted += due.len() as u64;
+        if let [(node, ..)] = due[..] {
+            self.send_entries_to(node, from..=to.min(from + burst - 1), raft, out);
+        } else {
+            let nodes: Vec<NodeId> = due.iter().map(|(node, ..)| *node).collect();
+            // Repetitions carry no arm id, so that they never depend on the aggregator.
+            let arm = aggregation.arm().filter(|_| mutated!(AggregatorWaitedFor)).unwrap_or(0);
+            self.send_entries(&nodes, from..=to.min(from + burst - 1), arm, aggregation, raft, out);
+        }
+    }
+
+    /// Repeats all unacknowledged entries at once.
+    pub(crate) fn repeat_now(&mut self, now: Instant, aggregation: &Aggregation, raft: &Consensus, out: &mut Outbox) {
+        for follower in self.followers.iter_mut().filter(|follower| follower.repeat_at.is_some()) {
+            follower.repeat_at = Some(now);
+        }
+        self.repeat_unacknowledged(now, aggregation, raft, out);
+    }
+
+    /// Sends entries to several nodes: by one shared Append, or in mode `raft`, the baseline
+    /// without multicast, by one copy each. `arm` is the arm id of the aggregator, or 0.
+    fn send_entries(
+        &self,
+        nodes: &[NodeId],
+        range: RangeInclusive<LogIndex>,
+        arm: u64,
+        aggregation: &Aggregation,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        match self.config.mode {
+            Mode::Raft | Mode::Unreplicated => {
+                for node in nodes {
+                    self.send_entries_to(*node, range.clone(), raft, out);
+                }
+            }
+            Mode::Hovercraft | Mode::HovercraftPlusPlus => {
+                // Without multicast an armed aggregator makes the copies.
+                let through_aggregator = arm != 0 && aggregation.makes_copies();
+                for append in self.appends(range, usize::MAX, None, raft, out) {
+                    out.counters_mut().appends_shared += 1;
+                    let message = Message::Append(Append { arm, ..append });
+                    if through_aggregator {
+                        out.send_to_aggregator(raft.term(), &message);
+                    } else {
+                        self.send_to_group(&message, raft, out);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Sends entries to one node.
+    fn send_entries_to(&self, node: NodeId, range: RangeInclusive<LogIndex>, raft: &Consensus, out: &mut Outbox) {
+        // Entries that are kept only for a follower with a snapshot travel with their bodies: other
+        // nodes may have dropped them already, so the follower could not fetch them.
+        let is_held = self.followers.iter().any(|follower| follower.member.node() == node && follower.hold.is_some());
+        // A follower that is far behind has probably missed the requests too. Fetching them takes a
+        // round trip per Append, and the log may grow faster than that.
+        let is_far_behind = range.start() + self.config.limits.burst_entries_max <= raft.log().last();
+        let body_max = if is_held { Some(usize::MAX) } else { is_far_behind.then_some(SHORT_BODY_MAX) };
+        for append in self.appends(range, usize::MAX, body_max, raft, out) {
+            send_append_to(node, append, raft, out);
+        }
+    }
+
+    /// Cuts a range of the log into at most `count` Appends that fit one datagram each. Bodies
+    /// of up to `body_max` bytes travel with their entries, and all of them in mode `raft`.
+    fn appends(
+        &self,
+        range: RangeInclusive<LogIndex>,
+        count: usize,
+        body_max: Option<usize>,
+        raft: &Consensus,
+        out: &Outbox,
+    ) -> Vec<Append> {
+        let body_max = if self.config.mode == Mode::Raft { Some(usize::MAX) } else { body_max };
+        let budget = entries_budget(&self.config, out.packet_max());
+        let log = raft.log();
+        let mut appends: Vec<Append> = Vec::new();
+        let mut len = 0;
+        for index in log.first().max(*range.start())..=*range.end() {
+            let Some(record) = log.get(index) else { break };
+            let is_short = body_max.is_some_and(|max| record.body.len() <= max);
+            let brings_body = is_short && record.entry.needs_body() || record.entry.brings_body();
+            let body = brings_body.then(|| record.body.clone());
+            let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
+            let fits =
+                appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
+            if !fits {
+                if appends.len() == count {
+                    break;
+                }
+                let mut append = append_after(index - 1, raft);
+                append.entries_term = record.term;
+                appends.push(append);
+                len = 0;
+            }
+            len += item_len;
+            if let Some(append) = appends.last_mut() {
+                append.entries.0.push(AppendEntry { entry: record.entry, body });
+            }
+        }
+        appends
+    }
+}
+
+fn send_append_to(node: NodeId, append: Append, raft: &Consensus, out: &mut Outbox) {
+    out.counters_mut().appends_unicast += 1;
+    out.send(node, raft.term(), &Message::Append(append));
+}
+
+/// An Append without entries, which tells a follower that its log matches up to `prev`.
+fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
+    let prev_term = raft.log().term_at(prev).unwrap_or(0);
+    Append {
+        prev,
+        prev_term,
+        commit: raft.commit(),
+        persisted: raft.persisted(),
+        arm: 0,
+        entries_term: prev_term,
+        entries: AppendEntries::default(),
+    }
+}
+
+/// Number of bytes of entries that fit one datagram between nodes.
+fn entries_budget(config: &NodeConfig, packet_max: usize) -> usize {
+    let digest = (config.mode == Mode::HovercraftPlusPlus && config.has_keys()).then_some(Digest(0));
+    let header_len = Extensions { digest, ..Extensions::default() }.header_len();
+    packet_max.saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
+}
+
+/// A follower as its leader sees it. Everything is forgotten when the term ends.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    member: MemberId,
+    /// How messages to the group reach the follower.
+    reach: Reach,
+    /// Time of the follower's last acknowledgement in this term.
+    heard: Option<Instant>,
+    /// Highest index that the follower has acknowledged.
+    matched: LogIndex,
+    /// Highest index that the follower has reported applied.
+    applied: LogIndex,
+    /// Highest index that was sent to the follower.
+    sent: LogIndex,
+    /// Whether the follower receives new entries by the shared Append.
+    in_step: bool,
+    /// When to repeat the entries that the follower has not acknowledged.
+    repeat_at: Option<Instant>,
+    /// The wait that ends at `repeat_at`.
+    wait: Duration,
+    rtt: RttEstimator,
+    /// The index whose acknowledgement is being timed, and when it was sent.
+    timed: Option<(LogIndex, Instant)>,
+    /// Whether the follower needs entries that the log no longer has.
+    needs_snapshot: bool,
+    /// Index of the snapshot that the follower receives, or has just received. The leader keeps the
+    /// log behind that index.
+    hold: Option<LogIndex>,
+    /// Whether the follower's last acknowledgement was lower than an earlier one.
+    acknowledged_less: bool,
+    /// The clock that the follower has stated last.
+    clock: Option<Reading>,
+    /// Version of the follower's service, once it has reported one.
+    version: Option<u32>,
+    /// Raft wants to know whether the follower's log matches at this index. The probe leaves together with new
+    /// entries.
+    probe_due: Option<LogIndex>,
+}
+
+impl Progress {
+    /// Time of the follower's last acknowledgement in this term.
+    pub(crate) fn heard(&self) -> Option<Instant> {
+        self.heard
+    }
+
+    /// Highest index that the follower has reported applied.
+    pub(crate) fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Version of the follower's service; 0 until it has reported one.
+    pub(crate) fn version(&self) -> u32 {
+        self.version.unwrap_or(0)
+    }
+
+    /// The clock that the follower has stated last.
+    pub(crate) fn clock(&self) -> Option<Reading> {
+        self.clock
+    }
+
+    /// The report about a follower that still has to answer `owed` entries.
+    pub(super) fn status(&self, now: Instant, owed: usize) -> PeerStatus {
+        PeerStatus {
+            node: u32::from(self.member.node().0),
+            matched: self.matched,
+            applied: self.applied,
+            in_step: self.in_step,
+            without_multicast: self.reach.is_deaf(),
+            needs_snapshot: self.needs_snapshot,
+            owed: owed as u64,
+            heard_us_ago: self.heard.map(|at| now.since(at).as_micros() as u64),
+        }
+    }
+
+    fn new(member: MemberId, timing: &Timing) -> Self {
+        let min = timing.append_retry_min;
+        Self {
+            member,
+            reach: Reach::new(),
+            heard: None,
+            matched: 0,
+            applied: 0,
+            sent: 0,
+            in_step: false,
+            repeat_at: None,
+            wait: min,
+            rtt: RttEstimator::new(min * 4, min, timing.append_retry_max),
+            timed: None,
+            needs_snapshot: false,
+            hold: None,
+            acknowledged_less: false,
+            clock: None,
+            version: None,
+            probe_due: None,
+        }
+    }
+
+    /// Whether the follower has acknowledged anything in this term within the time `fresh`.
+    fn is_fresh(&self, now: Instant, fresh: Duration) -> bool {
+        self.heard.is_some_and(|heard| now.since(heard) <= fresh)
+    }
+
+    /// Excludes the follower from the shared Append. Nothing is repeated until it is heard again.
+    fn fall_out_of_step(&mut self) {
+        self.in_step = false;
+        self.repeat_at = None;
+    }
+
+    /// Notes that the entries up to `last` were sent.
+    fn was_sent(&mut self, now: Instant, last: LogIndex) {
+        self.sent = self.sent.max(last);
+        if self.timed.is_none() {
+            self.timed = Some((last, now));
+        }
+        if self.repeat_at.is_none() {
+            self.wait = self.rtt.timeout();
+            self.repeat_at = Some(now + self.wait);
+        }
+    }
+
+    /// Notes that the follower has acknowledged the entries up to `matched`.
+    fn acknowledged(&mut self, now: Instant, matched: LogIndex) {
+        if matched > self.matched {
+            self.matched = matched;
+            self.wait = self.rtt.timeout();
+            self.repeat_at = Some(now + self.wait);
+        }
+        if let Some((index, at)) = self.timed
+            && matched >= index
+        {
+            self.rtt.sample(now.since(at));
+            self.timed = None;
+        }
+        if self.matched >= self.sent {
+            self.repeat_at = None;
+        }
+    }
+}

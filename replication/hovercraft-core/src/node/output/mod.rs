@@ -1,0 +1,180 @@
+//! Outputs of the node core: the work that it gives to its driver.
+
+mod counters;
+mod outbox;
+
+use bytes::Bytes;
+use r2p2::wire::ClientKey;
+use r2p2::{Address, Instant};
+
+pub use self::counters::Counters;
+pub(super) use self::outbox::Outbox;
+use crate::applier::Work;
+use crate::id::{LogIndex, MemberId, NodeId};
+use crate::membership::Membership;
+use crate::snapshot::ArchiveWork;
+use crate::storage::{Persist, StorageError};
+
+/// Work for the driver. [`super`] describes the order in which outputs must be carried out.
+#[derive(Debug)]
+pub enum Output {
+    /// Send a datagram to other nodes, from the socket on which this node receives their unicast.
+    Peers {
+        /// The receivers.
+        to: Destination,
+        /// The UDP payload.
+        packet: Bytes,
+    },
+    /// Send a datagram to a client, from the socket on which this node receives unicast requests.
+    Client {
+        /// The client's address.
+        to: Address,
+        /// The UDP payload.
+        packet: Bytes,
+    },
+    /// Persist a batch, after all earlier batches.
+    Persist(Persist),
+    /// Execute a piece of work, after all earlier ones.
+    Apply(Work),
+    /// Let the archive do a piece of work, after all earlier ones; see [`ArchiveWork`].
+    Archive(ArchiveWork),
+    /// The membership of the group has changed. If the network does not make copies of a datagram
+    /// for [`Destination::Group`], the driver sends one to each of these members.
+    Members(Membership),
+    /// Answer a request about the node or its group; see
+    /// [`Node::serve_admin`](super::Node::serve_admin).
+    Admin(AdminRequest),
+    /// Stop this node, and report the reason.
+    Stop(StopReason),
+    /// Wait for input, at most until this time. The text names what is due then.
+    Timeout(Instant, &'static str),
+}
+
+/// The receivers of a datagram between nodes. The core decides who they are, the driver how to
+/// reach them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Destination {
+    /// One node.
+    Peer {
+        /// Its id.
+        node: NodeId,
+        /// Its address.
+        at: Address,
+    },
+    /// All other nodes and, if there is one, the aggregator: by IP multicast, or one copy each.
+    Group,
+    /// The aggregator.
+    Aggregator {
+        /// Its address.
+        at: Address,
+    },
+}
+
+/// A request about the node itself or its group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AdminRequest {
+    /// Address of the sender.
+    pub from: Address,
+    /// The sender's request id.
+    pub rid: u16,
+    /// The key with which the sender has proved itself. Without one, the network is trusted, and
+    /// the sender may do everything.
+    pub key: Option<ClientKey>,
+    /// A number that the answer repeats, so that the sender can tell it from a recorded one.
+    pub nonce: Option<u64>,
+    /// An encoded [`AdminCommand`](crate::admin::AdminCommand).
+    pub body: Bytes,
+}
+
+/// Reason why a node must stop.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum StopReason {
+    /// A peer remembers another process with this node's identity (protocol.md §7.5).
+    #[error(
+        "node {by} has already heard another process that was {me:?}. A node that keeps its log in memory, or has lost \
+         its data directory, has forgotten its vote and its acknowledgements, so it must not use the same identity again \
+         (protocol.md §7.5). If its data directory still exists, start it with that. Otherwise start it with `--join` and an \
+         empty data directory: the group then admits it as a new member, which receives a copy of everything. Keep the \
+         present data until you know that nothing is missing"
+    )]
+    OtherProcess {
+        /// The peer.
+        by: NodeId,
+        /// The identity of this node.
+        me: MemberId,
+    },
+    /// The node continues from an old copy of its data, and the other members have a leader.
+    #[error(
+        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks that one: it \
+         is an old copy, or a power failure has taken its end. So the node has forgotten votes and acknowledgements \
+         (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a new member"
+    )]
+    OldCopy {
+        /// The peer.
+        by: NodeId,
+        /// The identity of this node.
+        me: MemberId,
+        /// Number of the last batch in the data when the process started.
+        loaded: u64,
+        /// Number of the last batch that the peer knows.
+        stored: u64,
+    },
+    /// The group has admitted this node again, as a later incarnation.
+    #[error(
+        "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
+         since then. If the new incarnation is not running as another process, start this node with `--join` and another \
+         data directory (protocol.md §7.5)"
+    )]
+    OtherIncarnation {
+        /// The node that said so.
+        by: NodeId,
+        /// The identity of this node.
+        me: MemberId,
+    },
+    /// The node has been removed from the group.
+    #[error(
+        "node {by} says that {me:?} has been removed from the group. If that was a mistake, add it again with an empty \
+         data directory (`hovercraft cluster add`)"
+    )]
+    Removed {
+        /// The node that said so.
+        by: NodeId,
+        /// The identity of this node.
+        me: MemberId,
+    },
+    /// The group executes a version of the service that this program does not have (protocol.md
+    /// §7.11).
+    #[error(
+        "the group executes version {needed} of the service, but this program has only version {has}. Start this node with \
+         the same program as the other nodes: an upgraded group never goes back to an earlier version"
+    )]
+    ServiceTooOld {
+        /// The version of this program.
+        has: u32,
+        /// The version that the group executes.
+        needed: u32,
+    },
+    /// The group skips an entry on which the service has panicked here, but this node can no longer
+    /// restore the state before that entry.
+    #[error(
+        "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before it. \
+         Start the node again: with durability `os` or `sync` it executes its log without the entry, and with `memory` \
+         it receives the state of another node"
+    )]
+    CannotSkip {
+        /// Index of the entry.
+        index: LogIndex,
+    },
+    /// This node has executed an entry that the group skips.
+    #[error(
+        "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. Keep \
+         its data directory for an investigation, and start it as a new member with `--join` and another directory"
+    )]
+    HasExecuted {
+        /// Index of the entry.
+        index: LogIndex,
+    },
+    /// The storage has failed, so the node could break promises that it has made.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}

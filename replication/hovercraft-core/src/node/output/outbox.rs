@@ -1,0 +1,243 @@
+//! The outbox: everything that leaves a node. It holds the outputs that wait for the driver, encodes
+//! messages and answers into them, and keeps the counters.
+//!
+//! Every other part of the node may write here. The outbox knows no other part: it is told the
+//! addresses of the members, the cluster and the packet length whenever they change.
+use r2p2::server::write_response;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use r2p2::Address;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::wire::{BASE_PACKET_MAX, ClientKey, Extensions, MessageType, Policy};
+
+use super::{AdminRequest, Counters, Destination, Output, StopReason};
+use crate::applier::Work;
+use crate::config::{Mode, NodeConfig};
+use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};
+use crate::message::{Envelope, Message};
+use crate::snapshot::ArchiveWork;
+
+/// Outputs of a node in the order in which the driver must carry them out.
+#[derive(Debug)]
+pub(crate) struct Outbox {
+    outputs: VecDeque<Output>,
+    counters: Counters,
+    is_stopped: bool,
+    /// The address at which each node receives the messages of other nodes.
+    routes: BTreeMap<NodeId, Address>,
+    /// Address of the aggregator; always `None` in a mode that uses none.
+    aggregator: Option<Address>,
+    mode: Mode,
+    group: GroupId,
+    me: MemberId,
+    /// The cluster of this node, as far as it is known.
+    cluster: ClusterId,
+    boot_id: u64,
+    process: u32,
+    /// Number of the last batch that this node has stored.
+    stored: u64,
+    /// Maximum UDP payload between nodes, in bytes.
+    packet_max: usize,
+    /// Key of the digests that protect Appends from the aggregator.
+    digest_key: Option<r2p2::DigestKey>,
+    /// R2P2 request id of the last message to other nodes.
+    rid: u16,
+    /// Whether work for the applier is dropped.
+    withholds_work: bool,
+}
+
+impl Outbox {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        Self {
+            outputs: VecDeque::new(),
+            counters: Counters::default(),
+            is_stopped: false,
+            routes: BTreeMap::new(),
+            aggregator: config.aggregator.filter(|_| config.mode == Mode::HovercraftPlusPlus),
+            mode: config.mode,
+            group: config.group,
+            me: config.me,
+            cluster: ClusterId::UNKNOWN,
+            boot_id: config.boot_id,
+            process: config.process(),
+            stored: 0,
+            packet_max: config.limits.packet_max,
+            digest_key: config.has_keys().then_some(config.digest_key),
+            rid: 0,
+            withholds_work: false,
+        }
+    }
+
+    pub(crate) fn counters(&self) -> &Counters {
+        &self.counters
+    }
+
+    pub(crate) fn counters_mut(&mut self) -> &mut Counters {
+        &mut self.counters
+    }
+
+    /// Whether the node has stopped, and ignores all inputs.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.is_stopped
+    }
+
+    /// The address of each node to which this node can send.
+    pub(crate) fn routes(&self) -> &BTreeMap<NodeId, Address> {
+        &self.routes
+    }
+
+    /// Replaces the addresses of the nodes, because the members have changed or moved.
+    pub(crate) fn set_routes(&mut self, routes: &BTreeMap<NodeId, Address>) {
+        self.routes.clone_from(routes);
+    }
+
+    /// Address of the aggregator, if the group has one.
+    pub(crate) fn aggregator(&self) -> Option<Address> {
+        self.aggregator
+    }
+
+    /// Sets the address of the aggregator. Modes without an aggregator ignore it.
+    pub(crate) fn set_aggregator(&mut self, at: Option<Address>) {
+        self.aggregator = at.filter(|_| self.mode == Mode::HovercraftPlusPlus);
+    }
+
+    /// Maximum UDP payload of a datagram to other nodes, in bytes.
+    pub(crate) fn packet_max(&self) -> usize {
+        self.packet_max
+    }
+
+    pub(crate) fn set_packet_max(&mut self, packet_max: usize) {
+        self.packet_max = packet_max;
+    }
+
+    /// Sets the cluster that all later messages and answers name.
+    pub(crate) fn set_cluster(&mut self, cluster: ClusterId) {
+        self.cluster = cluster;
+    }
+
+    /// Sets the number of the last stored batch, which all later messages state.
+    pub(crate) fn set_stored(&mut self, number: u64) {
+        self.stored = number;
+    }
+
+    /// Removes and returns the next output.
+    pub(crate) fn pop(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    pub(crate) fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    /// Stops the node: drops all waiting outputs, and tells the driver the reason.
+    pub(crate) fn stop(&mut self, reason: StopReason) {
+        self.is_stopped = true;
+        self.outputs.clear();
+        self.push(Output::Stop(reason));
+    }
+
+    /// Gives work to the applier.
+    pub(crate) fn apply(&mut self, work: Work) {
+        if !self.withholds_work {
+            self.push(Output::Apply(work));
+        }
+    }
+
+    /// Sets whether work for the applier is dropped, because its state has diverged. Clients then
+    /// get their answers from another node, after a retransmission.
+    pub(crate) fn withhold_work(&mut self, withholds: bool) {
+        self.withholds_work = withholds;
+    }
+
+    /// Gives work to the archive.
+    pub(crate) fn archive(&mut self, work: ArchiveWork) {
+        self.push(Output::Archive(work));
+    }
+
+    /// Sends a message to one node. If its address is unknown, the message is counted and dropped.
+    pub(crate) fn send(&mut self, to: NodeId, term: Term, message: &Message) {
+        match self.routes.get(&to) {
+            Some(&at) => self.send_to(Destination::Peer { node: to, at }, term, message),
+            None => self.counters.peer_messages_without_address += 1,
+        }
+    }
+
+    /// Sends a message to the aggregator, if the group has one.
+    pub(crate) fn send_to_aggregator(&mut self, term: Term, message: &Message) {
+        if let Some(at) = self.aggregator {
+            self.send_to(Destination::Aggregator { at }, term, message);
+        }
+    }
+
+    /// Sends a message to the group, or to an address that no member needs to have.
+    pub(crate) fn send_to(&mut self, to: Destination, term: Term, message: &Message) {
+        self.write(to, term, message, self.packet_max);
+    }
+
+    /// Sends a message without a term as one datagram, however long it is.
+    pub(crate) fn send_whole(&mut self, to: Destination, message: &Message) {
+        self.write(to, 0, message, usize::MAX);
+    }
+
+    fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
+        let envelope = Envelope {
+            group: self.group,
+            from: self.me,
+            cluster: self.cluster,
+            boot_id: self.boot_id,
+            term,
+            stored: self.stored,
+            process: self.process,
+        };
+        let body = message.emit(&envelope);
+        self.rid = self.rid.wrapping_add(1);
+        let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
+        let head = MessageHead {
+            kind: MessageType::RaftMessage,
+            policy: Policy::Fixed,
+            rid: self.rid,
+            extensions: Extensions { digest: key.map(|key| r2p2::digest(&key, None, &body)), ..Extensions::default() },
+        };
+        let outputs = &mut self.outputs;
+        let written = write_packets(&head, &body, packet_max, &mut |packet| {
+            outputs.push_back(Output::Peers { to, packet });
+        });
+        debug_assert!(written.is_ok(), "limits keep internal messages below the maximum R2P2 message");
+    }
+
+    /// Sends a datagram to a client, gateway or router.
+    pub(crate) fn send_to_client(&mut self, to: Address, packet: Bytes) {
+        self.push(Output::Client { to, packet });
+    }
+
+    /// Answers the request `rid` of a client.
+    pub(crate) fn respond(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8]) {
+        let cluster = self.cluster.is_complete().then_some(self.cluster.0);
+        let extensions = Extensions { cluster, ..extensions };
+        self.write_response(to, rid, extensions, body, BASE_PACKET_MAX);
+    }
+
+    /// Answers a request about the node or its group.
+    pub(crate) fn respond_to_admin(&mut self, request: &AdminRequest, epoch: u64, body: &[u8]) {
+        let key = request.key.and_then(|key| ClientKey::of_answer(key.number));
+        let extensions =
+            Extensions { admin: true, epoch: Some(epoch), key, entry_index: request.nonce, ..Extensions::default() };
+        self.write_response(request.from, request.rid, extensions, body, self.packet_max.min(BASE_PACKET_MAX));
+    }
+
+    fn write_response(&mut self, to: Address, rid: u16, extensions: Extensions, body: &[u8], packet_max: usize) {
+        let written = write_response(rid, extensions, body, packet_max, &mut |packet| {
+            self.outputs.push_back(Output::Client { to, packet });
+        });
+        debug_assert!(written.is_ok(), "the node itself writes only short answers");
+    }
+
+    /// Checks that only a stopped node tells its driver to stop, and before any other output.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let stop = self.outputs.iter().position(|output| matches!(output, Output::Stop(_)));
+        invariant!(stop.is_none() || self.is_stopped && stop == Some(0), "output {stop:?} tells the driver to stop");
+        Ok(())
+    }
+}

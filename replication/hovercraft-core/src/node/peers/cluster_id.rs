@@ -1,0 +1,131 @@
+//! The cluster to which this node belongs (protocol.md §3.4).
+//!
+//! A node belongs to the cluster that the first committed settings of its log name, and never
+//! changes it. Only an operator can end a cluster and let one node begin another
+//! (`hovercraft cluster recover`). The node ignores messages of other clusters, and reports each cluster once.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use r2p2::Address;
+use r2p2::server::Misdirected;
+
+use crate::config::NodeConfig;
+use crate::id::{ClusterId, GroupId, MemberId};
+use crate::message::Envelope;
+use crate::node::output::Outbox;
+use crate::node::replica::Replica;
+use crate::session::mix;
+use crate::storage::Stored;
+
+/// Maximum number of other clusters that a node reports.
+const NEIGHBOURS_MAX: usize = 16;
+
+/// Key of the cluster's id among the stored boot ids, which a node never forgets either.
+const CLUSTER: MemberId = MemberId::from_raft(0);
+
+/// The cluster of a node.
+#[derive(Debug)]
+pub(super) struct Belonging {
+    config: Arc<NodeConfig>,
+    /// Id of the cluster, as far as it is known.
+    id: ClusterId,
+    /// Other groups and clusters that were reported.
+    neighbours: BTreeSet<(GroupId, ClusterId)>,
+    /// Whether a request without a cluster was reported.
+    has_reported_anonymous: bool,
+}
+
+impl Belonging {
+    /// Continues in the cluster to which this node belonged before a restart, or which it was told.
+    pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
+        let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
+        // A joining node was told the cluster, and a restored one knows the origin from its
+        // snapshot.
+        let (log, told) = (replica.raft().log(), config.settings.cluster);
+        let known = if told == ClusterId::UNKNOWN { log.settings_at(log.first() - 1).cluster } else { told };
+        if stored.is_none() && told.is_complete() {
+            replica.store_boot_id(CLUSTER, told.0);
+        }
+        let id = stored.unwrap_or(known);
+        out.set_cluster(id);
+        Self { config: Arc::clone(config), id, neighbours: BTreeSet::new(), has_reported_anonymous: false }
+    }
+
+    /// Id of the cluster, as far as it is known.
+    pub(super) fn id(&self) -> ClusterId {
+        self.id
+    }
+
+    /// Follows the settings in the log: the first committed ones say to which cluster this node
+    /// belongs.
+    pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        if !self.id.is_complete() {
+            let committed = replica.raft().committed_settings().cluster;
+            if committed.is_complete() {
+                self.enter(committed, replica, out);
+            }
+        }
+    }
+
+    /// Leaves the present cluster, and begins another one with a new id.
+    pub(super) fn found(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        let random = mix(&[self.config.cluster_seed, self.id.0]);
+        self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
+    }
+
+    /// Makes this node a part of a cluster, for ever.
+    fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
+        tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
+        self.id = cluster;
+        out.set_cluster(cluster);
+        replica.store_boot_id(CLUSTER, cluster.0);
+    }
+
+    /// Whether a message can be of this node's group and cluster. Others are counted, and reported
+    /// once.
+    pub(super) fn admits(&mut self, from: Address, envelope: &Envelope, out: &mut Outbox) -> bool {
+        if envelope.group != self.config.group && !mutated!(AnyGroupAccepted) {
+            out.counters_mut().peer_messages_ignored_other_group += 1;
+        } else if !self.id.agrees_with(envelope.cluster) && !mutated!(OtherClusterHeard) {
+            out.counters_mut().peer_messages_ignored_other_cluster += 1;
+        } else {
+            return true;
+        }
+        self.report_neighbour(from, envelope.group, envelope.cluster);
+        false
+    }
+
+    /// Reports requests that were ignored because of their cluster.
+    pub(super) fn report_misdirected(&mut self, Misdirected { from, cluster }: Misdirected) {
+        match cluster {
+            Some(_) if !self.id.is_complete() => {}
+            Some(cluster) => self.report_neighbour(from, self.config.group, ClusterId(cluster)),
+            None if !self.has_reported_anonymous => {
+                self.has_reported_anonymous = true;
+                tracing::warn!(
+                node = %self.config.me.node(),
+                %from,
+                "ignoring requests that do not name a cluster; to serve plain R2P2 clients, set \
+                                     `sessionless_clients = true` and give this cluster multicast addresses of its own"
+                );
+            }
+            None => {}
+        }
+    }
+
+    fn report_neighbour(&mut self, from: Address, group: GroupId, other: ClusterId) {
+        let neighbours = &mut self.neighbours;
+        if neighbours.len() < NEIGHBOURS_MAX && neighbours.insert((group, other)) {
+            tracing::warn!(
+            node = %self.config.me.node(),
+            %from,
+            group = group.0,
+            %other,
+            ours = %self.id,
+            "another cluster uses addresses of this one, and its messages are ignored; give each cluster its own \
+                             `request_group` and `peer_group`, and stop nodes and clients of clusters that were replaced"
+            );
+        }
+    }
+}

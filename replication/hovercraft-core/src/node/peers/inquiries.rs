@@ -1,0 +1,116 @@
+//! Times and limits of the questions about the membership that nodes ask each other (protocol.md
+//! §7.6).
+
+use std::time::Duration;
+
+use r2p2::{Address, Instant};
+
+use crate::id::{MemberId, NodeId};
+
+/// Maximum number of messages from strangers (see [`peers`](super)) that a node answers
+/// between two ticks.
+const STRANGERS_MAX: u32 = 16;
+
+/// State of the questions that a node asks and answers about the membership.
+#[derive(Debug)]
+pub(super) struct Inquiries {
+    /// When this node last heard a leader, or last asked for one.
+    led_at: Instant,
+    /// Number of times that it has asked for one.
+    searches: usize,
+    /// The last stranger that has refused this process, until this node has asked it for the
+    /// membership.
+    refuser: Option<(NodeId, Address)>,
+    /// Earliest time of the next question to such a stranger.
+    ask_refuser_at: Instant,
+    /// Number of strangers that it may still answer before the next tick.
+    strangers: u32,
+}
+
+impl Inquiries {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { led_at: now, searches: 0, refuser: None, ask_refuser_at: now, strangers: STRANGERS_MAX }
+    }
+
+    /// Notes that a leader was heard.
+    pub(super) fn heard_leader(&mut self, now: Instant) {
+        self.led_at = now;
+    }
+
+    /// The member to ask now for the membership, because no leader was heard for `patience`: each
+    /// of `sources` in turn.
+    pub(super) fn search(&mut self, now: Instant, patience: Duration, sources: &[MemberId]) -> Option<MemberId> {
+        if now.since(self.led_at) < patience || sources.is_empty() {
+            return None;
+        }
+        self.led_at = now;
+        self.searches += 1;
+        Some(sources[self.searches % sources.len()])
+    }
+
+    /// Notes that a stranger has refused this process.
+    pub(super) fn refused_by(&mut self, node: NodeId, at: Address) {
+        self.refuser = Some((node, at));
+    }
+
+    /// The stranger to ask now for the membership, because it has refused this process. That is at
+    /// most one in each `interval`, because the stranger may refuse the question too.
+    pub(super) fn take_refuser(&mut self, now: Instant, interval: Duration) -> Option<(NodeId, Address)> {
+        let refuser = self.refuser.take().filter(|_| now >= self.ask_refuser_at)?;
+        self.ask_refuser_at = now + interval;
+        Some(refuser)
+    }
+
+    /// Whether one more stranger may be answered before the next tick.
+    pub(super) fn admits_stranger(&mut self) -> bool {
+        let has_room = self.strangers > 0;
+        self.strangers = self.strangers.saturating_sub(1);
+        has_room
+    }
+
+    /// Allows answers to strangers again, at every tick.
+    pub(super) fn tick(&mut self) {
+        self.strangers = STRANGERS_MAX;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{Incarnation, NodeId};
+
+    #[test]
+    fn strangers_at_the_limit_and_one_past_it() {
+        let mut inquiries = Inquiries::new(Instant::ZERO);
+        for _ in 0..2 {
+            assert!((0..STRANGERS_MAX).all(|_| inquiries.admits_stranger()));
+            assert!(!inquiries.admits_stranger());
+            inquiries.tick();
+        }
+    }
+
+    #[test]
+    fn a_refusal_soon_after_the_question_to_a_refuser_causes_no_further_question() {
+        let mut inquiries = Inquiries::new(Instant::ZERO);
+        let mut is_asked = |at, is_refused| {
+            if is_refused {
+                inquiries.refused_by(NodeId(2), Address::NONE);
+            }
+            inquiries.take_refuser(Instant::from_nanos(at), Duration::from_nanos(10)).is_some()
+        };
+        let asked = [(0, true), (9, true), (10, false), (10, true)].map(|(at, is_refused)| is_asked(at, is_refused));
+        assert_eq!(asked, [true, false, false, true]);
+    }
+
+    #[test]
+    fn each_member_is_asked_in_turn_while_no_leader_is_heard() {
+        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let patience = Duration::from_nanos(10);
+        let mut inquiries = Inquiries::new(Instant::ZERO);
+        let mut search = |at| inquiries.search(Instant::from_nanos(at), patience, &sources);
+        assert_eq!([9, 10, 19, 20].map(&mut search), [None, Some(sources[1]), None, Some(sources[0])]);
+        inquiries.heard_leader(Instant::from_nanos(25));
+        assert_eq!(inquiries.search(Instant::from_nanos(34), patience, &sources), None);
+        assert_eq!(inquiries.search(Instant::from_nanos(35), patience, &[]), None);
+    }
+}

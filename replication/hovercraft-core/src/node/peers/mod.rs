@@ -1,0 +1,841 @@
+//! The other members: which of them may speak, at which address, and with which process
+//! (protocol.md §7.5, §7.6). Every datagram of another node passes [`Peers::receive`].
+//!
+//! A node counts votes and acknowledgements by the latest membership in its log. It listens to the
+//! members of that one and of the latest committed one. A membership that is not committed may
+//! still be replaced, possibly by the very leader that it was to remove.
+//!
+//! All other senders are *strangers*. A node that was away for long may know none of the present
+//! members. It then asks strangers for the membership, and listens to the members that they name,
+//! but never counts by an answer. Nodes tell each other only *committed* memberships, so an epoch
+//! that a node was told always means the same members.
+
+mod cluster_id;
+mod inquiries;
+mod introductions;
+mod moves;
+mod old_copies;
+mod path_mtu;
+mod roster;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use r2p2::reassembly::{Reassembler, ReassemblyLimits};
+use r2p2::server::Misdirected;
+use r2p2::wire::{MessageType, Packet};
+use r2p2::{Address, Instant, Recurring, digest_of};
+
+use self::cluster_id::Belonging;
+use self::inquiries::Inquiries;
+use self::introductions::Introductions;
+use self::moves::{Moves, Sender};
+use self::old_copies::OldCopies;
+use self::path_mtu::PathMtu;
+use self::roster::{Process, Roster};
+use super::output::{Counters, Destination, Outbox, Output, StopReason};
+use super::replica::Replica;
+use super::status::Queue;
+use crate::config::{NodeConfig, OldCopy};
+use crate::consensus::Consensus;
+use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
+use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
+use crate::message::{Envelope, Figures, MembersQuery, Message, MessageError, Refusal, Refused, StateHash, Welcome};
+use crate::settings::Settings;
+use crate::snapshot::CHUNK_LEN;
+use crate::starts::Starts;
+use crate::storage::{PeerStorage, Stored};
+
+/// First word of the hash in the tag of an acknowledgement. The first words of digests and
+/// identities end in the byte 0 or 1.
+const ACKNOWLEDGEMENT: u64 = 2;
+
+/// A node's knowledge of the other members and their processes.
+pub(super) struct Peers {
+    config: Arc<NodeConfig>,
+    roster: Roster,
+    belonging: Belonging,
+    /// Incomplete messages of other nodes.
+    packets: Reassembler,
+    /// Messages from addresses that no member has.
+    strangers: Recurring,
+    /// Datagrams that are no messages of a node.
+    malformed: Recurring,
+    inquiries: Inquiries,
+    introductions: Introductions,
+    moves: Moves,
+    path_mtu: PathMtu,
+    old_copies: OldCopies,
+    /// When to exchange news about storage with the other members next.
+    exchange_at: Instant,
+    /// Number of the last stored batch that this node has told to the others.
+    told_stored: u64,
+}
+
+/// The result of a datagram from another node or from the aggregator.
+#[derive(Debug)]
+pub(super) enum Received {
+    /// The datagram was refused, was a part of a message, or needs nothing further.
+    Nothing,
+    /// This node may have learnt a membership or an address, so the roster may be outdated.
+    News,
+    /// A member has welcomed this process.
+    Welcome,
+    /// A message of the aggregator, for this term.
+    Aggregator(Term, Message),
+    /// A message of an accepted member, in this term.
+    Member(MemberId, Term, Message),
+}
+
+/// The members and the cluster.
+impl Peers {
+    /// Creates the part with what `stored` remembers of the others. It listens to no member before the
+    /// first call of [`Self::follow_membership`].
+    pub(super) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        stored: &Stored,
+        starts: Starts,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> Self {
+        // Only Bodies, snapshot chunks, and Appends in mode `raft` are ever larger than one datagram.
+        let limits = ReassemblyLimits {
+            message_max: message_max(config.limits.request_max),
+            slots_per_peer: 256,
+            slots_max: 256 * MEMBERS_MAX,
+            ..ReassemblyLimits::default()
+        };
+        Self {
+            config: Arc::clone(config),
+            roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids.iter().copied(), &stored.peers),
+            belonging: Belonging::new(config, stored, replica, out),
+            packets: Reassembler::new(limits, config.digest_key),
+            strangers: Recurring::default(),
+            malformed: Recurring::default(),
+            inquiries: Inquiries::new(now),
+            introductions: Introductions::new(now, starts),
+            moves: Moves::new(config),
+            path_mtu: PathMtu::default(),
+            old_copies: OldCopies::new(now, config.me, stored.number, config.old_copy),
+            exchange_at: now,
+            told_stored: stored.number,
+        }
+    }
+
+    /// The other members by the latest membership in the log, committed or not.
+    pub(super) fn members(&self) -> &[MemberId] {
+        self.roster.peers()
+    }
+
+    /// The members that can be asked for bodies and snapshots; see [`Roster::sources`].
+    pub(super) fn sources(&self) -> &[MemberId] {
+        self.roster.sources()
+    }
+
+    /// The boot id with which this node has first heard a member.
+    pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
+        self.roster.boot_id(member)
+    }
+
+    /// The number of members whose boot id this node remembers.
+    pub(super) fn boot_id_count(&self) -> usize {
+        self.roster.boot_id_count()
+    }
+
+    /// Boot id and process number in the last accepted message of a member; 0 if unknown.
+    pub(super) fn process_of(&self, member: MemberId) -> (u64, u32) {
+        (self.roster.boot_id(member).unwrap_or(0), self.roster.process(member).unwrap_or(0))
+    }
+
+    /// Returns a membership with the addresses that its members have proved since.
+    pub(super) fn located(&self, membership: &Membership) -> Membership {
+        self.roster.located(membership)
+    }
+
+    /// The membership that other nodes may be told: the latest that this node knows to be
+    /// committed.
+    pub(super) fn shareable_membership<'a>(&'a self, raft: &'a Consensus) -> &'a Membership {
+        if mutated!(ToldBeforeCommitted) {
+            return raft.membership();
+        }
+        self.roster.latest_committed(raft.committed_membership())
+    }
+
+    /// The cluster to which this node belongs, as far as it is known.
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.belonging.id()
+    }
+
+    /// Whether the settings in the log are complete and those of the cluster to which this node
+    /// belongs. A leader orders nothing before.
+    pub(super) fn has_own_settings(&self, raft: &Consensus) -> bool {
+        let (settings, cluster) = (raft.settings(), self.cluster());
+        settings.is_complete() && (settings.cluster == cluster || !cluster.is_complete())
+    }
+
+    /// Follows the settings in the log: the cluster that they name, and the length of requests.
+    pub(super) fn follow_settings(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        self.belonging.follow_settings(replica, out);
+        self.follow_request_max(replica.raft().settings());
+    }
+
+    /// Accepts messages that can carry the longest request of the latest `settings`.
+    pub(super) fn follow_request_max(&mut self, settings: &Settings) {
+        if settings.is_complete() {
+            self.packets.set_message_max(message_max(settings.request_max));
+        }
+    }
+
+    /// Whether [`Self::follow_membership`] is due.
+    pub(super) fn is_outdated(&self, raft: &Consensus) -> bool {
+        self.roster.is_outdated(raft.committed_membership().epoch)
+    }
+
+    /// Adopts the latest memberships of the log. Returns false if this node was removed, and has
+    /// stopped.
+    pub(super) fn follow_membership(&mut self, raft: &Consensus, out: &mut Outbox) -> bool {
+        let (me, latest, committed) = (self.config.me.node(), raft.membership(), raft.committed_membership());
+        let departed = self.roster.update(latest, committed);
+        out.set_routes(self.roster.addresses());
+        departed.iter().for_each(|(member, _)| self.introductions.forget(*member));
+        if committed.was_removed(self.config.me) {
+            out.stop(self.reason_to_leave(me, committed));
+            return false;
+        }
+        tracing::info!(node = %me, epoch = latest.epoch, members = ?latest.members.keys(), "members");
+        out.push(Output::Members(self.roster.located(latest)));
+        for (member, at) in departed.into_iter().filter(|_| raft.is_leader()) {
+            self.notify_removed(member, Destination::Peer { node: member.node(), at }, raft, out);
+        }
+        true
+    }
+
+    /// Tells a member that it was removed, so that it stops. If this message is lost, that node
+    /// will ask later, but by then all members that it knows may have left the group.
+    fn notify_removed(&self, removed: MemberId, to: Destination, raft: &Consensus, out: &mut Outbox) {
+        let committed = self.shareable_membership(raft);
+        if committed.was_removed(removed) && !mutated!(RemovedNotTold) {
+            let told = Message::Members(committed.as_sent_to(removed.node()));
+            out.send_to(to, 0, &told);
+        }
+    }
+
+    /// The reason to stop after node `by` has told the membership `members`, of which this node is
+    /// not part.
+    fn reason_to_leave(&self, by: NodeId, members: &Membership) -> StopReason {
+        let me = self.config.me;
+        match members.of_node(me.node()) {
+            Some(_) => StopReason::OtherIncarnation { by, me },
+            None => StopReason::Removed { by, me },
+        }
+    }
+
+    /// Begins another cluster with the present data, because an operator lets this node continue
+    /// alone.
+    pub(super) fn continue_alone(&mut self, replica: &mut Replica, out: &mut Outbox) {
+        self.belonging.found(replica, out);
+        self.old_copies.accept();
+    }
+
+    /// Reports a request that was ignored because it names another cluster or none.
+    pub(super) fn report_misdirected(&mut self, misdirected: Misdirected) {
+        self.belonging.report_misdirected(misdirected);
+    }
+
+    /// The incomplete messages and the remembered boot ids, with their limits.
+    pub(super) fn queues(&self) -> [Queue; 3] {
+        let limits = self.packets.limits();
+        [
+            Queue::new("incomplete messages", self.packets.held_messages(), limits.slots_max),
+            Queue::new("bytes of incomplete messages", self.packets.held_bytes(), limits.bytes_max),
+            Queue::new("boot ids of members", self.roster.boot_id_count(), 2 * MEMBERS_MAX),
+        ]
+    }
+
+    /// Checks that the roster follows the log, and that messages go to the addresses in the roster.
+    pub(super) fn check(&self, raft: &Consensus, out: &Outbox) -> Result<(), String> {
+        let others = raft.membership().members.keys().filter(|member| **member != self.config.me);
+        invariant!(others.eq(self.members()), "the roster has other members than the log: {:?}", self.members());
+        invariant!(out.routes() == self.roster.addresses(), "messages go to other addresses than the roster states");
+        let lacks_address = |member: &&MemberId| self.roster.address(member.node()).is_none();
+        let lost = self.members().iter().chain(self.sources()).find(lacks_address);
+        invariant!(lost.is_none(), "{lost:?} has no address");
+        Ok(())
+    }
+}
+
+/// Datagrams of other nodes.
+impl Peers {
+    /// Handles a datagram from another node or the aggregator. Everything that is not accepted is
+    /// counted by its reason, and reported if it persists.
+    pub(super) fn receive(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &[u8],
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> Received {
+        let count = |counters: &Counters| {
+            let malformed = counters.peer_packets_malformed + counters.peer_messages_ignored_malformed;
+            (counters.peer_messages_ignored_unknown_sender, malformed)
+        };
+        let before = count(out.counters());
+        let received = self.take_packet(now, from, packet, replica, out);
+        let after = count(out.counters());
+        let me = self.config.me.node();
+        if after.0 > before.0 && self.strangers.occurs(now) {
+            tracing::warn!(
+            node = %me,
+            %from,
+            "ignoring messages from this address, because no member has it; if it is a node of this cluster that \
+                             has moved, it cannot prove that: check that its `peers` port is reachable from here"
+            );
+        }
+        if after.1 > before.1 && self.malformed.occurs(now) {
+            tracing::warn!(
+            node = %me,
+            %from,
+            "ignoring datagrams from this address, because they are not messages of a node; another program sends \
+                             to the port of `peers` or `peer_group`"
+            );
+        }
+        received
+    }
+
+    #[inline]
+    fn take_packet(
+        &mut self,
+        now: Instant,
+        from: Address,
+        packet: &[u8],
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> Received {
+        out.counters_mut().peer_packets_received += 1;
+        // Strangers are recognised first, so that they cannot fill the table of incomplete
+        // messages.
+        let is_stranger = !self.roster.has_address(from);
+        if is_stranger && !is_whole(packet) {
+            out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+            return Received::Nothing;
+        }
+        let message = match self.packets.accept(now, from, packet) {
+            Ok(Some(message)) if message.kind == MessageType::RaftMessage => message,
+            Ok(None) => return Received::Nothing,
+            Ok(Some(_)) | Err(_) => {
+                out.counters_mut().peer_packets_malformed += 1;
+                return Received::Nothing;
+            }
+        };
+        let (envelope, message) = match Message::parse(&message.body) {
+            Ok(parsed) => parsed,
+            Err(error @ MessageError::Version { theirs, .. }) => {
+                out.counters_mut().peer_messages_ignored_other_version += 1;
+                if !is_stranger && self.roster.note_foreign_version(from, theirs) {
+                    tracing::warn!(node = %self.config.me.node(), %from, %error, "a peer is not understood");
+                }
+                return Received::Nothing;
+            }
+            Err(error) => {
+                tracing::trace!(%from, %error, "malformed internal message");
+                out.counters_mut().peer_messages_ignored_malformed += 1;
+                return Received::Nothing;
+            }
+        };
+        if !self.belonging.admits(from, &envelope, out) {
+            return Received::Nothing;
+        }
+        if envelope.from == self.config.me {
+            // This node's own multicast, looped back, or that of an earlier process with its identity.
+            return Received::Nothing;
+        }
+        // An armed Append that the aggregator has passed on counts as sent by its leader.
+        let is_passed_on =
+            out.aggregator() == Some(from) && matches!(&message, Message::Append(append) if append.arm != 0);
+        let sender = if is_passed_on { self.roster.address(envelope.from.node()).unwrap_or(from) } else { from };
+        let (is_stranger, from) = (is_stranger && sender == from, sender);
+        if is_stranger && out.aggregator() == Some(from) {
+            return Received::Aggregator(envelope.term, message);
+        }
+        if envelope.from.node() == NodeId::NONE {
+            // The message of an aggregator, from another address. It must not count as that of a
+            // node.
+            out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+            return Received::Nothing;
+        }
+        if is_stranger {
+            self.handle_stranger(from, &envelope, &message, replica.raft(), out);
+            return Received::News;
+        }
+        if !self.is_welcome(from, &envelope, &message, replica, out) || !self.may_handle(now, &message, out) {
+            return Received::Nothing;
+        }
+        self.handle_member(now, from, &envelope, message, replica, out)
+    }
+
+    /// Handles the messages of a member that are about processes and addresses, and returns all others.
+    #[inline]
+    fn handle_member(
+        &mut self,
+        now: Instant,
+        source: Address,
+        envelope: &Envelope,
+        message: Message,
+        replica: &Replica,
+        out: &mut Outbox,
+    ) -> Received {
+        let (from, term, raft) = (envelope.from, envelope.term, replica.raft());
+        tracing::trace!(node = %self.config.me.node(), ?from, message = message.name(), term, "receive");
+        match message {
+            Message::Locate(proof) => self.moves.answer_locate(from.node(), source, proof, raft, out),
+            Message::Located(located) => {
+                let sender = Sender { from: source, envelope, cluster: self.cluster() };
+                self.moves.handle_located(sender, &located, &mut self.roster, raft, out);
+                return Received::News;
+            }
+            Message::Probe(padding) => out.send(from.node(), 0, &Message::Probed(padding)),
+            Message::Probed(padding) => self.path_mtu.handle_probed(from.node(), padding),
+            Message::Refused(refused) => self.handle_refusal(now, from, refused, raft, out),
+            Message::MembersQuery(_) => {
+                self.tell_members(from.node(), raft, out);
+                self.introductions.owe_welcome(from);
+                self.send_welcomes(replica, out);
+            }
+            Message::Members(membership) => {
+                self.handle_members(from.node(), &membership, false, raft, out);
+                return Received::News;
+            }
+            Message::Welcome(welcome) => return self.handle_welcome(from, welcome, out),
+            other => return Received::Member(from, term, other),
+        }
+        Received::Nothing
+    }
+
+    /// Whether a message may be processed. Its sender must be a member, at the member's address,
+    /// and the process that this node has heard before (§7.5).
+    fn is_welcome(
+        &mut self,
+        from: Address,
+        envelope: &Envelope,
+        message: &Message,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) -> bool {
+        let sender = envelope.from;
+        let has_moved = self.roster.is_relocated(sender, from);
+        let is_member = |membership: &Membership| {
+            let is_there = |known: Address| known == from || has_moved || mutated!(AnyAddressAccepted);
+            membership.get(sender).is_some_and(|member| is_there(member.addresses.peers))
+        };
+        if !self.roster.listened(replica.raft()).any(is_member) {
+            self.handle_stranger(from, envelope, message, replica.raft(), out);
+            return false;
+        }
+        let starts = if let Message::MembersQuery(query) = message { Some(&query.starts) } else { None };
+        let (reason, stored) = match self.roster.identify(envelope, starts) {
+            Process::Known => return true,
+            process @ (Process::New | Process::Started) => {
+                if process == Process::New {
+                    replica.store_boot_id(sender, envelope.boot_id);
+                }
+                let Envelope { process, stored, .. } = *envelope;
+                replica.store_start(PeerStorage { member: sender, process, stored });
+                self.introductions.hurry_for(sender);
+                return true;
+            }
+            Process::Other if mutated!(ForgetfulListened) => return true,
+            Process::Other => {
+                out.counters_mut().peer_messages_ignored_other_process += 1;
+                (Refusal::OtherProcess, 0)
+            }
+            // An old copy may not know this process either. It must be able to ask for an
+            // introduction, or it never hears a leader and never joins again.
+            _ if matches!(message, Message::Refused(_)) && !mutated!(RefusedCannotRefuse) => return true,
+            Process::Unintroduced => {
+                out.counters_mut().peer_messages_ignored_unintroduced += 1;
+                (Refusal::Unintroduced, 0)
+            }
+            Process::Outdated { stored } => {
+                out.counters_mut().peer_messages_ignored_old_copy += 1;
+                (Refusal::OldCopy, stored)
+            }
+        };
+        self.refuse(from, envelope, message, (reason, stored), replica.raft(), out);
+        false
+    }
+
+    /// Whether this node may handle a message of a member.
+    ///
+    /// A restarted node neither gives nor counts votes until all members have welcomed it, or until
+    /// an election timeout has passed. Nothing waits for that vote longer than it would for an
+    /// election.
+    fn may_handle(&self, now: Instant, message: &Message, out: &mut Outbox) -> bool {
+        if matches!(message, Message::Vote(_) | Message::VoteReply(_)) && !self.has_confirmed_data(now) {
+            out.counters_mut().votes_unconfirmed += 1;
+            return false;
+        }
+        self.old_copies.may_handle(message, out)
+    }
+
+    /// Refuses the process that has sent a message. `stored` is the number of the last batch that
+    /// the member had stored.
+    ///
+    /// The process still gets the answers that any stranger gets. It believes the refusal only from
+    /// a member at that member's address, and it may know neither.
+    fn refuse(
+        &self,
+        from: Address,
+        sender: &Envelope,
+        message: &Message,
+        (reason, stored): (Refusal, u64),
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let (node, Envelope { boot_id, process, .. }) = (sender.from.node(), *sender);
+        match message {
+            // A refusal is never answered, or two nodes could refuse each other forever.
+            Message::Refused(_) => return,
+            _ if node == self.config.me.node() => return,
+            _ if mutated!(RefusedLeftLost) => {}
+            Message::Locate(proof) => self.moves.answer_locate(node, from, *proof, raft, out),
+            Message::MembersQuery(_) => self.tell_members(node, raft, out),
+            _ => {}
+        }
+        out.send(node, 0, &Message::Refused(Refused { reason, boot_id, process, stored }));
+    }
+
+    /// Handles a message from a stranger. It may be a new member that this node does not know yet,
+    /// or a former member that does not know that it was removed.
+    fn handle_stranger(
+        &mut self,
+        from: Address,
+        envelope: &Envelope,
+        message: &Message,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        out.counters_mut().peer_messages_ignored_unknown_sender += 1;
+        if let Message::Members(membership) = message {
+            // A stranger that does not know its cluster may belong to another one.
+            if envelope.cluster.is_complete()
+                || !self.belonging.id().is_complete()
+                || mutated!(NamelessStrangerBelieved)
+            {
+                self.handle_members(envelope.from.node(), membership, true, raft, out);
+            }
+            return;
+        }
+        match message {
+            // A node refuses this process, but is none of the members that this process knows. All
+            // of them may have moved, or may have been replaced. The refusal alone proves nothing,
+            // but a later membership would. An immediate question could be refused again, for ever.
+            Message::Refused(refused) if !mutated!(RefusalAnswered) => {
+                if refused.boot_id == self.config.boot_id {
+                    self.inquiries.refused_by(envelope.from.node(), from);
+                }
+                return;
+            }
+            // The question that a stranger gets would cause the next Welcome. Aggregators do not
+            // know the membership.
+            Message::Welcome(_) | Message::Armed(_) | Message::AggCommit(_) => return,
+            _ => {}
+        }
+        // The other messages of a member that has moved must not use up the turn of its proof.
+        if !self.moves.is_about_a_move(from, envelope, message, &self.roster) && !self.inquiries.admits_stranger() {
+            return;
+        }
+        let sender = Sender { from, envelope, cluster: self.cluster() };
+        match message {
+            Message::Locate(proof) => return self.moves.answer_locate(envelope.from.node(), from, *proof, raft, out),
+            Message::Located(located) => {
+                return self.moves.handle_located(sender, located, &mut self.roster, raft, out);
+            }
+            _ if self.moves.locate(sender, &mut self.roster, raft, out) => return,
+            _ => {}
+        }
+        let committed = self.shareable_membership(raft);
+        let answer = match message {
+            Message::MembersQuery(_) => Message::Members(committed.as_sent_to(envelope.from.node())),
+            _ if committed.was_removed(envelope.from) && mutated!(RemovedNotTold) => return,
+            _ if committed.was_removed(envelope.from) => {
+                let is_replaced = committed.of_node(envelope.from.node()).is_some();
+                let reason = if is_replaced { Refusal::OtherIncarnation } else { Refusal::Removed };
+                let Envelope { boot_id, process, .. } = *envelope;
+                Message::Refused(Refused { reason, boot_id, process, stored: 0 })
+            }
+            _ if mutated!(StrangersNotAsked) => return,
+            _ => self.members_query(),
+        };
+        out.send_to(Destination::Peer { node: envelope.from.node(), at: from }, 0, &answer);
+    }
+
+    /// Handles a member's refusal of this process. Most reasons stop the node.
+    fn handle_refusal(&mut self, now: Instant, from: MemberId, refused: Refused, raft: &Consensus, out: &mut Outbox) {
+        if refused.boot_id != self.config.boot_id && !mutated!(AnyRefusalObeyed) {
+            // The refusal is for another process with the same identity.
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return;
+        }
+        let (by, me) = (from.node(), self.config.me);
+        let reason = match refused.reason {
+            Refusal::OtherProcess => StopReason::OtherProcess { by, me },
+            Refusal::OtherIncarnation => StopReason::OtherIncarnation { by, me },
+            Refusal::Removed => StopReason::Removed { by, me },
+            // A durable node keeps its boot id, so an earlier process may have been refused.
+            Refusal::OldCopy | Refusal::Unintroduced if refused.process != self.config.process() => {
+                out.counters_mut().peer_messages_ignored_unexpected += 1;
+                return;
+            }
+            Refusal::OldCopy => return self.old_copies.handle_refusal(now, by, refused.stored, raft, out),
+            // An early introduction of an old copy would only be refused again.
+            Refusal::Unintroduced if self.old_copies.proof().is_some() => return,
+            Refusal::Unintroduced => return self.introductions.unknown_to(from),
+        };
+        out.stop(reason);
+    }
+
+    /// Learns a committed membership from another node, if it is later than any that this node
+    /// knows to be committed.
+    ///
+    /// A stranger may belong to another cluster, as long as this node does not know its own. It is
+    /// believed then only if it names this node with its address, and never if it says that this
+    /// node was removed.
+    fn handle_members(&mut self, by: NodeId, told: &Membership, is_stranger: bool, raft: &Consensus, out: &mut Outbox) {
+        let me = self.config.me;
+        if is_stranger && !self.belonging.id().is_complete() {
+            let address = |members: &Membership| members.get(me).map(|member| member.addresses.peers);
+            if address(told).is_none() || address(told) != address(&self.config.membership) {
+                return;
+            }
+        }
+        // An old membership proves nothing, not even that this node was removed. It may be from
+        // before this node was a member, or from another group in which this node id was used.
+        if told.epoch + u64::from(mutated!(KnownMembersBelieved))
+            <= self.roster.latest_committed(raft.committed_membership()).epoch
+        {
+            return;
+        }
+        if told.was_removed(me) {
+            out.stop(self.reason_to_leave(by, told));
+        } else if told.get(me).is_some() {
+            self.roster.learn(told.clone());
+        }
+    }
+
+    fn tell_members(&self, to: NodeId, raft: &Consensus, out: &mut Outbox) {
+        let committed = self.shareable_membership(raft).as_sent_to(to);
+        out.send(to, 0, &Message::Members(committed));
+    }
+}
+
+/// Introductions of processes, and other regular work.
+impl Peers {
+    /// Does what is due at every tick. `is_silent` names the followers that a leader misses.
+    pub(super) fn tick(
+        &mut self,
+        now: Instant,
+        is_silent: impl Fn(MemberId) -> bool,
+        replica: &mut Replica,
+        out: &mut Outbox,
+    ) {
+        let raft = replica.raft();
+        self.inquiries.tick();
+        out.counters_mut().peer_messages_ignored_incomplete += self.packets.expire(now) as u64;
+        if !raft.is_leader() {
+            self.search_for_leader(now, out);
+        }
+        self.introduce_itself(now, raft, out);
+        self.ask_refuser(now, out);
+        self.moves.check_addresses(now, is_silent, &mut self.roster, raft, out);
+        self.exchange_storage_news(now, replica, out);
+    }
+
+    /// Sends the introductions and Welcomes that have waited for the disk.
+    pub(super) fn handle_persisted(&mut self, now: Instant, replica: &Replica, out: &mut Outbox) {
+        if self.introductions.start_stored(now) {
+            self.introduce_itself(now, replica.raft(), out);
+        }
+        self.send_welcomes(replica, out);
+    }
+
+    /// Notes that a leader was heard, so that this node need not search for one.
+    pub(super) fn heard_leader(&mut self, now: Instant) {
+        self.inquiries.heard_leader(now);
+    }
+
+    /// Periodically asks a member for the membership while no leader is heard. This node may have
+    /// been removed, or all members whose votes it wants may have been replaced.
+    fn search_for_leader(&mut self, now: Instant, out: &mut Outbox) {
+        let patience = 2 * self.config.timing.election_min();
+        if let Some(to) = self.inquiries.search(now, patience, self.roster.sources()) {
+            out.send(to.node(), 0, &self.members_query());
+            self.moves.look_for(to, &self.roster, out);
+        }
+    }
+
+    /// Asks the stranger that has refused this process for the membership, if a question is due.
+    fn ask_refuser(&mut self, now: Instant, out: &mut Outbox) {
+        if let Some((node, at)) = self.inquiries.take_refuser(now, self.config.timing.election_min()) {
+            out.send_to(Destination::Peer { node, at }, 0, &self.members_query());
+        }
+    }
+
+    /// A question for the membership, which introduces this process to the receiver.
+    fn members_query(&self) -> Message {
+        Message::MembersQuery(MembersQuery { starts: self.introductions.starts().clone() })
+    }
+
+    /// Periodically introduces this process to the members that have not welcomed it, so that both
+    /// remember each other. Followers have nothing else to say to each other. Otherwise a member
+    /// that restarts without its memory would be believed by those that have never heard its first
+    /// process (protocol.md §7.5).
+    fn introduce_itself(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
+        // An old copy votes when its wait ends, so a few lost datagrams must not hide it until then.
+        let timing = self.config.timing;
+        let is_urgent = !self.has_confirmed_data(now) && !mutated!(IntroducedOnce);
+        if !self.introductions.is_due(now, if is_urgent { timing.tick } else { timing.election_min() }) {
+            return;
+        }
+        // A leader that the log does not name yet also ignores this process until it is introduced.
+        let members: BTreeSet<MemberId> = self
+            .roster
+            .listened(raft)
+            .flat_map(|membership| membership.members.keys().copied())
+            .filter(|member| member.node() != self.config.me.node())
+            .filter(|member| !mutated!(ToldMembersUnasked) || self.roster.peers().contains(member))
+            .collect();
+        for member in members {
+            let is_skipped = mutated!(FollowersUnheard) && raft.leader() != Some(member);
+            if !self.introductions.is_welcomed_by(member) && !is_skipped {
+                out.send(member.node(), 0, &self.members_query());
+            }
+        }
+    }
+
+    /// Welcomes the processes that have introduced themselves, once their starts are persisted. So
+    /// this node still knows every process that it has welcomed when it restarts.
+    fn send_welcomes(&mut self, replica: &Replica, out: &mut Outbox) {
+        while replica.are_starts_safe()
+            && let Some(member) = self.introductions.take_owed()
+        {
+            if let Some((boot_id, process)) = self.roster.boot_id(member).zip(self.roster.process(member)) {
+                out.send(member.node(), 0, &Message::Welcome(Welcome { boot_id, process }));
+            }
+        }
+    }
+
+    /// Handles a member's Welcome. One for an earlier process of this node says nothing about this
+    /// process.
+    fn handle_welcome(&mut self, from: MemberId, welcome: Welcome, out: &mut Outbox) -> Received {
+        let is_mine = (welcome.boot_id, welcome.process) == (self.config.boot_id, self.config.process());
+        if !is_mine && !mutated!(WelcomeInherited) {
+            out.counters_mut().peer_messages_ignored_process_ended += 1;
+            return Received::Nothing;
+        }
+        self.introductions.welcomed(from);
+        Received::Welcome
+    }
+
+    /// Whether the present leader has welcomed this process, and no member has refused it. Only
+    /// then may its copy of an entry count where the leader does not check the process.
+    pub(super) fn is_welcome_at_leader(&self, raft: &Consensus) -> bool {
+        self.old_copies.proof().is_none() && raft.leader().is_some_and(|id| self.introductions.is_welcomed_by(id))
+    }
+
+    /// Whether the members have had their chance to refuse the data with which this process began.
+    fn has_confirmed_data(&self, now: Instant) -> bool {
+        !self.old_copies.has_loaded_data()
+            || self.introductions.is_settled(now, self.roster.peers(), self.config.timing.election_min())
+    }
+
+    /// The proof that this node continues from an old copy of its data, if there is one.
+    pub(super) fn old_copy(&self) -> Option<OldCopy> {
+        self.old_copies.proof()
+    }
+
+    /// Whether this node may take part in elections; see [`OldCopies::may_stand`].
+    pub(super) fn may_stand(&mut self, now: Instant) -> bool {
+        self.old_copies.may_stand(now)
+    }
+
+    /// Periodically tells the other members how much this node has stored, and notes what it has
+    /// learnt about them. The messages of a leader reach all members anyway.
+    fn exchange_storage_news(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
+        if now < self.exchange_at {
+            return;
+        }
+        self.exchange_at = now + self.config.timing.election_min();
+        let news = self.roster.take_news();
+        replica.store_news(&news);
+        let stored = replica.promised();
+        if stored > self.told_stored && !replica.raft().is_leader() && replica.raft().term() > 0 {
+            self.told_stored = stored;
+            out.send_to(Destination::Group, replica.raft().term(), &Message::StateHash(StateHash::default()));
+        }
+    }
+}
+
+/// Addresses and paths.
+impl Peers {
+    /// See [`Moves::handle_address`].
+    pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
+        self.moves.handle_address(node, addresses, &mut self.roster);
+    }
+
+    /// See [`Moves::set_host_name`].
+    pub(super) fn set_host_name(&mut self, name: Option<HostName>) {
+        self.moves.set_host_name(name);
+    }
+
+    /// See [`Moves::next_membership`].
+    pub(super) fn moved_membership(&mut self, now: Instant, may_change: bool, raft: &Consensus) -> Option<Membership> {
+        self.moves.next_membership(now, may_change, &self.roster, raft)
+    }
+
+    /// See [`PathMtu::set_limit`].
+    pub(super) fn set_packet_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
+        self.path_mtu.set_limit(limit, seal_len, out);
+    }
+
+    /// See [`PathMtu::probe`].
+    pub(super) fn probe_paths(&mut self, now: Instant, out: &mut Outbox) -> bool {
+        self.path_mtu.probe(now, &self.roster, out)
+    }
+}
+
+/// Tags on the acknowledgements that pass through the aggregator (protocol.md §8). Only nodes can
+/// compute them, so a captured aggregator cannot invent a majority.
+impl Peers {
+    /// The tag with which a member acknowledges `matched` in this node's term and membership.
+    /// `None` without keys, and if this node has never heard the member.
+    pub(super) fn ack_tag(&self, id: MemberId, arm: u64, matched: LogIndex, raft: &Consensus) -> Option<u64> {
+        if !self.config.has_keys() {
+            return None;
+        }
+        let boot_id = if id == self.config.me { self.config.boot_id } else { self.roster.boot_id(id)? };
+        let fact = [raft.term(), raft.membership().epoch, arm, matched].map(u64::to_be_bytes);
+        Some(digest_of(&self.config.digest_key, [ACKNOWLEDGEMENT, id.raft(), boot_id], fact.as_flattened()).0 as u64)
+    }
+
+    /// Whether the aggregator is believed without tags, because the cluster has no keys.
+    pub(super) fn trusts_aggregator(&self) -> bool {
+        !self.config.has_keys() || mutated!(AggregatorTrusted)
+    }
+
+    /// Whether the member has acknowledged what the aggregator says.
+    pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
+        self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
+    }
+}
+
+/// Maximum length of a message between nodes, in bytes.
+fn message_max(request_max: usize) -> usize {
+    request_max.max(CHUNK_LEN) + 4096
+}
+
+/// Whether a packet is a complete message, so that nothing of it needs to be stored.
+fn is_whole(packet: &[u8]) -> bool {
+    Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
+}

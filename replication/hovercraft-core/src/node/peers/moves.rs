@@ -1,0 +1,275 @@
+//! Follows members to new addresses (protocol.md §7.14).
+//!
+//! A member is its identity, not its address. It has moved if its process talks from an address
+//! that the membership does not state. An attacker can repeat a datagram from another address. So
+//! this node sends a number to the new address, and believes it only after the member has returned
+//! the number from there. The leader then writes the new addresses into the log, from where clients
+//! and later members learn them.
+//!
+//! The other direction needs a hint: a member that neither talks nor hears may be found at the
+//! address that the configuration or a name server states now (its *hints*). The log
+//! has the host names too, because a configuration lacks the members that have joined later.
+
+use std::hash::Hasher;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use r2p2::{Address, Instant, Recurring};
+use siphasher::sip::SipHasher13;
+
+use super::roster::Roster;
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::id::{ClusterId, MemberId, NodeId};
+use crate::membership::{Addresses, HostName, Membership};
+use crate::message::{Envelope, Located, Message, Refusal, Refused};
+use crate::node::output::{Destination, Outbox};
+
+/// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
+const SECOND_ATTEMPT: u64 = 1;
+
+/// A node's state for tracking the addresses and host names of members.
+#[derive(Debug)]
+pub(super) struct Moves {
+    config: Arc<NodeConfig>,
+    /// When to look for silent members the next time.
+    check_at: Instant,
+    /// Checks at which a new address could not be recorded, because another member has it.
+    conflict: Recurring,
+    /// The addresses that the configuration or a name server states for this node.
+    own_addresses: Option<Addresses>,
+    own_name: Option<HostName>,
+    /// Host names that members have recently reported to this leader. A member repeats its name
+    /// until the log has it.
+    told_names: BTreeMap<MemberId, Option<HostName>>,
+}
+
+impl Moves {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            check_at: Instant::ZERO,
+            conflict: Recurring::default(),
+            own_addresses: config.addresses,
+            own_name: None,
+            told_names: BTreeMap::new(),
+        }
+    }
+
+    /// Takes the addresses that the configuration or a name server states for a node. Those of other
+    /// nodes are hints.
+    pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
+        if node == self.config.me.node() {
+            self.own_addresses = addresses.first().copied().or(self.own_addresses);
+        } else {
+            roster.set_hints(node, addresses.iter().map(|of| of.peers).collect());
+        }
+    }
+
+    /// Sets the host name of this node, which the group writes into its membership.
+    pub(super) fn set_host_name(&mut self, name: Option<HostName>) {
+        self.own_name = name;
+    }
+
+    /// Regularly looks for the members that `is_silent` names or that were never heard, and compares
+    /// the membership with the addresses in use.
+    pub(super) fn check_addresses(
+        &mut self,
+        now: Instant,
+        is_silent: impl Fn(MemberId) -> bool,
+        roster: &mut Roster,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        if now < self.check_at {
+            return;
+        }
+        self.check_at = now + self.config.timing.election_min();
+        for member in roster.sources().to_vec() {
+            // A member may move on or back, or learn its new address later than this node.
+            let moved = roster.check_move(member);
+            if let Some((at, _)) = moved {
+                self.send_locate(member, at, 0, roster, out);
+            }
+            let is_missed = || roster.boot_id(member).is_none() || is_silent(member);
+            if moved.map_or_else(is_missed, |(_, is_confirmed)| !is_confirmed) {
+                self.look_for(member, roster, out);
+            }
+        }
+        // The leader sees no new source if only the name or the address for clients has changed.
+        let is_renamed = raft.membership().names.get(&self.config.me) != self.own_name.as_ref();
+        if let (Some(addresses), Some(leader)) = (self.own_addresses, raft.other_leader())
+            && raft.membership().get(self.config.me).is_some_and(|stated| stated.addresses != addresses || is_renamed)
+        {
+            out.send(leader.node(), 0, &Message::Located(Located { proof: 0, addresses, name: None }));
+        }
+    }
+
+    /// Sends the number that a member must return from `at`. `mark` is 0 or [`SECOND_ATTEMPT`].
+    fn send_locate(&self, member: MemberId, at: Address, mark: u64, roster: &Roster, out: &mut Outbox) {
+        let proof = self.proof(member, at, roster) | mark;
+        out.send_to(Destination::Peer { node: member.node(), at }, 0, &Message::Locate(proof));
+    }
+
+    /// Asks a stranger to prove that it is the member that it claims to be. Returns false if it
+    /// cannot be one that has moved.
+    pub(super) fn locate(&self, sender: Sender<'_>, roster: &mut Roster, raft: &Consensus, out: &mut Outbox) -> bool {
+        self.locate_with(sender, 0, roster, raft, out)
+    }
+
+    fn locate_with(
+        &self,
+        Sender { from, envelope, cluster }: Sender<'_>,
+        mark: u64,
+        roster: &mut Roster,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> bool {
+        let sender = envelope.from;
+        // Nodes of other clusters have the same ids, and may not know their cluster yet.
+        let is_member = match roster.boot_id(sender) {
+            Some(boot_id) => boot_id == envelope.boot_id,
+            None => cluster.is_complete() && envelope.cluster == cluster,
+        };
+        if !roster.listens_to(sender, raft) || !is_member && roster.hints(sender).all(|at| at != from) {
+            return false;
+        }
+        if mutated!(MoveUnproved) {
+            let addresses = Addresses { peers: from, requests: from, group_requests: None };
+            roster.relocate(sender, from, addresses);
+            return true;
+        }
+        self.send_locate(sender, from, mark, roster, out);
+        true
+    }
+
+    /// Whether a stranger's message is a valid proof, or the challenge of a known process.
+    pub(super) fn is_about_a_move(
+        &self,
+        from: Address,
+        envelope: &Envelope,
+        message: &Message,
+        roster: &Roster,
+    ) -> bool {
+        match message {
+            Message::Located(located) => located.proof & !SECOND_ATTEMPT == self.proof(envelope.from, from, roster),
+            Message::Locate(_) => roster.boot_id(envelope.from) == Some(envelope.boot_id),
+            _ => false,
+        }
+    }
+
+    /// Looks for a silent member at the address that the configuration states.
+    pub(super) fn look_for(&self, member: MemberId, roster: &Roster, out: &mut Outbox) {
+        for at in roster.hints(member) {
+            self.send_locate(member, at, 0, roster, out);
+        }
+    }
+
+    /// Proves to a node that this one receives messages where it has sent the number.
+    pub(super) fn answer_locate(&self, node: NodeId, at: Address, proof: u64, raft: &Consensus, out: &mut Outbox) {
+        let stated = || Some(raft.membership().get(self.config.me)?.addresses);
+        if let Some(addresses) = self.own_addresses.or_else(stated) {
+            let located = Message::Located(Located { proof, addresses, name: self.own_name.clone() });
+            out.send_to(Destination::Peer { node, at }, 0, &located);
+        }
+    }
+
+    /// Handles a member's proof. From now on this node sends to its new address.
+    pub(super) fn handle_located(
+        &mut self,
+        sender: Sender<'_>,
+        located: &Located,
+        roster: &mut Roster,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let Sender { from, envelope, .. } = sender;
+        let member = envelope.from;
+        if !roster.listens_to(member, raft) || !located.addresses.all().all(|at| at.is_host()) {
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return;
+        }
+        if located.proof & !SECOND_ATTEMPT != self.proof(member, from, roster) {
+            // The member may answer from another address than the one at which it was asked. If it
+            // does that every time, Locate and Located must not follow each other for ever.
+            if located.proof & SECOND_ATTEMPT == 0 || mutated!(LocateEndless) {
+                self.locate_with(sender, SECOND_ATTEMPT, roster, raft, out);
+            }
+            return;
+        }
+        let Envelope { boot_id, process, .. } = *envelope;
+        if roster.boot_id(member).is_some_and(|known| known != boot_id) {
+            // A new container has the member's name, but not its state. It has to join again
+            // (§7.5).
+            out.counters_mut().peer_messages_ignored_other_process += 1;
+            let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });
+            return out.send_to(Destination::Peer { node: member.node(), at: from }, 0, &refused);
+        }
+        if raft.is_leader() {
+            self.told_names.insert(member, located.name.clone());
+        }
+        if roster.relocate(member, from, located.addresses) {
+            tracing::warn!(
+            node = %self.config.me.node(),
+            member = %member.node(),
+            at = %from,
+            "a member has moved to another address, or has several; this node follows it"
+            );
+        }
+    }
+
+    /// As the leader, returns the membership that records new addresses or names of members. Unless
+    /// the leader `may_change` the membership now, the members have to repeat their names.
+    pub(super) fn next_membership(
+        &mut self,
+        now: Instant,
+        may_change: bool,
+        roster: &Roster,
+        raft: &Consensus,
+    ) -> Option<Membership> {
+        let told = std::mem::take(&mut self.told_names);
+        if mutated!(MovesNotRecorded) || !may_change {
+            return None;
+        }
+        let own = self.own_addresses.map(|addresses| (self.config.me, addresses));
+        let membership = raft.membership();
+        let has_moved =
+            |(id, at): &(MemberId, Addresses)| membership.get(*id).is_some_and(|known| known.addresses != *at);
+        let moves: Vec<_> = roster.relocated().chain(own).filter(has_moved).collect();
+        if moves.is_empty() {
+            let names = told.iter().chain([(&self.config.me, &self.own_name)]);
+            return membership.with_names(names.map(|(id, name)| (*id, name.as_ref())));
+        }
+        // Members that have swapped addresses need one entry. A conflict must not hold up the
+        // others.
+        let single = || moves.iter().find_map(|one| membership.with_addresses(&[*one]).ok());
+        let next = membership.with_addresses(&moves).or_else(|error| single().ok_or(error));
+        if let Err(error) = &next
+            && self.conflict.occurs(now)
+        {
+            tracing::warn!(node = %self.config.me.node(), %error, "cannot record the new addresses of a member yet");
+        }
+        next.ok()
+    }
+
+    /// The number that a member must return from an address. Only this process can compute it.
+    fn proof(&self, member: MemberId, at: Address, roster: &Roster) -> u64 {
+        let mut hasher = SipHasher13::new_with_keys(self.config.cluster_seed, self.config.feedback_epoch);
+        hasher.write_u64(member.raft());
+        hasher.write(&at.to_bytes());
+        // A late answer must not undo a later move.
+        hasher.write(&roster.address(member.node()).unwrap_or(Address::NONE).to_bytes());
+        hasher.finish() & !SECOND_ATTEMPT
+    }
+}
+
+/// The sender of a message, which may be a member at a new address.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sender<'a> {
+    /// The address from which the message has come.
+    pub(super) from: Address,
+    pub(super) envelope: &'a Envelope,
+    /// The cluster of this node, as far as it is known.
+    pub(super) cluster: ClusterId,
+}

@@ -1,0 +1,117 @@
+//! Detects nodes that continue from an old copy of their data (protocol.md §7.5).
+//!
+//! Such a node has forgotten votes and entries that it had promised to keep. All members remember
+//! the last batch that each of them has stored, and which process has written it (`roster`). They
+//! refuse a process whose data lacks that batch ([`crate::starts`]).
+//!
+//! A refused process takes no part in elections and stores nothing more. If the others have a
+//! leader, the process stops, and its driver lets the node join as a new member. Otherwise no
+//! majority may be left whose data is complete. Then the node waits for the decision of an
+//! operator, because its data may be the newest that exists.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::config::OldCopy;
+use crate::consensus::Consensus;
+use crate::id::{MemberId, NodeId};
+use crate::message::Message;
+use crate::node::output::{Outbox, StopReason};
+
+/// Time for which a refused node waits for a leader before it reports how to continue without one.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Knowledge about the age of this node's data.
+#[derive(Debug)]
+pub(super) struct OldCopies {
+    me: MemberId,
+    /// Number of the last batch in the storage when this process started.
+    loaded: u64,
+    /// Set if a member knows of a later batch.
+    outdated: Option<Outdated>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Outdated {
+    proof: OldCopy,
+    since: Instant,
+    is_reported: bool,
+}
+
+impl OldCopies {
+    /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the
+    /// proof that an earlier process has received.
+    pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<OldCopy>) -> Self {
+        let outdated = known.map(|proof| Outdated { proof, since: now, is_reported: false });
+        Self { me, loaded, outdated }
+    }
+
+    /// The proof that this node continues from an old copy of its data, if there is one.
+    pub(super) fn proof(&self) -> Option<OldCopy> {
+        self.outdated.map(|outdated| outdated.proof)
+    }
+
+    /// Whether this process has begun with stored data, which could be an old copy.
+    pub(super) fn has_loaded_data(&self) -> bool {
+        self.loaded > 0
+    }
+
+    /// Whether this node may handle a message of a member. A node with an old copy handles only those
+    /// about the membership, and stops when it hears a leader.
+    pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
+        let Some(outdated) = self.outdated else { return true };
+        match message {
+            Message::Append(_) | Message::Heartbeat(_) => {
+                self.stop(outdated.proof, out);
+                false
+            }
+            Message::Refused(_) | Message::Members(_) | Message::MembersQuery(_) | Message::Welcome(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Handles the refusal of this process by a member that knows of a batch `stored`, which the
+    /// data of this node lacks.
+    pub(super) fn handle_refusal(&mut self, now: Instant, by: NodeId, stored: u64, raft: &Consensus, out: &mut Outbox) {
+        if self.outdated.is_some() {
+            return;
+        }
+        let proof = OldCopy { by, stored };
+        self.outdated = Some(Outdated { proof, since: now, is_reported: false });
+        if raft.is_leader() {
+            return self.stop(proof, out);
+        }
+        tracing::warn!(
+        node = %self.me.node(), %by, ends_with = self.loaded, stored,
+        "the data of this node is an old copy, or a power failure has taken its end; the node does not vote, and \
+                     joins as a new member when it hears a leader"
+        );
+    }
+
+    fn stop(&self, OldCopy { by, stored }: OldCopy, out: &mut Outbox) {
+        out.stop(StopReason::OldCopy { by, me: self.me, loaded: self.loaded, stored });
+    }
+
+    /// Forgets that the data is old, because an operator has decided to continue from it.
+    pub(super) fn accept(&mut self) {
+        self.outdated = None;
+    }
+
+    /// Whether this node may take part in elections. If not, and if it hears no leader for long, it
+    /// reports how an operator can continue.
+    pub(super) fn may_stand(&mut self, now: Instant) -> bool {
+        let Some(outdated) = &mut self.outdated else { return true };
+        if now.since(outdated.since) >= PATIENCE && !std::mem::replace(&mut outdated.is_reported, true) {
+            let node = self.me.node().0;
+            tracing::error!(
+            node, by = %outdated.proof.by, ends_with = self.loaded, stored = outdated.proof.stored,
+            "the data of this node is older than what it had acknowledged, and no majority of the other nodes has a \
+                             leader; start the missing nodes. If a power failure has hit all of them, no majority may have complete \
+                             data: compare `last` of all nodes in `hovercraft status`, and let the newest one continue alone with \
+                             `hovercraft cluster recover {node} --lose-what-others-acknowledged`"
+            );
+        }
+        false
+    }
+}

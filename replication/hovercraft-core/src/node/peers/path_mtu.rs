@@ -1,0 +1,97 @@
+//! Finds the longest datagram that reaches all other nodes (protocol.md §7.17).
+//!
+//! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends
+//! padded probes and believes only the answers. It uses one length for all members, because one
+//! Append goes to all of them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN};
+
+use super::roster::Roster;
+use crate::id::NodeId;
+use crate::message::{ENVELOPE_LEN, Message};
+use crate::node::output::{Destination, Outbox};
+
+/// UDP payloads that are probed below the limit of the interface: for Ethernet, VXLAN, WireGuard,
+/// the least MTU of IPv6, and narrower paths.
+const LENGTHS: [usize; 6] = [1472, 1422, 1372, BASE_PACKET_MAX, 932, 512];
+
+/// Time between two rounds of probes.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// Number of rounds in which a length must fail, so that ordinary loss does not lower it.
+const ROUNDS: usize = 3;
+
+/// Length of a probe without its padding.
+const PROBE_LEN: usize = HEADER_LEN + ENVELOPE_LEN + 2;
+
+/// State of the probes. Lengths are without seals.
+#[derive(Debug, Default)]
+pub(super) struct PathMtu {
+    /// The lengths to probe, the longest first. Empty if the driver wants no probes.
+    lengths: Vec<usize>,
+    /// The longest probe that each member has answered in the latest rounds, or 0.
+    answered: BTreeMap<NodeId, [usize; ROUNDS]>,
+    /// When the next round of probes begins.
+    next: Instant,
+}
+
+impl PathMtu {
+    /// Sets the longest UDP payload that this machine can send, including `seal_len` bytes that the
+    /// driver adds.
+    pub(super) fn set_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
+        let limit = limit.max(LENGTHS[LENGTHS.len() - 1]);
+        let proved = if self.lengths.is_empty() { BASE_PACKET_MAX - seal_len } else { out.packet_max() };
+        let shorter = LENGTHS.into_iter().filter(|len| *len < limit);
+        self.lengths = std::iter::once(limit).chain(shorter).map(|len| len - seal_len).collect();
+        self.adopt(proved, out);
+    }
+
+    /// Adopts the result of the last rounds, and begins the next round if it is due. Returns whether
+    /// it was due.
+    pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
+        if self.lengths.is_empty() || now < self.next {
+            return false;
+        }
+        self.next = now + INTERVAL;
+        self.answered.retain(|node, _| roster.peers().iter().any(|peer| peer.node() == *node));
+        // A member that answers nothing is down, which says nothing about its path.
+        let longest = self.answered.values().filter_map(|rounds| rounds.iter().copied().max());
+        let common = longest.filter(|len| *len > 0).min();
+        for node in roster.peers().iter().map(|peer| peer.node()) {
+            let Some(at) = roster.address(node) else { continue };
+            let rounds = self.answered.entry(node).or_default();
+            // Shorter probes tell nothing while a longer one passes.
+            for len in self.lengths.iter().rev().filter(|len| **len >= rounds[0].min(self.lengths[0])) {
+                out.send_whole(Destination::Peer { node, at }, &Message::Probe((len - PROBE_LEN) as u16));
+            }
+            rounds.rotate_right(1);
+            rounds[0] = 0;
+        }
+        if let Some(len) = common.filter(|_| !mutated!(ProbesIgnored)) {
+            self.adopt(len, out);
+        }
+        true
+    }
+
+    /// Handles a member's answer to a probe with so many bytes of padding.
+    pub(super) fn handle_probed(&mut self, from: NodeId, padding: u16) {
+        let len = PROBE_LEN + usize::from(padding);
+        if let Some([latest, ..]) = self.answered.get_mut(&from)
+            && self.lengths.contains(&len)
+        {
+            *latest = len.max(*latest);
+        }
+    }
+
+    fn adopt(&self, len: usize, out: &mut Outbox) {
+        let len = len.min(self.lengths[0]);
+        if out.packet_max() != len {
+            tracing::debug!(bytes = len, "the longest datagram to other nodes has changed");
+            out.set_packet_max(len);
+        }
+    }
+}

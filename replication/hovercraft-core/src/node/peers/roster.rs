@@ -1,0 +1,434 @@
+//! The roster: the members of the group as this node communicates with them (protocol.md §7.5,
+//! §7.6).
+//!
+//! Votes and acknowledgements count by the latest membership in the log alone. Communication needs
+//! more than that, because the log may be far behind. A node also listens to the members of the
+//! latest committed membership, and to those of a later one that another node has told it. The
+//! roster keeps the addresses and boot ids of all of them.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use r2p2::Address;
+
+use crate::consensus::Consensus;
+use crate::id::{MemberId, NodeId};
+use crate::membership::{Addresses, Member, Membership};
+use crate::message::Envelope;
+use crate::starts::Starts;
+use crate::storage::PeerStorage;
+
+/// The members with which a node communicates.
+#[derive(Debug)]
+pub(super) struct Roster {
+    me: MemberId,
+    /// Other members by the latest membership in the log.
+    peers: Vec<MemberId>,
+    /// Other members by the latest membership of all that this node knows.
+    sources: Vec<MemberId>,
+    /// Addresses of the nodes to which this node listens.
+    addresses: BTreeMap<NodeId, Address>,
+    /// Members that have moved, until the membership states their new addresses.
+    relocated: BTreeMap<MemberId, Relocated>,
+    /// Where the configuration states the other nodes to be.
+    hints: BTreeMap<NodeId, Vec<Address>>,
+    /// The members that this node has heard.
+    heard: BTreeMap<MemberId, Heard>,
+    /// Foreign versions of the message format, by the address from which they came last.
+    foreign_versions: BTreeMap<Address, u8>,
+    /// A committed membership that another node has told this node, unless the log has a later
+    /// committed one.
+    told: Option<Membership>,
+    /// Epoch of the latest committed membership in the log at the last update.
+    committed_epoch: u64,
+    /// Whether a membership has changed in another way since the last update.
+    is_outdated: bool,
+}
+
+/// New addresses of a member.
+#[derive(Debug)]
+struct Relocated {
+    /// The address that the membership states.
+    was: Address,
+    /// The address from which the member sends, and to which this node sends.
+    at: Address,
+    /// The addresses that the member states.
+    addresses: Addresses,
+    /// Whether it has answered there since the last check.
+    is_confirmed: bool,
+}
+
+/// A member that this node has heard.
+#[derive(Clone, Copy, Debug)]
+struct Heard {
+    /// Boot id in its first message.
+    boot_id: u64,
+    /// Random number of its present process; `None` if no process was heard since this node's
+    /// start.
+    process: Option<u32>,
+    /// Number of the last batch that this process is known to have written; 0 if there is none.
+    stored: u64,
+    /// Whether this node's storage lacks the present values.
+    is_news: bool,
+}
+
+/// The process that uses the identity of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Process {
+    /// This node has not heard this member before, and remembers the process from now on.
+    New,
+    /// A process that this node accepts.
+    Known,
+    /// A process that this node accepts, and whose start it has just learnt.
+    Started,
+    /// A later or earlier process of a durable member that has not shown its starts to this node.
+    Unintroduced,
+    /// A process without the state of the one that this node remembers.
+    Other,
+    /// A process that continues from an old copy of its data.
+    Outdated {
+        /// Number of the last batch that the member had stored.
+        stored: u64,
+    },
+}
+
+impl Roster {
+    /// A roster without members until the first [`update`](Self::update). `told` is the membership
+    /// with which the node was configured; `boot_ids` and `storage` are what it remembers of the
+    /// other members from before a restart.
+    pub(super) fn new(
+        me: MemberId,
+        told: Membership,
+        boot_ids: impl IntoIterator<Item = (MemberId, u64)>,
+        storage: &[PeerStorage],
+    ) -> Self {
+        let heard = boot_ids.into_iter().map(|(member, boot_id)| {
+            let known = storage.iter().find(|known| known.member == member);
+            let stored = known.map_or(0, |known| known.stored);
+            let process = known.map(|known| known.process);
+            (member, Heard { boot_id, process, stored, is_news: false })
+        });
+        Self {
+            me,
+            peers: Vec::new(),
+            sources: Vec::new(),
+            addresses: BTreeMap::new(),
+            relocated: BTreeMap::new(),
+            hints: BTreeMap::new(),
+            heard: heard.collect(),
+            foreign_versions: BTreeMap::new(),
+            committed_epoch: told.epoch,
+            told: Some(told),
+            is_outdated: false,
+        }
+    }
+
+    /// Other members by the latest membership in the log, committed or not.
+    pub(super) fn peers(&self) -> &[MemberId] {
+        &self.peers
+    }
+
+    /// Members that can be asked for bodies, snapshots and the membership. They are those of the
+    /// latest membership that this node knows: all members that its log names may have left the
+    /// group.
+    pub(super) fn sources(&self) -> &[MemberId] {
+        &self.sources
+    }
+
+    /// The address to which messages for `node` are sent.
+    pub(super) fn address(&self, node: NodeId) -> Option<Address> {
+        self.addresses.get(&node).copied()
+    }
+
+    /// The address of each node to which this node listens.
+    pub(super) fn addresses(&self) -> &BTreeMap<NodeId, Address> {
+        &self.addresses
+    }
+
+    /// The memberships whose members this node listens to.
+    pub(super) fn listened<'a>(&'a self, raft: &'a Consensus) -> impl Iterator<Item = &'a Membership> {
+        self.told.iter().chain([raft.committed_membership(), raft.membership()])
+    }
+
+    /// Whether this node listens to a member.
+    pub(super) fn listens_to(&self, member: MemberId, raft: &Consensus) -> bool {
+        self.listened(raft).any(|membership| membership.get(member).is_some())
+    }
+
+    /// Whether a node to which this node listens has this address.
+    pub(super) fn has_address(&self, address: Address) -> bool {
+        self.addresses.values().any(|known| *known == address)
+    }
+
+    /// The boot id that this node remembers of a member.
+    pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
+        self.heard.get(&member).map(|heard| heard.boot_id)
+    }
+
+    /// Process number in the last message that this node has accepted from a member.
+    pub(super) fn process(&self, member: MemberId) -> Option<u32> {
+        self.heard.get(&member)?.process
+    }
+
+    /// The number of members whose boot id this node remembers.
+    pub(super) fn boot_id_count(&self) -> usize {
+        self.heard.len()
+    }
+
+    /// Notes that a member has moved. Returns whether that is new.
+    pub(super) fn relocate(&mut self, member: MemberId, at: Address, addresses: Addresses) -> bool {
+        let Some(was) = self.relocated.get(&member).map(|known| known.was).or_else(|| self.address(member.node()))
+        else {
+            return false;
+        };
+        let is_new = self.address(member.node()) != Some(at);
+        let before = self.relocated.insert(member, Relocated { was, at, addresses, is_confirmed: true });
+        self.is_outdated |= is_new || before.is_none_or(|before| before.addresses != addresses);
+        is_new
+    }
+
+    /// Whether a member has moved to this address.
+    pub(super) fn is_relocated(&self, member: MemberId, at: Address) -> bool {
+        self.relocated.get(&member).is_some_and(|relocated| relocated.at == at)
+    }
+
+    /// The members that have moved, with the addresses that they state.
+    pub(super) fn relocated(&self) -> impl Iterator<Item = (MemberId, Addresses)> {
+        self.relocated.iter().map(|(id, relocated)| (*id, relocated.addresses))
+    }
+
+    /// Returns the address to which a member has moved, and whether it has answered there since the
+    /// last call.
+    pub(super) fn check_move(&mut self, member: MemberId) -> Option<(Address, bool)> {
+        self.relocated.get_mut(&member).map(|moved| (moved.at, std::mem::take(&mut moved.is_confirmed)))
+    }
+
+    /// Returns a membership with the addresses that its members have proved since.
+    pub(super) fn located(&self, membership: &Membership) -> Membership {
+        let mut membership = membership.clone();
+        for (id, moved) in &self.relocated {
+            if let Some(member) = membership.members.get_mut(id) {
+                member.addresses = Addresses { peers: moved.at, ..moved.addresses };
+            }
+        }
+        membership
+    }
+
+    /// Sets where the configuration states a node to be.
+    pub(super) fn set_hints(&mut self, node: NodeId, at: Vec<Address>) {
+        self.hints.insert(node, at);
+    }
+
+    /// Other addresses than the known one, at which a member may be.
+    pub(super) fn hints(&self, member: MemberId) -> impl Iterator<Item = Address> {
+        let stated = self.hints.get(&member.node()).into_iter().flatten().copied();
+        let left = self.relocated.get(&member).map(|moved| moved.was);
+        stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
+    }
+
+    /// Compares the sender of a message with what this node remembers of that member. The first
+    /// process is remembered, and so is the progress of its storage.
+    ///
+    /// Another process replaces the remembered one only if its data has the last batch that this
+    /// node knows. `starts` shows that, if the message is an introduction. Messages of one process
+    /// may arrive in another order than they were sent.
+    pub(super) fn identify(&mut self, sender: &Envelope, starts: Option<&Starts>) -> Process {
+        let Envelope { boot_id, process, stored, .. } = *sender;
+        let heard = match self.heard.entry(sender.from) {
+            Entry::Vacant(entry) => {
+                entry.insert(Heard { boot_id, process: Some(process), stored, is_news: stored > 0 });
+                return Process::New;
+            }
+            Entry::Occupied(entry) => entry.into_mut(),
+        };
+        if heard.boot_id != boot_id {
+            return Process::Other;
+        }
+        if let Some(before) = heard.process.filter(|before| *before != process && heard.stored > 0) {
+            // A process whose start is not stored yet has no batch that this node could remember.
+            match starts.filter(|_| stored > 0) {
+                None if mutated!(UnintroducedHeard) && stored >= heard.stored => {}
+                None => return Process::Unintroduced,
+                Some(starts) if starts.has_batch(before, heard.stored) || mutated!(OldCopyAccepted) => {}
+                Some(_) => return Process::Outdated { stored: heard.stored },
+            }
+            heard.stored = 0;
+        }
+        let has_started = heard.stored == 0 && stored > 0;
+        heard.process = Some(process);
+        heard.is_news |= stored > heard.stored;
+        heard.stored = heard.stored.max(stored);
+        if has_started { Process::Started } else { Process::Known }
+    }
+
+    /// Returns the progress of other members' storage, as far as it is new since the last call.
+    pub(super) fn take_news(&mut self) -> Vec<PeerStorage> {
+        let news = self.heard.iter_mut().filter_map(|(member, heard)| {
+            let process = heard.process.filter(|_| std::mem::take(&mut heard.is_news))?;
+            Some(PeerStorage { member: *member, process, stored: heard.stored })
+        });
+        news.collect()
+    }
+
+    /// Notes that messages from an address have a foreign format version. Returns whether that is
+    /// new.
+    pub(super) fn note_foreign_version(&mut self, from: Address, version: u8) -> bool {
+        self.foreign_versions.insert(from, version) != Some(version)
+    }
+
+    /// The latest committed membership that this node knows, given the latest committed one in its
+    /// log.
+    pub(super) fn latest_committed<'a>(&'a self, in_log: &'a Membership) -> &'a Membership {
+        self.told.as_ref().filter(|told| told.epoch > in_log.epoch).unwrap_or(in_log)
+    }
+
+    /// Adopts a committed membership that another node has told, at the next update.
+    pub(super) fn learn(&mut self, told: Membership) {
+        self.told = Some(told);
+        self.is_outdated = true;
+    }
+
+    /// Whether an update is due. `committed_epoch` is that of the latest committed membership in
+    /// the log.
+    pub(super) fn is_outdated(&self, committed_epoch: u64) -> bool {
+        self.is_outdated || committed_epoch != self.committed_epoch
+    }
+
+    /// Follows the latest membership in the log and the latest committed one. Returns the members
+    /// that this node has heard and that belong to the group no longer, with their last addresses.
+    pub(super) fn update(&mut self, latest: &Membership, committed: &Membership) -> Vec<(MemberId, Address)> {
+        self.is_outdated = false;
+        self.committed_epoch = committed.epoch;
+        self.told = self.told.take().filter(|told| told.epoch >= committed.epoch);
+        let newest = self.told.as_ref().filter(|told| told.epoch > latest.epoch).unwrap_or(latest);
+        self.peers = latest.members.keys().copied().filter(|member| *member != self.me).collect();
+        self.sources = newest.members.keys().copied().filter(|member| *member != self.me).collect();
+        let mut listened: Vec<&Membership> = self.told.iter().chain([committed, latest]).collect();
+        // The address in the latest membership wins.
+        listened.sort_by_key(|membership| membership.epoch);
+        let members = listened.iter().flat_map(|membership| &membership.members);
+        let mut addresses: BTreeMap<_, _> = members.map(|(id, member)| (id.node(), member.addresses.peers)).collect();
+        // The membership decides again once it states another address than the one that a member
+        // has left.
+        self.relocated.retain(|id, moved| {
+            let holder = listened.iter().rev().find_map(|membership| membership.of_node(id.node()));
+            let is_stated = |member: &Member| (member.addresses, member.addresses.peers) == (moved.addresses, moved.at);
+            addresses.get(&id.node()) == Some(&moved.was)
+                && holder.is_some_and(|(holder, member)| holder == *id && !is_stated(member))
+        });
+        addresses.extend(self.relocated.iter().map(|(id, relocated)| (id.node(), relocated.at)));
+        let heard = self.heard.keys().copied();
+        let departed: Vec<MemberId> =
+            heard.filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
+        let before = std::mem::replace(&mut self.addresses, addresses);
+        self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
+        for id in &departed {
+            self.heard.remove(id);
+        }
+        departed.into_iter().filter_map(|id| Some((id, *before.get(&id.node())?))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::id::{GroupId, Incarnation};
+    use crate::membership::Addresses;
+    use crate::starts::Start;
+
+    #[test]
+    fn peers_follow_the_log_and_sources_the_latest_known_membership() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [], &[]);
+        roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
+        assert_eq!((roster.peers(), roster.sources()), (&[member(2), member(3)][..], &[member(2), member(3)][..]));
+        roster.learn(group(4, &[1, 5]));
+        assert!(roster.is_outdated(1));
+        roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
+        assert!(!roster.is_outdated(1) && roster.is_outdated(2));
+        assert_eq!((roster.peers(), roster.sources()), (&[member(2), member(3)][..], &[member(5)][..]));
+        assert!(roster.has_address(address(2)) && roster.has_address(address(5)), "it listens to both memberships");
+    }
+
+    #[test]
+    fn a_told_membership_counts_until_the_log_has_committed_a_later_one() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
+        roster.learn(group(4, &[1, 5]));
+        roster.update(&group(3, &[1, 2]), &group(3, &[1, 2]));
+        assert_eq!(roster.latest_committed(&group(3, &[1, 2])).epoch, 4);
+        roster.update(&group(5, &[1, 6]), &group(5, &[1, 6]));
+        assert_eq!(roster.told, None);
+        assert_eq!(roster.latest_committed(&group(5, &[1, 6])).epoch, 5);
+        assert_eq!((roster.address(NodeId(5)), roster.address(NodeId(6))), (None, Some(address(6))));
+    }
+
+    #[test]
+    fn the_first_boot_id_is_remembered_until_the_member_has_left() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2, 3]), [(member(3), 30)], &[]);
+        roster.update(&group(1, &[1, 2, 3]), &group(1, &[1, 2, 3]));
+        let processes = [(2, 20), (2, 20), (2, 21), (3, 30), (3, 31)];
+        let identified = processes.map(|(id, boot_id)| roster.identify(&envelope(id, boot_id, 1, 0), None));
+        assert_eq!(identified, [Process::New, Process::Known, Process::Other, Process::Known, Process::Other]);
+        assert_eq!((roster.boot_id(member(2)), roster.boot_id_count()), (Some(20), 2));
+        assert_eq!(roster.update(&group(2, &[1, 2]), &group(1, &[1, 2, 3])), [], "the change may be taken back");
+        assert_eq!(roster.update(&group(2, &[1, 2]), &group(2, &[1, 2])), [(member(3), address(3))]);
+        assert_eq!(roster.boot_id(member(3)), None);
+    }
+
+    #[test]
+    fn another_process_is_heard_when_it_has_shown_the_last_known_batch() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
+        let mut hear = |process, stored, starts: Option<Starts>| {
+            roster.identify(&envelope(2, 20, process, stored), starts.as_ref())
+        };
+        let first = [0, 5, 9, 7].map(|stored| hear(1, stored, None));
+        assert_eq!(first, [Process::New, Process::Started, Process::Known, Process::Known]);
+        assert_eq!(hear(2, 30, None), Process::Unintroduced, "it may have stored other batches than those it lacks");
+        assert_eq!(hear(2, 30, Some(after(8))), Process::Outdated { stored: 9 });
+        assert_eq!(hear(2, 0, Some(after(9))), Process::Unintroduced, "its start is not stored yet");
+        assert_eq!([hear(2, 10, Some(after(9))), hear(2, 11, None)], [Process::Started, Process::Known]);
+        assert_eq!(hear(1, 9, None), Process::Unintroduced, "a late message of the earlier process");
+        assert_eq!(roster.take_news(), [PeerStorage { member: member(2), process: 2, stored: 11 }]);
+        assert_eq!(roster.take_news(), []);
+    }
+
+    #[test]
+    fn a_restarted_node_remembers_how_much_the_members_had_stored() {
+        let known = PeerStorage { member: member(2), process: 1, stored: 9 };
+        let restart = || Roster::new(member(1), group(1, &[1, 2]), [(member(2), 20)], &[known]);
+        let late = envelope(2, 20, 1, 8);
+        assert_eq!(restart().identify(&late, None), Process::Known, "a late message of the same process");
+        let introduced = [9, 8].map(|loaded| restart().identify(&envelope(2, 20, 2, 10), Some(&after(loaded))));
+        assert_eq!(introduced, [Process::Started, Process::Outdated { stored: 9 }]);
+    }
+
+    #[test]
+    fn a_foreign_version_is_new_once_per_address_and_version() {
+        let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
+        let noted = [2, 2, 3].map(|version| roster.note_foreign_version(address(2), version));
+        assert_eq!(noted, [true, false, true]);
+    }
+
+    fn member(id: u16) -> MemberId {
+        MemberId::new(NodeId(id), Incarnation(1))
+    }
+
+    fn envelope(id: u16, boot_id: u64, process: u32, stored: u64) -> Envelope {
+        Envelope { process, stored, ..Envelope::new(GroupId(1), member(id), boot_id, 1) }
+    }
+
+    /// The starts of process 2, which continues after batch `loaded` of process 1.
+    fn after(loaded: u64) -> Starts {
+        Starts::from_iter([Start { process: 1, loaded: 0 }, Start { process: 2, loaded }])
+    }
+
+    fn address(id: u16) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, 7000 + id)
+    }
+
+    fn group(epoch: u64, ids: &[u16]) -> Membership {
+        let addresses = |id| Addresses { peers: address(id), requests: address(id), group_requests: None };
+        Membership { epoch, ..Membership::of_voters(ids.iter().map(|id| (member(*id), addresses(*id)))) }
+    }
+}

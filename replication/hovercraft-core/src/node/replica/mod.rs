@@ -1,0 +1,371 @@
+//! The replica: Raft with its log, and what of both is on the disk (protocol.md §6.1, §6.2, §11).
+//!
+//! Other parts read Raft through [`Replica::raft`], and may raise its commit index. Anything else
+//! that changes Raft is a *step* ([`Replica::step`], [`Replica::propose`]). After each step the
+//! node carries out the results, before the next one:
+//!
+//! 1. [`Replica::store`] joins new entries with their bodies and puts them into the log.
+//! 2. [`Replica::translate`] sends each message of Raft, or returns it as a [`Duty`] of the role.
+//! 3. [`Replica::take_role_change`] tells whether term or role have changed.
+//!
+//! [`Replica::check`] fails if a step was left unfinished.
+
+mod persistence;
+mod restore;
+
+use raft::eraftpb::{Message as RaftMessage, MessageType};
+
+use std::sync::Arc;
+
+use r2p2::Instant;
+
+use self::persistence::Persistence;
+use super::bodies::Bodies;
+use super::execution::Execution;
+use super::output::Outbox;
+use super::snapshots::Snapshots;
+use super::status::Queue;
+use crate::config::NodeConfig;
+use crate::consensus::{Consensus, Role, Unstable};
+use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::log::{Log, LogRecord, Retention};
+use crate::message::{AppendAck, AppendEntry, Reject, Vote, VoteReply};
+use crate::starts::Starts;
+use crate::storage::{PeerStorage, Stored};
+
+pub(super) use self::restore::{Restored, restore};
+use crate::message::Message;
+
+/// Raft with its log and its persistence.
+pub(super) struct Replica {
+    config: Arc<NodeConfig>,
+    raft: Consensus,
+    persistence: Persistence,
+    /// Term and role at the last change of either.
+    last_role: (Term, Role),
+    /// Whether Raft has adopted another membership since the node has last asked.
+    has_new_membership: bool,
+}
+
+/// A message that Raft wants to send, and that the leader or follower sends in its own way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Duty {
+    /// The leader asks a follower whether its log matches at `prev`.
+    Probe { to: MemberId, prev: LogIndex },
+    /// The leader sends a heartbeat to all followers.
+    Heartbeat,
+    /// The follower acknowledges its log to the leader.
+    Acknowledge,
+    /// The follower answers a heartbeat.
+    AnswerHeartbeat,
+    /// The follower rejects an Append.
+    Reject { to: NodeId, term: Term, reject: Reject },
+}
+
+impl Replica {
+    /// Creates a follower with the log from `stored`. `starts` go into its first batch.
+    pub(super) fn new(config: &Arc<NodeConfig>, log: Log, stored: &Stored, starts: Starts) -> Self {
+        let raft = Consensus::new(config, log);
+        let mut persistence = Persistence::new(config.durable, stored.hard_state, stored.number, starts);
+        if config.durable {
+            // The term of the snapshot may be later than the stored one.
+            persistence.hard_state_is(raft.hard_state());
+        }
+        Self {
+            config: Arc::clone(config),
+            last_role: (raft.term(), Role::Follower),
+            has_new_membership: false,
+            raft,
+            persistence,
+        }
+    }
+
+    pub(super) fn raft(&self) -> &Consensus {
+        &self.raft
+    }
+
+    /// Lets Raft take a step, whose results the caller must carry out; see the [module](self).
+    pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) {
+        step(&mut self.raft);
+    }
+
+    /// Proposes entries. Returns whether Raft has taken them, which is a step.
+    #[must_use]
+    pub(super) fn propose(&mut self, entries: Vec<AppendEntry>) -> bool {
+        self.raft.propose(entries)
+    }
+
+    /// Stores the entries of the last step. Returns its messages, for [`Self::translate`].
+    #[must_use]
+    pub(super) fn store(
+        &mut self,
+        now: Instant,
+        bodies: &mut Bodies,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) -> Vec<RaftMessage> {
+        if let Some(unstable) = self.raft.take_unstable() {
+            self.store_entries(now, unstable, bodies, execution, out);
+        }
+        if self.config.durable {
+            self.persistence.hard_state_is(self.raft.hard_state());
+        }
+        if !self.config.durable || self.raft.is_leader() && mutated!(LeaderCountsBeforeDisk) {
+            // Without a disk an entry counts as persisted when the log has it.
+            let last = self.raft.log().last();
+            if last > self.raft.persisted()
+                && let Some(term) = self.raft.log().term_at(last)
+            {
+                self.raft.persisted_up_to(last, term);
+            }
+        }
+        self.raft.take_messages()
+    }
+
+    /// Puts new entries into the log, in place of those that they replace.
+    fn store_entries(
+        &mut self,
+        now: Instant,
+        Unstable { first, term, entries }: Unstable,
+        bodies: &mut Bodies,
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
+        if first <= self.raft.log().last() && !mutated!(TruncationSkipped) {
+            execution.replace_from(first);
+            for record in self.raft.log_mut().truncate(first) {
+                out.counters_mut().entries_replaced += 1;
+                bodies.put_back(record);
+            }
+        }
+        self.persistence.changed_from(first);
+        for item in entries {
+            let record = bodies.join(now, term, item, self.raft.log());
+            self.raft.log_mut().append(record);
+        }
+        self.raft.stored();
+        self.follow_membership();
+    }
+
+    /// Lets Raft count by the latest membership in the log.
+    pub(super) fn follow_membership(&mut self) {
+        self.has_new_membership |= self.raft.follow_membership();
+    }
+
+    /// Whether Raft has adopted another membership since the last call.
+    pub(super) fn take_membership_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_membership)
+    }
+
+    /// Sends a message of Raft in our own format, or returns it as a duty of the leader or follower.
+    ///
+    /// `process_of` returns the boot id and the process number of a member. A vote names them, so
+    /// that it counts only for the process that has asked.
+    pub(super) fn translate(
+        &mut self,
+        message: RaftMessage,
+        process_of: impl FnOnce(MemberId) -> (u64, u32),
+        out: &mut Outbox,
+    ) -> Option<Duty> {
+        let to = MemberId::from_raft(message.to);
+        let term = message.term;
+        match message.msg_type {
+            MessageType::MsgAppend => return Some(Duty::Probe { to, prev: message.index }),
+            MessageType::MsgAppendResponse if message.reject => {
+                let reject = Reject { index: message.index, hint: message.reject_hint, hint_term: message.log_term };
+                out.counters_mut().appends_rejected += 1;
+                return Some(Duty::Reject { to: to.node(), term, reject });
+            }
+            // The acknowledgement waits until the entries are persisted.
+            MessageType::MsgAppendResponse
+                if Some(to) == self.raft.leader() && message.index > self.raft.persisted() => {}
+            MessageType::MsgAppendResponse if Some(to) == self.raft.leader() => return Some(Duty::Acknowledge),
+            // The receiver leads an earlier term. The answer tells it that its term has ended.
+            MessageType::MsgAppendResponse => {
+                out.send(to.node(), term, &Message::AppendAck(AppendAck::default()));
+            }
+            MessageType::MsgHeartbeat => return Some(Duty::Heartbeat),
+            MessageType::MsgHeartbeatResponse => return Some(Duty::AnswerHeartbeat),
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                let vote = Vote {
+                    pre: message.msg_type == MessageType::MsgRequestPreVote,
+                    transfer: !message.context.is_empty(),
+                    last: message.index,
+                    last_term: message.log_term,
+                    commit: message.commit,
+                    commit_term: message.commit_term,
+                };
+                self.persistence.promise(to.node(), term, Message::Vote(vote), out);
+            }
+            MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
+                let (boot_id, process) = process_of(to);
+                let reply = VoteReply {
+                    pre: message.msg_type == MessageType::MsgRequestPreVoteResponse,
+                    reject: message.reject,
+                    commit: message.commit,
+                    commit_term: message.commit_term,
+                    boot_id,
+                    process,
+                };
+                self.persistence.promise(to.node(), term, Message::VoteReply(reply), out);
+            }
+            MessageType::MsgTimeoutNow => out.send(to.node(), term, &Message::TimeoutNow),
+            // Raft sends no snapshots, because the log never offers one, and proposals are never
+            // forwarded.
+            _ => {}
+        }
+        None
+    }
+
+    /// Returns the former term and role, if either has changed since the last call.
+    pub(super) fn take_role_change(&mut self, out: &mut Outbox) -> Option<(Term, Role)> {
+        let (term, role) = (self.raft.term(), self.raft.role());
+        if (term, role) == self.last_role {
+            return None;
+        }
+        tracing::info!(node = %self.config.me.node(), term, ?role, "role");
+        out.counters_mut().role_changes += 1;
+        out.counters_mut().elections_won += u64::from(role == Role::Leader);
+        Some(std::mem::replace(&mut self.last_role, (term, role)))
+    }
+
+    /// Replaces the log by the empty `log` after a received snapshot, which is a step. Returns the
+    /// uncommitted records of the old log, the last one first.
+    pub(super) fn restore(&mut self, log: Log, known_in: Term) -> Vec<LogRecord> {
+        let commit = self.raft.commit();
+        let replaced = self.raft.log_mut().truncate(commit + 1);
+        self.raft.restore(log, known_in);
+        self.persistence.log_replaced();
+        self.has_new_membership = true;
+        replaced
+    }
+
+    /// Appends the membership with which this node continues alone, which is a step.
+    pub(super) fn append_alone(&mut self, record: LogRecord) {
+        self.persistence.changed_from(self.raft.log().last() + 1);
+        self.raft.append_alone(record);
+        self.has_new_membership = true;
+    }
+}
+
+/// Changes of Raft that leave nothing to carry out.
+impl Replica {
+    /// See [`Consensus::commit_by_notice`].
+    pub(super) fn commit_by_notice(&mut self, commit: LogIndex) {
+        self.raft.commit_by_notice(commit);
+    }
+
+    /// Returns the number of entries that [`Consensus::commit_with_leader`] has committed.
+    pub(super) fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> u64 {
+        let before = self.raft.commit();
+        self.raft.commit_with_leader(leader_persisted);
+        self.raft.commit() - before
+    }
+
+    /// See [`Consensus::applied`].
+    pub(super) fn applied(&mut self, index: LogIndex) {
+        self.raft.applied(index);
+    }
+
+    /// See [`Consensus::confirm`].
+    pub(super) fn confirm(&mut self, follower: MemberId, matched: LogIndex) {
+        self.raft.confirm(follower, matched);
+    }
+
+    /// See [`Consensus::doubt_leader`].
+    pub(super) fn doubt_leader(&mut self) {
+        self.raft.doubt_leader();
+    }
+
+    /// See [`Consensus::excuse_followers`].
+    pub(super) fn excuse_followers(&mut self) {
+        self.raft.excuse_followers();
+    }
+
+    /// Drops applied entries from the log, as far as its limits demand. A follower that receives a
+    /// snapshot needs the entries behind `held`, so those have higher limits.
+    pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
+        let (limits, log) = (&self.config.limits, self.raft.log_mut());
+        log.compact(held.map_or(applied, |held| held.min(applied)), &limits.retention);
+        if held.is_some() {
+            let entries_max = limits.snapshots.hold_entries_max.max(limits.retention.entries_max);
+            let bytes_max = limits.snapshots.hold_bytes_max.max(limits.retention.bytes_max);
+            log.compact(applied, &Retention { entries_max, bytes_max });
+        }
+    }
+}
+
+/// The disk.
+impl Replica {
+    /// Gives the driver everything that has changed since the last call, as one batch.
+    pub(super) fn persist(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
+        self.persistence.persist(&self.raft, snapshots, out);
+    }
+
+    /// Notes that the batches up to `number` are persisted. Returns index and term of the last
+    /// entry that this has made safe, which Raft must be told in a step.
+    pub(super) fn persisted_up_to(&mut self, number: u64, out: &mut Outbox) -> Option<(LogIndex, Term)> {
+        let reached = self.persistence.persisted_up_to(number);
+        out.set_stored(self.persistence.promised());
+        let (index, term) = reached?;
+        Some((index, term.or_else(|| self.raft.log().term_at(index))?))
+    }
+
+    /// See [`Persistence::release_promises`].
+    pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
+        self.persistence.release_promises(may_promise, out);
+    }
+
+    /// Whether the current term and vote are persisted.
+    pub(super) fn is_term_safe(&self) -> bool {
+        self.persistence.is_term_safe()
+    }
+
+    /// See [`Persistence::are_starts_safe`].
+    pub(super) fn are_starts_safe(&self) -> bool {
+        self.persistence.are_starts_safe()
+    }
+
+    /// See [`Persistence::promised`].
+    pub(super) fn promised(&self) -> u64 {
+        self.persistence.promised()
+    }
+
+    /// Stores the boot id of a member that was heard for the first time.
+    pub(super) fn store_boot_id(&mut self, member: MemberId, boot_id: u64) {
+        self.persistence.heard_first(member, boot_id);
+    }
+
+    /// Stores the start of another member's process.
+    pub(super) fn store_start(&mut self, of: PeerStorage) {
+        self.persistence.heard_start(of);
+    }
+
+    /// Stores how much other members have stored; see [`Persistence::note_peers`].
+    pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
+        self.persistence.note_peers(news);
+    }
+
+    /// The messages that wait for the disk, and their limit.
+    pub(super) fn queue(&self) -> Queue {
+        self.persistence.queue()
+    }
+
+    /// Checks that the last step of Raft was carried out completely, and the order of its indexes.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let raft = &self.raft;
+        invariant!(!raft.has_output(), "entries or messages of a step of Raft were left behind");
+        invariant!(
+            self.last_role == (raft.term(), raft.role()),
+            "the change from {:?} was not followed",
+            self.last_role
+        );
+        invariant!(raft.membership() == raft.log().membership(), "Raft counts by another membership than the log's");
+        let (commit, persisted, last) = (raft.commit(), raft.persisted(), raft.log().last());
+        invariant!(
+            commit.max(persisted) <= last,
+            "commit {commit} or persisted {persisted} is beyond the log ({last})"
+        );
+        self.persistence.check()
+    }
+}

@@ -1,0 +1,290 @@
+//! Changes on their way to the disk, and the messages that wait for them (protocol.md §6.1, §6.2).
+//! [`crate::storage`] describes the contract with the driver.
+//!
+//! Changes are collected while inputs are handled, and leave as one batch when the node settles.
+//! The following wait for the driver's report that a batch is persisted.
+//!
+//! - Requests for votes, and answers to them, wait for the term and the vote.
+//! - Acknowledgements wait for the term and for the entries.
+//! - The leader's own count and the execution of entries wait for the entries, through Raft's
+//!   persisted index.
+//! - The introduction of this process waits for its start, and a Welcome for the start of the
+//!   welcomed process.
+//!
+//! Nothing else has to wait. An answer to a heartbeat and a rejection promise nothing that a
+//! restart could break, because the leader of a term was elected by votes that were persisted.
+
+use std::collections::VecDeque;
+
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId, NodeId, Term};
+use crate::log::LogRecord;
+use crate::message::Message;
+use crate::node::output::{Outbox, Output};
+use crate::node::snapshots::Snapshots;
+use crate::node::status::Queue;
+use crate::starts::Starts;
+use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
+
+/// Maximum number of messages that wait for term and vote. Further ones are dropped; elections
+/// repeat them.
+const PROMISES_MAX: usize = 256;
+
+/// Changes that must be persisted, and messages that wait for that.
+#[derive(Debug)]
+pub(super) struct Persistence {
+    durable: bool,
+    /// Number of the last batch.
+    number: u64,
+    /// First index whose record has changed since the last batch.
+    changed: Option<LogIndex>,
+    /// Boot ids of members that were first heard since the last batch.
+    boot_ids: Vec<(MemberId, u64)>,
+    /// The starts of this node, until the first batch of this process takes them.
+    starts: Starts,
+    /// Number of the batch that contains the last start of a process, of this node or of another
+    /// member. If no batch has taken it yet, this is the next one.
+    start_in: u64,
+    /// The current term and vote.
+    hard_state: HardState,
+    /// Number of the batch that contains them. If they have changed since the last batch, this is
+    /// the next one.
+    hard_state_in: u64,
+    /// Number of the last batch that is persisted.
+    persisted: u64,
+    /// Number of the last persisted batch of this process that contains promises to other nodes; 0
+    /// if there is none yet.
+    promised: u64,
+    /// The later batches with promises.
+    promising: VecDeque<u64>,
+    /// News about the storage of other members, for the next batch.
+    peers: Vec<PeerStorage>,
+    /// Whether these news no longer wait for a batch with other contents, because there was none.
+    peers_overdue: bool,
+    /// Batches with records that are not persisted yet.
+    in_flight: VecDeque<Written>,
+    /// Messages that wait for term and vote.
+    promises: VecDeque<Promise>,
+}
+
+/// The records in a batch: first and last index, and the term of the last one.
+#[derive(Clone, Copy, Debug)]
+struct Written {
+    number: u64,
+    first: LogIndex,
+    last: LogIndex,
+    term: Term,
+}
+
+/// A message that must not leave before a batch is persisted.
+#[derive(Debug)]
+struct Promise {
+    after: u64,
+    to: NodeId,
+    term: Term,
+    message: Message,
+}
+
+impl Persistence {
+    /// State after a start: everything but `starts` is persisted, and `number` is that of the last
+    /// batch.
+    pub(super) fn new(durable: bool, hard_state: HardState, number: u64, starts: Starts) -> Self {
+        Self {
+            durable,
+            number,
+            changed: None,
+            boot_ids: Vec::new(),
+            starts,
+            start_in: number + u64::from(durable),
+            hard_state,
+            hard_state_in: 0,
+            persisted: number,
+            promised: 0,
+            promising: VecDeque::new(),
+            peers: Vec::new(),
+            peers_overdue: false,
+            in_flight: VecDeque::new(),
+            promises: VecDeque::new(),
+        }
+    }
+
+    /// The messages that wait for term and vote, and their limit.
+    pub(super) fn queue(&self) -> Queue {
+        Queue::new("messages that wait for the disk", self.promises.len(), PROMISES_MAX)
+    }
+
+    /// Notes that the records from `index` on have changed.
+    pub(super) fn changed_from(&mut self, index: LogIndex) {
+        if self.durable {
+            self.changed = Some(self.changed.map_or(index, |changed| changed.min(index)));
+        }
+    }
+
+    /// Notes the boot id of a member that was heard for the first time.
+    pub(super) fn heard_first(&mut self, member: MemberId, boot_id: u64) {
+        if self.durable {
+            self.boot_ids.push((member, boot_id));
+        }
+    }
+
+    /// Notes the start of another member's process. The next batch is written for it at once.
+    pub(super) fn heard_start(&mut self, of: PeerStorage) {
+        if self.durable && !mutated!(WelcomeBeforeDisk) {
+            PeerStorage::update(&mut self.peers, &[of]);
+            self.start_in = self.number + 1;
+        }
+    }
+
+    /// Whether all starts that this node knows are persisted, its own and those of other members.
+    pub(super) fn are_starts_safe(&self) -> bool {
+        self.start_in <= self.persisted
+    }
+
+    /// Notes news about the storage of other members. If the news of the previous call are still
+    /// waiting, the next batch is written even if it has nothing else.
+    pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
+        if self.durable {
+            self.peers_overdue = !self.peers.is_empty();
+            PeerStorage::update(&mut self.peers, news);
+        }
+    }
+
+    /// Number of the last batch of this process on which other nodes rely; 0 until its start is
+    /// persisted. The storage must still have that batch after a restart.
+    ///
+    /// News about other members do not count. Otherwise each batch with such news would be news for
+    /// the others, for ever.
+    pub(super) fn promised(&self) -> u64 {
+        self.promised
+    }
+
+    /// Notes the current term and vote.
+    pub(super) fn hard_state_is(&mut self, hard_state: HardState) {
+        if self.hard_state != hard_state {
+            self.hard_state = hard_state;
+            self.hard_state_in = self.number + 1;
+        }
+    }
+
+    /// Notes that a snapshot has replaced the log, which is empty now. Reports about older records
+    /// no longer matter.
+    pub(super) fn log_replaced(&mut self) {
+        self.changed = None;
+        self.in_flight.clear();
+    }
+
+    /// Whether the current term and vote are persisted.
+    pub(super) fn is_term_safe(&self) -> bool {
+        self.hard_state_in <= self.persisted
+    }
+
+    /// Sends a message that promises a term or a vote, as soon as both are persisted.
+    pub(super) fn promise(&mut self, to: NodeId, term: Term, message: Message, out: &mut Outbox) {
+        if self.is_term_safe() || mutated!(PromiseBeforeDisk) {
+            out.send(to, term, &message);
+        } else if self.promises.len() < PROMISES_MAX {
+            self.promises.push_back(Promise { after: self.hard_state_in, to, term, message });
+        } else {
+            out.counters_mut().votes_dropped += 1;
+        }
+    }
+
+    /// Sends the messages whose term and vote are persisted by now. Without `may_promise` they are
+    /// dropped instead.
+    pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
+        while self.promises.front().is_some_and(|promise| promise.after <= self.persisted) {
+            if let Some(Promise { to, term, message, .. }) = self.promises.pop_front().filter(|_| may_promise) {
+                out.send(to, term, &message);
+            }
+        }
+    }
+
+    /// Gives the driver everything that has changed, as one batch.
+    pub(super) fn persist(&mut self, raft: &Consensus, snapshots: &mut Snapshots, out: &mut Outbox) {
+        let number = self.number + 1;
+        let hard_state = (self.hard_state_in == number).then_some(self.hard_state);
+        let hard_state = hard_state.map(|hard_state| HardState {
+            vote: hard_state.vote.filter(|_| !mutated!(VoteNotPersisted)),
+            ..hard_state
+        });
+        let changed = self.changed.take();
+        let boot_ids = std::mem::take(&mut self.boot_ids);
+        let compacted = if self.durable { snapshots.compaction(raft.persisted()) } else { None };
+        let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
+        if !is_promise && compacted.is_none() && !self.peers_overdue {
+            return;
+        }
+        self.number = number;
+        self.peers_overdue = false;
+        let peers = std::mem::take(&mut self.peers);
+        let starts = std::mem::take(&mut self.starts);
+        if is_promise {
+            self.promising.push_back(number);
+        }
+        let log = raft.log();
+        let last = log.last();
+        let first = changed.unwrap_or(last + 1);
+        let mut records = Vec::new();
+        for record in (first..=last).filter_map(|index| log.get(index)) {
+            snapshots.written(record);
+            records.push(stored(record));
+        }
+        debug_assert!(
+            records.is_empty() || compacted.is_none_or(|(index, _)| index < first || mutated!(CompactedBeforeSafe)),
+            "a batch never compacts its own records"
+        );
+        debug_assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");
+        if let Some(term) = log.term_at(last).filter(|_| first <= last) {
+            self.in_flight.push_back(Written { number, first, last, term });
+        }
+        out.counters_mut().batches_persisted += 1;
+        let batch = Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records };
+        out.push(Output::Persist(batch));
+    }
+
+    /// Notes that the batches up to `number` are persisted. Returns the index up to which the log
+    /// is persisted, and the term of that entry if it is known; `None` if no records were
+    /// persisted.
+    pub(super) fn persisted_up_to(&mut self, number: u64) -> Option<(LogIndex, Option<Term>)> {
+        assert!(number <= self.number, "only existing batches are persisted");
+        self.persisted = self.persisted.max(number);
+        while let Some(promised) = self.promising.front().copied().filter(|promising| *promising <= number) {
+            self.promising.pop_front();
+            self.promised = promised;
+        }
+        let mut reached = None;
+        while let Some(written) = self.in_flight.front().copied().filter(|written| written.number <= number) {
+            self.in_flight.pop_front();
+            reached = Some(written);
+        }
+        let Written { last, term, .. } = reached?;
+        // A later batch may replace some of these records. They disappear from the disk before the
+        // new ones are persisted.
+        let replaced = self.in_flight.iter().map(|written| written.first).chain(self.changed).min();
+        match replaced {
+            Some(first) if first <= last => Some((first - 1, None)),
+            _ => Some((last, Some(term))),
+        }
+    }
+
+    /// Checks that batches are persisted in order, and that no message waits for a persisted one.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let Self { promised, persisted, number, .. } = *self;
+        invariant!(
+            promised <= persisted && persisted <= number,
+            "batches {promised}, {persisted}, {number} are not in order"
+        );
+        let in_flight = || self.in_flight.iter().map(|written| written.number);
+        invariant!(
+            in_flight().is_sorted() && in_flight().all(|at| at > persisted),
+            "a persisted batch counts as in flight"
+        );
+        invariant!(self.promises.iter().all(|promise| promise.after > persisted), "a vote waits for a persisted batch");
+        invariant!(self.durable || number == 0, "a node without a disk has written batch {number}");
+        Ok(())
+    }
+}
+
+fn stored(record: &LogRecord) -> StoredRecord {
+    StoredRecord { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
+}

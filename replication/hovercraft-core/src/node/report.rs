@@ -1,0 +1,128 @@
+//! Reports about a node, put together from its parts. Nothing here changes the node.
+
+use r2p2::Instant;
+
+use super::bodies::Bodies;
+use super::election::Election;
+use super::execution::Execution;
+use super::intake::Intake;
+use super::leader::Leader;
+use super::output::Outbox;
+use super::peers::Peers;
+use super::status::{CounterValue, LAG_MAX, Obstacle, StatusReport};
+use super::time::Timekeeper;
+use crate::admin::MembersReport;
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::{Consensus, Role};
+use crate::id::MemberId;
+
+/// The parts of a node that appear in its reports.
+pub(super) struct Report<'a> {
+    pub(super) config: &'a NodeConfig,
+    pub(super) raft: &'a Consensus,
+    pub(super) leader: Option<&'a Leader>,
+    pub(super) election: &'a Election,
+    pub(super) peers: &'a Peers,
+    pub(super) intake: &'a Intake,
+    pub(super) bodies: &'a Bodies,
+    pub(super) execution: &'a Execution,
+    pub(super) time: &'a Timekeeper,
+    pub(super) out: &'a Outbox,
+}
+
+impl Report<'_> {
+    /// The node's state and counters.
+    pub(super) fn status(&self, now: Instant) -> StatusReport {
+        let (raft, divergence) = (self.raft, self.execution.divergence());
+        let log = raft.log();
+        let role = match raft.role() {
+            _ if self.config.mode == Mode::Unreplicated => "unreplicated",
+            Role::Follower => "follower",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        };
+        let peers = self.peers.members().iter().filter_map(|member| self.leader?.status_of(now, *member));
+        let voters = raft.committed_membership().voters().filter(|_| self.config.mode != Mode::Unreplicated);
+        let node_counters = self.out.counters().iter().map(|(name, value)| (format!("node.{name}"), value));
+        let server_counters =
+            self.intake.server().counters().iter().map(|(name, value)| (format!("server.{name}"), value));
+        let settings = log.settings_at(raft.commit());
+        let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
+        StatusReport {
+            packet_max: self.out.packet_max() as u64,
+            cluster: if self.peers.cluster().is_complete() { self.peers.cluster().0 } else { 0 },
+            settings: if settings.is_complete() { values.into() } else { Vec::new() },
+            skipped: settings.skipped.clone(),
+            revoked: settings.revoked.clone(),
+            halted: self.execution.halted(),
+            diverged_at: divergence.diverged_at(),
+            disputed_at: divergence.disputed_at(),
+            confirmed: divergence.confirmed(),
+            clock_jump_s: self.time.refused_own_s(),
+            median_jump_s: self.time.refused_median_s(),
+            agreed_ahead_s: self.time.agreed_ahead_s(now, self.leader),
+            node: u32::from(self.config.me.node().0),
+            incarnation: self.config.me.incarnation().0,
+            mode: self.config.mode.name().to_owned(),
+            role: role.to_owned(),
+            term: raft.term(),
+            leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
+            first: log.first(),
+            last: log.last(),
+            commit: raft.commit(),
+            applied: self.execution.applied(),
+            unordered: self.bodies.unordered().len() as u64,
+            pending: self.leader.map_or(0, Leader::pending) as u64,
+            missing: self.bodies.missing() as u64,
+            peers: peers.collect(),
+            counters: node_counters.chain(server_counters).map(|(name, value)| CounterValue { name, value }).collect(),
+            histograms: Vec::new(),
+            voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
+            durability: String::new(),
+            service: String::new(),
+            group: self.config.group.0,
+            state_hash: None,
+            epoch: raft.committed_membership().epoch,
+            election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
+            behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),
+            obstacle: self.obstacle().map(|obstacle| obstacle.to_string()),
+            is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
+            awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
+        }
+    }
+
+    /// The time until which the node is ready, unless something changes.
+    pub(super) fn ready_until(&self) -> Option<Instant> {
+        if self.config.mode == Mode::Unreplicated {
+            return Some(Instant::FAR_FUTURE);
+        }
+        let reached = self.execution.up_to_date_at()?;
+        self.obstacle().is_none().then(|| reached + LAG_MAX)
+    }
+
+    fn obstacle(&self) -> Option<Obstacle> {
+        let in_membership = |membership| Obstacle::in_membership(membership, self.config.me);
+        if self.config.mode == Mode::Unreplicated {
+            None
+        } else if self.peers.old_copy().is_some() {
+            Some(Obstacle::OldCopy)
+        } else if self.execution.divergence().diverged_at().is_some() {
+            Some(Obstacle::Diverged)
+        } else if let Some(index) = self.execution.halted() {
+            Some(Obstacle::Halted(index))
+        } else if self.raft.leader().is_none() {
+            Some(Obstacle::NoLeader)
+        } else {
+            in_membership(self.raft.committed_membership()).or_else(|| in_membership(self.raft.membership()))
+        }
+    }
+
+    /// The members of the group, by the latest committed membership in this node's log.
+    pub(super) fn members(&self) -> MembersReport {
+        let is_alone = self.config.mode == Mode::Unreplicated;
+        let leader = if is_alone { Some(self.config.me) } else { self.raft.leader() }.map(MemberId::node);
+        let membership = self.peers.located(self.raft.committed_membership());
+        let lived = membership.members.keys().copied().filter(|id| self.peers.boot_id(*id).is_some()).collect();
+        MembersReport { cluster: self.peers.cluster(), membership, leader, term: self.raft.term(), lived }
+    }
+}

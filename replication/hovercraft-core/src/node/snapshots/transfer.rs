@@ -1,0 +1,662 @@
+//! Receives a snapshot (protocol.md §7.4): from one source at a time, followers before the leader,
+//! a window of chunks at a time.
+//!
+//! A chunk stays in the window until the archive has it, so neither the network nor the disk gets
+//! more than it can take. Chunks that do not arrive are asked for again after an adaptive time. A
+//! source that stays silent or does not have the snapshot is replaced. The transfer of the same
+//! snapshot goes on with the next source; another one begins only if no source has the snapshot any
+//! longer. The archive checks the contents when the snapshot is complete.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use r2p2::{Instant, RttEstimator};
+
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId, Term};
+use crate::message::{CHUNKS_MAX, Message, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::node::execution::Execution;
+use crate::node::output::Outbox;
+use crate::node::status::Queue;
+use crate::snapshot::{ArchiveWork, Received, Sealed, SnapshotInfo, chunk_checksum};
+
+/// Maximum number of chunks in flight from a source that has missed its last deadline.
+const PROBE: usize = 2;
+
+/// Maximum number of failed attempts in a row before another source is asked.
+const ATTEMPTS_MAX: u32 = 4;
+
+/// Maximum number of questions to a source that says it is taking a snapshot: about seven seconds.
+/// Then another source is asked, because the disk of this one may hang.
+const SOONS_MAX: u32 = 32;
+
+/// Upper bound on that number. It doubles in every round in which all sources were too slow, up to
+/// about a minute. Otherwise the snapshot that a source has taken would be too old when its turn
+/// comes again.
+const SOONS_CEILING: u32 = 8 * SOONS_MAX;
+
+/// Minimum time to wait for a chunk.
+const WAIT_MIN: Duration = Duration::from_millis(4);
+
+/// Maximum time to wait for a chunk.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Maximum time between two questions to a source that is taking a snapshot.
+const SOON_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// Pause after all sources were asked in vain.
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+
+/// The transfer of a snapshot to this node, if one is under way.
+#[derive(Debug)]
+pub(crate) struct Transfer {
+    config: Arc<NodeConfig>,
+    receiver: Option<Receiver>,
+}
+
+impl Transfer {
+    pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self { config: Arc::clone(config), receiver: None }
+    }
+
+    /// Receives a snapshot of at least the index `min`, because the leader's log no longer has the
+    /// entries that this node needs. `members` can be asked for it.
+    pub(crate) fn catch_up(
+        &mut self,
+        now: Instant,
+        min: LogIndex,
+        members: &[MemberId],
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        // The next transfer waits until the last snapshot is installed. Otherwise the applier would
+        // have to install one after the other and would never execute an entry. The leader repeats
+        // its message.
+        let Some(leader) = raft.other_leader().filter(|_| execution.installing().is_none()) else { return };
+        let is_useless = |receiver: &Receiver| receiver.chunks.as_ref().is_some_and(|chunks| chunks.info.index < min);
+        if self.receiver.as_ref().is_some_and(is_useless) {
+            out.counters_mut().snapshot_transfers_abandoned += 1;
+            self.abandon(out);
+        }
+        let sources = self.sources(leader, members, raft);
+        match &mut self.receiver {
+            Some(receiver) => {
+                // The index may be lower than that of an earlier leader, whose log began later.
+                // This leader may be unable to take a newer snapshot before this node has helped to
+                // commit entries.
+                receiver.min = min;
+                receiver.set_sources(sources);
+            }
+            None => self.receiver = Some(Receiver::new(now, min, sources)),
+        }
+        self.report_receiving(raft, out);
+        self.advance(now, raft, execution, out);
+    }
+
+    /// Receives a snapshot of at least this index, because the state of this node has diverged.
+    pub(crate) fn fetch(&mut self, now: Instant, min: LogIndex, members: &[MemberId], raft: &Consensus) {
+        let Some(sources) = raft.other_leader().map(|leader| self.sources(leader, members, raft)) else { return };
+        match &mut self.receiver {
+            Some(receiver) => receiver.set_sources(sources),
+            None => self.receiver = Some(Receiver::new(now, min, sources)),
+        }
+    }
+
+    /// When to call [`Self::advance`].
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.receiver.as_ref()?.next_due()
+    }
+
+    /// Asks for missing chunks as far as the window allows, and lets the archive check a complete
+    /// snapshot.
+    pub(crate) fn advance(&mut self, now: Instant, raft: &Consensus, execution: &Execution, out: &mut Outbox) {
+        if self.is_needless(raft, execution) {
+            self.abandon(out);
+        }
+        let Some(receiver) = &mut self.receiver else { return };
+        if receiver.next_due().is_some_and(|at| now >= at) {
+            self.attempt(now, raft.term(), out);
+        }
+        self.fill_window(now, raft.term(), out);
+    }
+
+    /// Takes a chunk from a source, and gives it to the archive.
+    pub(crate) fn handle_chunk(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        message: SnapshotChunk,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        let SnapshotChunk { info, chunk } = message;
+        let useful_from = useful_from(raft, execution);
+        let window = self.config.limits.snapshots.chunks_in_flight_max as u64;
+        let number = chunk.number;
+        let me = self.config.me;
+        let Some(receiver) = &mut self.receiver else {
+            out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+            return;
+        };
+        // The first chunk shows whether this program can read the metadata. That is better known
+        // now than after the transfer.
+        let is_readable = number != 0 || chunk.bytes.get(4..).is_some_and(super::meta::is_readable);
+        let is_damaged = chunk_checksum(number, &chunk.bytes) != chunk.checksum;
+        if is_damaged || chunk.bytes.len() != info.chunk_len(number) || number >= info.chunks() {
+            out.counters_mut().snapshot_chunks_ignored_damaged += 1;
+            return;
+        }
+        let is_new = receiver.chunks.is_none();
+        if is_new {
+            if info.index < receiver.min.max(useful_from) || receiver.source() != Some(from) || !is_readable {
+                out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+                return;
+            }
+            receiver.chunks = Some(Chunks::new(now, info, window));
+            out.archive(ArchiveWork::Begin(info));
+        }
+        let Some(chunks) = &mut receiver.chunks else { return };
+        if chunks.info == info && !is_readable {
+            tracing::warn!(node = %me.node(), from = %from.node(), "the snapshot has another version of the metadata");
+            receiver.chunks = None;
+            out.archive(ArchiveWork::Abandon);
+            self.change_source(now, true, out);
+            return;
+        }
+        let asked = chunks.asked.get(&number).copied().filter(|_| chunks.info == info);
+        if asked.is_some() {
+            chunks.asked.remove(&number);
+        } else if chunks.info != info || !chunks.again.remove(&number) {
+            out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
+            return;
+        }
+        out.counters_mut().snapshot_chunks_received += 1;
+        chunks.writing.insert(number);
+        receiver.answered(now, asked.filter(|(_, is_first)| *is_first).map(|(at, _)| at));
+        out.archive(ArchiveWork::Receive(chunk));
+        if is_new {
+            self.report_receiving(raft, out);
+        }
+        self.advance(now, raft, execution, out);
+    }
+
+    /// Handles the answer of a source that does not have the snapshot, or not yet.
+    pub(crate) fn handle_missing(
+        &mut self,
+        now: Instant,
+        from: MemberId,
+        missing: SnapshotMissing,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        let Some(receiver) = &mut self.receiver else { return };
+        let id = receiver.chunks.as_ref().map_or(0, |chunks| chunks.info.id);
+        if receiver.source() != Some(from) || missing.id != id {
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return;
+        }
+        if !missing.soon || !receiver.waits_for_source(now) {
+            self.change_source(now, !missing.soon, out);
+        }
+        self.advance(now, raft, execution, out);
+    }
+
+    /// Handles the report that the archive has written or refused a chunk.
+    pub(crate) fn handle_written(
+        &mut self,
+        now: Instant,
+        number: u64,
+        received: Received,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        let Some(chunks) = self.receiver.as_mut().and_then(|receiver| receiver.chunks.as_mut()) else {
+            return;
+        };
+        if chunks.writing.remove(&number) && matches!(received, Received::Refused(_)) {
+            out.counters_mut().snapshot_chunks_ignored_damaged += 1;
+            chunks.again.insert(number);
+        }
+        self.advance(now, raft, execution, out);
+    }
+
+    /// Handles the report that the archive has no room for the snapshot.
+    pub(crate) fn handle_no_room(&mut self, now: Instant, info: SnapshotInfo, out: &mut Outbox) {
+        tracing::warn!(node = %self.config.me.node(), index = info.index, len = info.len, "no room for a snapshot");
+        out.counters_mut().snapshots_out_of_space += 1;
+        let retry_at = now + self.config.limits.snapshots.retry_after;
+        if let Some(receiver) = &mut self.receiver
+            && receiver.chunks.take_if(|chunks| chunks.info == info).is_some()
+        {
+            receiver.rest(retry_at);
+        }
+    }
+
+    /// Handles the report that the snapshot is incomplete, or that its contents do not match its id.
+    pub(crate) fn handle_not_sealed(
+        &mut self,
+        now: Instant,
+        sealed: Sealed,
+        raft: &Consensus,
+        execution: &Execution,
+        out: &mut Outbox,
+    ) {
+        let Some(receiver) = &mut self.receiver else { return };
+        match (sealed, &mut receiver.chunks) {
+            (Sealed::Missing(first), Some(chunks)) => {
+                chunks.is_sealing = false;
+                chunks.next = chunks.next.min(first);
+            }
+            _ => {
+                out.counters_mut().snapshot_transfers_abandoned += 1;
+                receiver.chunks = None;
+                self.change_source(now, true, out);
+            }
+        }
+        self.advance(now, raft, execution, out);
+    }
+
+    /// Ends the transfer, because the archive has the snapshot, complete and checked.
+    pub(crate) fn finish(&mut self, out: &mut Outbox) {
+        self.receiver = None;
+        out.counters_mut().snapshots_received += 1;
+    }
+
+    /// The chunks that were asked for and that the archive does not have yet, and their limit.
+    pub(crate) fn queue(&self) -> Queue {
+        let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref()).map_or(0, Chunks::in_flight);
+        Queue::new("snapshot chunks in flight to this node", chunks, self.config.limits.snapshots.chunks_in_flight_max)
+    }
+
+    /// Checks that the transfer has a source, and that all chunks in flight belong to the snapshot.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let Some(receiver) = &self.receiver else { return Ok(()) };
+        invariant!(receiver.source().is_some(), "a snapshot is received from no source");
+        let Some(chunks) = &receiver.chunks else { return Ok(()) };
+        let last = chunks.asked.keys().chain(&chunks.again).chain(&chunks.writing).max();
+        invariant!(last.is_none_or(|last| *last < chunks.info.chunks()), "chunk {last:?} is beyond the snapshot");
+        Ok(())
+    }
+
+    /// Tells the leader which snapshot is being received, so that it keeps the log behind that.
+    fn report_receiving(&self, raft: &Consensus, out: &mut Outbox) {
+        let chunks = self.receiver.as_ref().and_then(|receiver| receiver.chunks.as_ref());
+        // A diverged node has the log behind the snapshot itself.
+        let index = chunks.map(|chunks| chunks.info.index).filter(|index| *index > raft.commit());
+        let Some(index) = index else { return };
+        if let Some(leader) = raft.other_leader() {
+            out.send(leader.node(), raft.term(), &Message::Receiving(Receiving { index }));
+        }
+    }
+
+    /// The order in which to ask `members`. The leader comes last, because it has the most work. The
+    /// first one depends on the seed, so that not all nodes ask the same member.
+    fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
+        let mut sources: Vec<MemberId> = members.iter().copied().filter(|source| *source != leader).collect();
+        if !sources.is_empty() {
+            let first = (self.config.seed ^ raft.term()) % sources.len() as u64;
+            sources.rotate_left(first as usize);
+        }
+        sources.push(leader);
+        sources
+    }
+
+    fn abandon(&mut self, out: &mut Outbox) {
+        if self.receiver.take().is_some_and(|receiver| receiver.chunks.is_some()) {
+            out.archive(ArchiveWork::Abandon);
+        }
+    }
+
+    /// Whether this node already knows everything that the snapshot contains.
+    fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
+        let Some(receiver) = &self.receiver else { return false };
+        let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
+        let is_sealing = receiver.chunks.as_ref().is_some_and(|chunks| chunks.is_sealing);
+        let is_needless = raft.is_leader() || index < useful_from(raft, execution);
+        is_needless && !is_sealing
+    }
+
+    /// Begins the next attempt: the last one has failed, or the receiver has rested for long
+    /// enough.
+    fn attempt(&mut self, now: Instant, term: Term, out: &mut Outbox) {
+        let Some(receiver) = &mut self.receiver else { return };
+        if !std::mem::take(&mut receiver.is_resting) {
+            receiver.failed();
+            if let Some(chunks) = &mut receiver.chunks {
+                out.counters_mut().snapshot_chunks_timed_out += chunks.forget_asked();
+            }
+            if receiver.attempts > ATTEMPTS_MAX {
+                self.change_source(now, false, out);
+            }
+        }
+        let window = self.config.limits.snapshots.chunks_in_flight_max;
+        let Some(receiver) = &mut self.receiver else { return };
+        if receiver.is_resting && now < receiver.ask_at || receiver.chunks.is_some() {
+            return;
+        }
+        receiver.is_resting = false;
+        receiver.asked(now);
+        let Some(source) = receiver.source() else { return };
+        let fetch = SnapshotFetch { id: 0, min: receiver.min, first: 0, count: (window as u32).min(CHUNKS_MAX) };
+        out.send(source.node(), term, &Message::SnapshotFetch(fetch));
+    }
+
+    fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
+        let window = self.config.limits.snapshots.chunks_in_flight_max;
+        let Some(receiver) = &mut self.receiver else { return };
+        if receiver.is_resting && now >= receiver.ask_at {
+            receiver.is_resting = false;
+        }
+        let Some(source) = receiver.source().filter(|_| !receiver.is_resting) else { return };
+        let Some(chunks) = receiver.chunks.as_mut().filter(|chunks| !chunks.is_sealing) else { return };
+        if chunks.is_complete() {
+            chunks.is_sealing = true;
+            out.archive(ArchiveWork::Seal);
+            return;
+        }
+        let window = if receiver.attempts > 0 { window.min(PROBE) } else { window };
+        let room = window.saturating_sub(chunks.in_flight());
+        // Chunks are asked for in groups, because every question is a datagram too.
+        let is_low = room * 4 >= window || chunks.asked.is_empty();
+        let numbers = if is_low { chunks.take(room) } else { Vec::new() };
+        if numbers.is_empty() {
+            return;
+        }
+        let is_first = chunks.asked.is_empty();
+        for number in &numbers {
+            chunks.asked.insert(*number, (now, receiver.attempts == 0));
+        }
+        let (id, min) = (chunks.info.id, receiver.min);
+        if is_first {
+            receiver.asked(now);
+        }
+        for (first, count) in ranges(&numbers) {
+            out.counters_mut().snapshot_chunks_requested += u64::from(count);
+            let fetch = SnapshotFetch { id, min, first, count };
+            out.send(source.node(), term, &Message::SnapshotFetch(fetch));
+        }
+    }
+
+    /// Goes on with another source. If no source has this snapshot any longer, the transfer begins
+    /// anew.
+    fn change_source(&mut self, now: Instant, is_missing: bool, out: &mut Outbox) {
+        out.counters_mut().snapshot_sources_changed += 1;
+        let Some(receiver) = &mut self.receiver else { return };
+        if receiver.next_source(now, is_missing) && receiver.chunks.take().is_some() {
+            out.counters_mut().snapshot_transfers_abandoned += 1;
+            out.archive(ArchiveWork::Abandon);
+        }
+    }
+}
+
+/// The lowest index of a snapshot that this node can use.
+fn useful_from(raft: &Consensus, execution: &Execution) -> LogIndex {
+    let divergence = execution.divergence();
+    if divergence.diverged_at().is_some() { divergence.trusted_from() } else { raft.commit() + 1 }
+}
+
+/// State of a transfer: which source to ask, for which chunks, and when.
+#[derive(Debug)]
+struct Receiver {
+    /// Minimum index of a snapshot that helps this node.
+    min: LogIndex,
+    /// Members that may have a snapshot, in the order in which they are asked.
+    sources: Vec<MemberId>,
+    /// Position of the source that is being asked.
+    at: usize,
+    /// Number of sources in a row that were asked in vain.
+    vain: usize,
+    /// Whether a source in this round has said that it does not have this snapshot.
+    is_missing: bool,
+    /// Number of attempts in a row that the current source has not answered.
+    attempts: u32,
+    /// Number of times that the current source has said that it is taking a snapshot.
+    soons: u32,
+    /// Maximum of `soons` in this round.
+    soons_max: u32,
+    /// Number of sources in this round that have reached `soons_max`.
+    slow: usize,
+    rtt: RttEstimator,
+    wait: Duration,
+    /// When the next attempt begins, if nothing arrives before.
+    ask_at: Instant,
+    /// Whether nothing may be asked for before `ask_at`.
+    is_resting: bool,
+    /// State of the chunks, once a source has said which snapshot it has.
+    chunks: Option<Chunks>,
+}
+
+impl Receiver {
+    fn new(now: Instant, min: LogIndex, sources: Vec<MemberId>) -> Self {
+        let rtt = initial_rtt();
+        Self {
+            min,
+            sources,
+            at: 0,
+            vain: 0,
+            is_missing: false,
+            attempts: 0,
+            soons: 0,
+            soons_max: SOONS_MAX,
+            slow: 0,
+            wait: rtt.timeout(),
+            rtt,
+            ask_at: now,
+            is_resting: true,
+            chunks: None,
+        }
+    }
+
+    /// When the next attempt is due, if nothing arrives before.
+    fn next_due(&self) -> Option<Instant> {
+        // The archive answers by itself, so chunks that it is writing need no timeout.
+        let waits = self.is_resting || self.chunks.as_ref().is_none_or(|chunks| !chunks.asked.is_empty());
+        waits.then_some(self.ask_at)
+    }
+
+    /// Replaces the sources, because the membership may have changed since the transfer began. The
+    /// current source stays the current one if it is among them.
+    fn set_sources(&mut self, sources: Vec<MemberId>) {
+        let source = self.source();
+        self.at = sources.iter().position(|other| Some(*other) == source).unwrap_or(0);
+        self.sources = sources;
+    }
+
+    /// The source that is being asked.
+    fn source(&self) -> Option<MemberId> {
+        self.sources.get(self.at).copied()
+    }
+
+    /// Starts to wait for an answer.
+    fn asked(&mut self, now: Instant) {
+        self.ask_at = now + self.wait;
+    }
+
+    /// Notes that the source has sent a chunk. `asked_at` is when it was asked for, if that was the
+    /// first time.
+    fn answered(&mut self, now: Instant, asked_at: Option<Instant>) {
+        if let Some(at) = asked_at {
+            self.rtt.sample(now.since(at));
+        }
+        (self.vain, self.is_missing, self.attempts, self.soons) = (0, false, 0, 0);
+        (self.soons_max, self.slow) = (SOONS_MAX, 0);
+        self.wait = self.rtt.timeout();
+        self.asked(now);
+    }
+
+    /// Notes that the source is taking a snapshot. Returns whether to wait for it, or else to ask
+    /// another source.
+    fn waits_for_source(&mut self, now: Instant) -> bool {
+        if self.soons >= self.soons_max {
+            self.slow += 1;
+            return false;
+        }
+        (self.soons, self.attempts) = (self.soons + 1, 0);
+        // Begin with short waits. A small snapshot is ready at once, and becomes useless when the
+        // leader drops the entries that follow it.
+        self.rest(now + (WAIT_MIN * 2u32.saturating_pow(self.soons)).min(SOON_WAIT_MAX));
+        true
+    }
+
+    /// Asks for nothing until the given time.
+    fn rest(&mut self, until: Instant) {
+        (self.is_resting, self.ask_at) = (true, until);
+    }
+
+    /// Notes that the source has not answered in time.
+    fn failed(&mut self) {
+        self.attempts += 1;
+        if self.attempts > 1 {
+            self.rtt.timed_out(self.wait);
+            self.wait = self.rtt.doubled(self.wait);
+        }
+    }
+
+    /// Moves on to the next source. `is_missing` says that the last one does not have this
+    /// snapshot.
+    ///
+    /// Returns whether all sources were asked in vain and at least one of them does not have the
+    /// snapshot. Then the transfer must begin anew with another snapshot.
+    fn next_source(&mut self, now: Instant, is_missing: bool) -> bool {
+        self.at = (self.at + 1) % self.sources.len().max(1);
+        (self.vain, self.attempts, self.soons) = (self.vain + 1, 0, 0);
+        self.is_missing |= is_missing;
+        if let Some(chunks) = &mut self.chunks {
+            chunks.forget_asked();
+        }
+        self.rtt = initial_rtt();
+        self.wait = self.rtt.timeout();
+        if self.vain < self.sources.len() {
+            self.rest(now);
+            return false;
+        }
+        self.vain = 0;
+        if std::mem::take(&mut self.slow) >= self.sources.len() {
+            self.soons_max = (self.soons_max * 2).min(SOONS_CEILING);
+        }
+        self.rest(now + ROUND_PAUSE);
+        std::mem::take(&mut self.is_missing)
+    }
+}
+
+/// The estimate for a source that has not answered yet.
+fn initial_rtt() -> RttEstimator {
+    RttEstimator::new(WAIT_MIN * 8, WAIT_MIN, WAIT_MAX)
+}
+
+/// State of the chunks of the snapshot that is being received.
+#[derive(Debug)]
+struct Chunks {
+    info: SnapshotInfo,
+    /// The first chunk that was never asked for.
+    next: u64,
+    /// Chunks in flight: when each was asked for, and whether for the first time.
+    asked: BTreeMap<u64, (Instant, bool)>,
+    /// Chunks to ask for again.
+    again: BTreeSet<u64>,
+    /// Chunks that the archive is writing.
+    writing: BTreeSet<u64>,
+    /// Whether the archive is checking the complete snapshot.
+    is_sealing: bool,
+}
+
+impl Chunks {
+    /// State after the first answer to a question for any snapshot, which has also asked for the
+    /// first `window` chunks.
+    fn new(now: Instant, info: SnapshotInfo, window: u64) -> Self {
+        let next = info.chunks().min(window);
+        Self {
+            info,
+            next,
+            asked: (0..next).map(|number| (number, (now, false))).collect(),
+            again: BTreeSet::new(),
+            writing: BTreeSet::new(),
+            is_sealing: false,
+        }
+    }
+
+    fn in_flight(&self) -> usize {
+        self.asked.len() + self.writing.len()
+    }
+
+    /// Gives up waiting for the chunks in flight; they are asked for again. Returns how many there
+    /// were.
+    fn forget_asked(&mut self) -> u64 {
+        let asked = std::mem::take(&mut self.asked);
+        let count = asked.len() as u64;
+        self.again.extend(asked.into_keys());
+        count
+    }
+
+    /// The next chunks to ask for, at most `count`.
+    fn take(&mut self, count: usize) -> Vec<u64> {
+        let mut numbers: Vec<u64> = self.again.iter().copied().take(count).collect();
+        for number in &numbers {
+            self.again.remove(number);
+        }
+        while numbers.len() < count && self.next < self.info.chunks() {
+            numbers.push(self.next);
+            self.next += 1;
+        }
+        numbers
+    }
+
+    /// Whether the archive has every chunk.
+    fn is_complete(&self) -> bool {
+        self.next >= self.info.chunks() && self.asked.is_empty() && self.again.is_empty() && self.writing.is_empty()
+    }
+}
+
+/// Groups ascending numbers into ranges (first, count) of at most [`CHUNKS_MAX`].
+fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
+    let mut ranges: Vec<(u64, u32)> = Vec::new();
+    for number in numbers {
+        match ranges.last_mut() {
+            Some((first, count)) if *first + u64::from(*count) == *number && *count < CHUNKS_MAX => *count += 1,
+            _ => ranges.push((*number, 1)),
+        }
+    }
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{Incarnation, NodeId};
+
+    #[test]
+    fn consecutive_chunks_are_asked_for_together() {
+        assert_eq!(ranges(&[]), []);
+        assert_eq!(ranges(&[3, 4, 5, 9, 11, 12]), [(3, 3), (9, 1), (11, 2)]);
+        let many: Vec<u64> = (0..=u64::from(CHUNKS_MAX)).collect();
+        assert_eq!(ranges(&many), [(0, CHUNKS_MAX), (u64::from(CHUNKS_MAX), 1)]);
+    }
+
+    #[test]
+    fn a_source_that_takes_a_snapshot_is_asked_32_times_and_then_left() {
+        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
+        let questions = |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO));
+        assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
+        assert!(!receiver.next_source(Instant::ZERO, false));
+        assert_eq!(receiver.source(), Some(sources[1]));
+        assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
+        assert!(!receiver.next_source(Instant::ZERO, false), "no source has said that the snapshot is missing");
+        assert_eq!(questions(&mut receiver), Some(2 * SOONS_MAX), "all sources were slow, so each gets more time");
+    }
+
+    #[test]
+    fn the_transfer_begins_anew_when_all_sources_failed_and_one_has_no_such_snapshot() {
+        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
+        assert!(!receiver.next_source(Instant::ZERO, true));
+        assert!(receiver.next_source(Instant::ZERO, false));
+        assert!(!receiver.next_source(Instant::ZERO, false) && !receiver.next_source(Instant::ZERO, false));
+    }
+}

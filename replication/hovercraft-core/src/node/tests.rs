@@ -1,0 +1,400 @@
+//! Tests of one node. They play its leader and the source of a snapshot, and check the outputs of
+//! the node one by one.
+
+use std::net::Ipv4Addr;
+
+use bytes::Bytes;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::wire::{Extensions, MessageType, Policy};
+use r2p2::{Address, Digest, Instant};
+
+use super::Node;
+use super::snapshots::Meta;
+use crate::applier::Work;
+use crate::config::NodeConfig;
+use crate::entry::{Entry, EntryKind, RequestHead};
+use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
+use crate::membership::{Addresses, Member, MemberRole, Membership};
+use crate::message::{
+    Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, SnapshotChunk, SnapshotFetch,
+};
+use crate::node::output::{Destination, Output};
+use crate::service::Class;
+use crate::settings::Settings;
+use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo, carry_out};
+use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
+
+/// Address of a sessionless client.
+const SESSIONLESS: Address = Address::v4(Ipv4Addr::LOCALHOST, 999);
+
+/// The source of a snapshot knows a later term than the leader that this node follows. The node
+/// adopts that term with the snapshot, because the leader of the earlier term may have another
+/// entry at that index.
+#[test]
+fn a_stale_leader_is_not_followed_behind_a_snapshot() {
+    let mut core = Core::new(&[1, 1], 2);
+    let (info, mut giving) = snapshot(6, 2, 4);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    let said = core.transfer(3, info, &mut giving);
+    assert!(said.iter().any(|output| matches!(output, Output::Apply(Work::Install(installed)) if *installed == info)));
+    let persists: Vec<&Persist> = said
+        .iter()
+        .filter_map(|output| match output {
+            Output::Persist(batch) => Some(batch),
+            _ => None,
+        })
+        .collect();
+    assert!(persists.iter().any(|batch| batch.compacted == Some((6, 2))), "{persists:?}");
+    assert!(persists.iter().any(|batch| batch.hard_state == Some(HardState { term: 4, vote: None })), "{persists:?}");
+    assert_eq!((core.node.consensus().term(), core.node.consensus().commit()), (4, 6));
+    // The leader of term 2 has other entries at the indices of the snapshot.
+    core.append(2, 2, (4, 1), &[2, 2, 2, 2]);
+    let log = core.node.consensus().log();
+    assert_eq!((log.last(), log.term_at(6)), (6, Some(2)), "the Append is refused");
+    // The node recognises a copy of a sessionless request that was ordered before the snapshot.
+    assert!(
+        core.node
+            .bodies
+            .was_ordered(core.now, &RequestHead { client: SESSIONLESS, identity: Digest(77), ..RequestHead::NONE })
+    );
+}
+
+/// If the log has the last entry of a snapshot, it stays. The entries behind that may have been
+/// acknowledged and counted.
+#[test]
+fn a_snapshot_whose_last_entry_is_in_the_log_leaves_the_log_as_it_is() {
+    let mut core = Core::new(&[1, 1, 1, 2, 2, 2, 2, 2], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    let said = core.transfer(3, info, &mut giving);
+    assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))));
+    let consensus = core.node.consensus();
+    assert_eq!((consensus.commit(), consensus.log().first(), consensus.log().last()), (6, 1, 8));
+    assert_eq!(core.node.counters().snapshots_outdated, 1);
+}
+
+/// Entries from before a restart were mostly executed long ago. If their requests were ordered
+/// again, they would be executed twice.
+#[test]
+fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
+    let head = RequestHead { client: SESSIONLESS, rid: 5, identity: Digest(5), body_len: 1, ..RequestHead::NONE };
+    let entry = Entry { kind: EntryKind::Request, request: head, ..Entry::term_start() };
+    let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
+    let hard_state = HardState { term: 2, vote: None };
+    let stored = Stored { hard_state, records: vec![old; 3], ..Stored::default() };
+    let node = Node::restart(Instant::ZERO, config(group()), |_| Class::Write, stored).unwrap();
+    let mut core = Core { node, archive: MemoryArchive::new(), now: Instant::ZERO };
+    core.receive(
+        2,
+        2,
+        &Message::Heartbeat(crate::message::Heartbeat { is_copy: false, last: 0, commit: 0, time: Instant::ZERO }),
+    );
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.transfer(3, info, &mut giving);
+    assert_eq!((core.node.consensus().commit(), core.node.unordered().len()), (6, 0));
+}
+
+/// If one snapshot followed the other, a slow applier would never execute an entry, and a snapshot
+/// could be removed before it is installed.
+#[test]
+fn the_next_transfer_waits_until_the_last_snapshot_is_installed() {
+    let mut core = Core::new(&[1], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.transfer(3, info, &mut giving);
+    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    let asks = |core: &mut Core| core.sent().iter().any(|(_, message)| matches!(message, Message::SnapshotFetch(_)));
+    assert!(!asks(&mut core));
+    core.node.handle_archive(core.now, ArchiveEvent::Installed(info));
+    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    assert!(asks(&mut core));
+}
+
+/// The journal cannot be read if a batch compacts its own records.
+#[test]
+fn the_journal_is_compacted_only_up_to_its_last_record() {
+    let mut core = Core::new(&[1, 1, 1], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    let mut held = Vec::new();
+    for number in 0..info.chunks() {
+        let chunk = giving.read(info.id, number).unwrap().unwrap();
+        core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+    }
+    for _ in 0..100 {
+        for output in core.outputs() {
+            let Output::Archive(work) = output else { continue };
+            match carry_out(&mut core.archive, work).unwrap() {
+                Some(sealed @ ArchiveEvent::Sealed { .. }) => held.push(sealed),
+                Some(event) => core.node.handle_archive(core.now, event),
+                None => {}
+            }
+        }
+    }
+    // In the meantime the node has caught up by Appends. It learns of both before it settles.
+    let item = || AppendEntry { entry: Entry::term_start(), body: None };
+    let entries = AppendEntries((0..4).map(|_| item()).collect());
+    let append = Append { prev: 3, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 2, entries };
+    core.receive(2, 2, &Message::Append(append));
+    core.node.handle_archive(core.now, held.remove(0));
+    let batches = |core: &mut Core| -> Vec<Persist> {
+        let said = core.outputs().into_iter();
+        said.filter_map(|output| if let Output::Persist(batch) = output { Some(batch) } else { None }).collect()
+    };
+    let first = batches(&mut core);
+    assert_eq!((first[0].first, first[0].compacted), (4, None));
+    core.node.handle_persisted(core.now, first[0].number);
+    let later = batches(&mut core);
+    assert!(later.iter().any(|batch| batch.compacted == Some((6, 2)) && batch.records.is_empty()), "{later:?}");
+}
+
+#[test]
+fn a_damaged_chunk_is_dropped_and_can_arrive_again() {
+    let mut core = Core::new(&[1], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    core.outputs();
+    let chunk = giving.read(info.id, 0).unwrap().unwrap();
+    let mut bytes = chunk.bytes.to_vec();
+    bytes[9] ^= 4;
+    let damaged = crate::snapshot::Chunk { bytes: bytes.into(), ..chunk.clone() };
+    core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk: damaged }));
+    assert!(!core.outputs().iter().any(|output| matches!(output, Output::Archive(_))));
+    assert_eq!(core.node.counters().snapshot_chunks_ignored_damaged, 1);
+    core.receive(3, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+    assert!(core.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_)))));
+}
+
+/// With a window of three chunks, at most three are asked for at once.
+#[test]
+fn the_window_is_never_exceeded_and_a_silent_source_is_replaced() {
+    let mut config = config(group());
+    config.limits.snapshots.chunks_in_flight_max = 3;
+    let mut core = Core::following(config, &[1], 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    let (mut asked, mut to) = (Vec::new(), Vec::new());
+    for _ in 0..400 {
+        for (node, message) in core.sent() {
+            if let Message::SnapshotFetch(SnapshotFetch { count, .. }) = message {
+                asked.push(count);
+                to.push(node);
+            }
+        }
+        core.now += std::time::Duration::from_millis(10);
+        core.node.handle_timeout(core.now);
+    }
+    assert!(asked.iter().all(|count| *count <= 3), "{asked:?}");
+    assert_eq!(to[..5], [NodeId(3); 5], "five attempts with the follower first; the leader comes last");
+    assert!(to.contains(&NodeId(2)), "{to:?}");
+    assert!(core.node.counters().snapshot_sources_changed > 1);
+}
+
+/// The last leader had compacted more of its log, and has failed. The new one cannot take a newer
+/// snapshot before other nodes follow it, so an older one must do. (Found by the swarm, seed
+/// 16568499539594831637: of five nodes two had failed, and the others waited for each other.)
+#[test]
+fn a_new_leader_may_accept_an_older_snapshot() {
+    let mut core = Core::new(&[1], 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 90 }));
+    core.append(3, 3, (1, 1), &[]);
+    core.receive(3, 3, &Message::Behind(Behind { min: 6 }));
+    core.outputs();
+    core.now += std::time::Duration::from_secs(2);
+    core.node.handle_timeout(core.now);
+    let fetches = core.sent().into_iter().filter_map(|(_, message)| match message {
+        Message::SnapshotFetch(fetch) => Some(fetch.min),
+        _ => None,
+    });
+    assert_eq!(fetches.collect::<Vec<_>>(), [6]);
+}
+
+#[test]
+fn a_leader_counts_an_installed_snapshot_only_if_its_log_has_the_last_entry() {
+    let mut membership = Membership::of_voters([(member(1), addresses(1))]);
+    let learner = Member { role: MemberRole::Learner { promote: false }, addresses: addresses(2) };
+    membership.members.insert(member(2), learner);
+    let mut core = Core::with(NodeConfig { durable: false, ..config(membership) }, &[1, 1], 1);
+    core.node.campaign(core.now);
+    core.outputs();
+    assert!(core.node.consensus().is_leader());
+    let matched = |core: &Core| core.node.status(core.now).peers[0].matched;
+    core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 7 }));
+    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (0, 1));
+    core.receive(2, 2, &Message::Installed(Installed { index: 900, term: 2 }));
+    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (0, 2));
+    core.receive(2, 2, &Message::Installed(Installed { index: 2, term: 1 }));
+    assert_eq!((matched(&core), core.node.counters().snapshot_reports_ignored), (2, 2));
+}
+
+#[test]
+fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
+    let (info, mut archive) = snapshot(3, 2, 4);
+    let meta = archive.open(info.id).unwrap().unwrap().meta;
+    let hard_state = HardState { term: 3, vote: Some(member(2)) };
+    let restart = |base, terms: &[Term], has_snapshot: bool| {
+        let snapshot = has_snapshot.then(|| (info, meta.clone()));
+        let stored = Stored { hard_state, base, records: records(terms), snapshot, ..Stored::default() };
+        Node::restart(Instant::ZERO, config(group()), |_| Class::Write, stored)
+    };
+    // Entry before the journal, terms of its records, whether there is a snapshot of entry 3; first
+    // and last index of the restored log.
+    for (base, terms, has_snapshot, first, last) in [
+        ((0, 0), &[1, 1, 2, 3][..], false, 1, 4),
+        ((0, 0), &[1, 1, 2, 3], true, 4, 4),
+        ((0, 0), &[1, 1, 1, 3], true, 4, 3),
+        ((0, 0), &[1, 1], true, 4, 3),
+        ((3, 2), &[3, 3], true, 4, 5),
+        ((2, 1), &[2, 3], true, 4, 4),
+    ] {
+        let mut node = restart(base, terms, has_snapshot).unwrap();
+        let log = node.consensus().log();
+        assert_eq!((log.first(), log.last()), (first, last), "{base:?} {terms:?}");
+        let expected = if has_snapshot { HardState { term: 4, vote: None } } else { hard_state };
+        assert_eq!(
+            node.consensus().hard_state(),
+            expected,
+            "the node adopts the term in which the snapshot was known to be committed"
+        );
+        assert_eq!(node.consensus().commit(), first - 1);
+        let installs = std::iter::from_fn(|| Some(node.poll_output(Instant::ZERO)))
+            .take_while(|output| !matches!(output, Output::Timeout(..)))
+            .filter(|output| matches!(output, Output::Apply(Work::Install(_))))
+            .count();
+        assert_eq!(installs, usize::from(has_snapshot));
+    }
+    for (base, has_snapshot) in [((1, 1), false), ((4, 2), true)] {
+        let lost = restart(base, &[2, 3], has_snapshot).map(|_| ());
+        assert!(matches!(lost, Err(StorageError::Damaged(_))), "{base:?}: {lost:?}");
+    }
+}
+
+/// Node 1 with its archive.
+struct Core {
+    node: Node,
+    archive: MemoryArchive,
+    now: Instant,
+}
+
+impl Core {
+    /// A follower of node 2 in `term`, in a group of three. Its log has entries of the given terms.
+    fn new(terms: &[Term], term: Term) -> Self {
+        Self::following(config(group()), terms, term)
+    }
+
+    fn following(config: NodeConfig, terms: &[Term], term: Term) -> Self {
+        let mut core = Self::with(config, terms, term);
+        core.receive(
+            2,
+            term,
+            &Message::Heartbeat(crate::message::Heartbeat { is_copy: false, last: 0, commit: 0, time: Instant::ZERO }),
+        );
+        core.outputs();
+        core
+    }
+
+    fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
+        let hard_state = HardState { term, vote: None };
+        let stored = Stored { hard_state, records: records(terms), ..Stored::default() };
+        let node = Node::restart(Instant::ZERO, config, |_| Class::Write, stored).unwrap();
+        Self { node, archive: MemoryArchive::new(), now: Instant::ZERO }
+    }
+
+    fn receive(&mut self, from: u16, term: Term, message: &Message) {
+        let envelope = Envelope::new(GroupId(1), member(from), from.into(), term);
+        let (kind, extensions) = (MessageType::RaftMessage, Extensions::default());
+        let head = MessageHead { kind, policy: Policy::Fixed, rid: 1, extensions };
+        write_packets(&head, &message.emit(&envelope), 60_000, &mut |packet| {
+            self.node.handle_peer_packet(self.now, addresses(from).peers, &packet);
+        })
+        .unwrap();
+    }
+
+    fn append(&mut self, from: u16, term: Term, (prev, prev_term): (LogIndex, Term), terms: &[Term]) {
+        let item = || AppendEntry { entry: Entry::term_start(), body: None };
+        let entries = AppendEntries(terms.iter().map(|_| item()).collect());
+        let entries_term = terms.first().copied().unwrap_or(prev_term);
+        let append = Append { prev, prev_term, commit: 0, persisted: 0, arm: 0, entries_term, entries };
+        self.receive(from, term, &Message::Append(append));
+        self.outputs();
+    }
+
+    /// All outputs of the node at present.
+    fn outputs(&mut self) -> Vec<Output> {
+        let next = || Some(self.node.poll_output(self.now)).filter(|next| !matches!(next, Output::Timeout(..)));
+        std::iter::from_fn(next).collect()
+    }
+
+    /// The messages that the node sends at present.
+    fn sent(&mut self) -> Vec<(NodeId, Message)> {
+        let sent = self.outputs().into_iter().filter_map(|output| match output {
+            Output::Peers { to: Destination::Peer { node, .. }, packet } => {
+                let body = packet.slice(r2p2::wire::HEADER_LEN..);
+                Some((node, Message::parse(&body).ok()?.1))
+            }
+            _ => None,
+        });
+        sent.collect()
+    }
+
+    /// Sends the node a complete snapshot from the member `from`, and lets the archive work.
+    /// Returns all other outputs.
+    fn transfer(&mut self, from: u16, info: SnapshotInfo, giving: &mut MemoryArchive) -> Vec<Output> {
+        let mut said = Vec::new();
+        for number in 0..info.chunks() {
+            let chunk = giving.read(info.id, number).unwrap().unwrap();
+            self.receive(from, 2, &Message::SnapshotChunk(SnapshotChunk { info, chunk }));
+        }
+        for _ in 0..100 {
+            for output in self.outputs() {
+                match output {
+                    Output::Archive(work) => {
+                        if let Some(event) = carry_out(&mut self.archive, work).unwrap() {
+                            self.node.handle_archive(self.now, event);
+                        }
+                    }
+                    output => said.push(output),
+                }
+            }
+        }
+        said
+    }
+}
+
+/// A snapshot that another node has taken in the term `known_in`.
+fn snapshot(index: LogIndex, term: Term, known_in: Term) -> (SnapshotInfo, MemoryArchive) {
+    let sessionless = vec![(SESSIONLESS, Digest(77), std::time::Duration::ZERO)];
+    let meta =
+        Meta { index, term, known_in, log_time: Instant::ZERO, membership: group(), settings: settings(), sessionless };
+    let mut archive = MemoryArchive::new();
+    let info = archive.put(index, term, &meta.emit(), Box::new(vec![7; 30_000])).unwrap();
+    (info, archive)
+}
+
+fn config(membership: Membership) -> NodeConfig {
+    NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) }
+}
+
+fn group() -> Membership {
+    Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))
+}
+
+fn member(id: u16) -> MemberId {
+    MemberId::new(NodeId(id), Incarnation(1))
+}
+
+fn addresses(id: u16) -> Addresses {
+    let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port + id);
+    Addresses { peers: at(7000), requests: at(8000), group_requests: None }
+}
+
+fn records(terms: &[Term]) -> Vec<StoredRecord> {
+    terms
+        .iter()
+        .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
+        .collect()
+}
+
+fn settings() -> Settings {
+    Settings { cluster: ClusterId(1 << 32 | 1), service_version: 1, ..Settings::default() }
+}

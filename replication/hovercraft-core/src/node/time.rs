@@ -1,0 +1,583 @@
+//! The leader keeps time and sessions (protocol.md §3.3, §3.6, §5.9 to §5.11).
+//!
+//! - Log time continues from the last heartbeat when a node begins to lead.
+//! - The agreed time of day is the median of the members' clocks, without their long jumps.
+//! - An idle durable cluster records log time, so that a restart loses little of it.
+//! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
+//!   entry. The same entry has the updates of all sessions that have come in the meantime.
+//! - The leader repeats messages that clients have not acknowledged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::server::Via;
+use r2p2::wire::Session;
+use r2p2::{Instant, Shares};
+
+use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
+use super::execution::Execution;
+use super::leader::Leader;
+use super::output::Outbox;
+use super::status::Queue;
+use crate::applier::{Agenda, Work};
+use crate::config::NodeConfig;
+use crate::consensus::Consensus;
+use crate::entry::{Entry, EntryKind, RequestHead};
+use crate::fair_queue::FairQueue;
+use crate::id::{LogIndex, MemberId, Term};
+use crate::log::Log;
+use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
+use crate::service::{AgreedClock, SessionEnd, UnixTime};
+use crate::settings::Settings;
+use crate::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
+
+/// Time for which the leader collects session updates, so that many clients share one entry.
+const COLLECT_FOR: Duration = Duration::from_millis(10);
+
+/// Time after which session updates get an entry although no replier has room. It bounds how fast
+/// such entries fill the window.
+const OVERDUE_AFTER: Duration = Duration::from_millis(100);
+
+/// Maximum number of session updates that wait for an entry. Their clients repeat the others.
+const WAITING_MAX: usize = 65_536;
+
+/// Number of session updates after which a follower forgets those that it has seen. It then takes a
+/// retransmission for a first copy, and passes on the next one.
+const SEEN_MAX: usize = 4096;
+
+/// Time after an operator's confirmation during which a leader refuses no median of the clocks. The
+/// confirmation reaches the members one after the other.
+const CONFIRMED_FOR: Duration = Duration::from_secs(10);
+
+/// Time for which a leader waits for newer readings of the clocks, before it reports that it
+/// refuses their median or begins a history with a tie.
+const READINGS_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Maximum log time without an entry in a durable cluster, while a timer is pending.
+const UNRECORDED_WITH_TIMERS: Duration = Duration::from_secs(1);
+
+/// Maximum log time without an entry in a durable cluster, while a session is open. Sessions
+/// outlast most idle times, and a late end costs little.
+const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
+
+/// Maximum time since the last heartbeat that counts when a leader is elected. Without a leader no
+/// client can keep its session alive.
+const LEADERLESS_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which the leader looks for messages to repeat.
+const REPEAT_EVERY: Duration = Duration::from_millis(20);
+
+/// A node's view of log time and time of day, and the work that waits for an upkeep entry.
+#[derive(Debug)]
+pub(super) struct Timekeeper {
+    config: Arc<NodeConfig>,
+    own: OwnClock,
+    /// End of the time for which an operator has confirmed the clocks.
+    confirmed_until: Instant,
+    /// Term and log time of the last heartbeat, and when it came.
+    heard: Option<(Term, Instant, Instant)>,
+    /// The last report of the applier.
+    agenda: Agenda,
+    /// As a follower: recent session updates, by session and rid.
+    seen: BTreeSet<(u64, u16)>,
+    /// As the leader: when it was elected.
+    elected_at: Instant,
+    /// As the leader: the index up to which it must have executed the log to know the agreed time.
+    agreed_from: LogIndex,
+    /// The agreed time of day after the last correction that this leader has proposed.
+    proposed: Option<AgreedClock>,
+    /// Whether a clock has confirmed the agreed time in this term. The agreed time stands still
+    /// while there is no leader.
+    is_checked: bool,
+    /// The correction that the next upkeep entry has, and whether the time goes back with it.
+    correction: Option<(UnixTime, bool)>,
+    /// When the leader began to refuse the median of the clocks.
+    refusing_since: Option<Instant>,
+    /// Seconds by which the refused median is ahead, once the refusal has lasted for a while.
+    refused_median_s: Option<i64>,
+    waiting: Waiting,
+    /// When to order the next upkeep entry, if nothing happens before.
+    wake: Option<Instant>,
+    /// When to look for messages to repeat.
+    repeat_at: Instant,
+    /// Index of the last entry whose messages a failed node may have had to send. When it is
+    /// executed, the leader repeats all unacknowledged messages.
+    repeat_all_after: Option<LogIndex>,
+}
+
+/// Session updates that wait for an upkeep entry.
+#[derive(Debug, Default)]
+struct Waiting {
+    /// The updates, by session and client key.
+    updates: BTreeMap<(u64, u32), SessionUpdate>,
+    /// The order in which the updates get entries. A client that floods the leader must not let other
+    /// sessions expire.
+    turns: FairQueue<(u64, u32)>,
+    shares: Shares,
+    /// When the oldest update came.
+    since: Option<Instant>,
+}
+
+impl Waiting {
+    /// Adds an update, or merges it with an earlier one of its session. Returns whether there was room.
+    fn add(&mut self, now: Instant, update: SessionUpdate) -> bool {
+        if !self.updates.contains_key(&(update.client, update.key)) {
+            if !self.shares.admits(update.key, 1, WAITING_MAX) {
+                return false;
+            }
+            self.shares.add(update.key, 1);
+            self.turns.push(update.key, (update.client, update.key));
+        }
+        let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
+        let (acknowledged, end) = (waiting.acknowledged.max(update.acknowledged), waiting.end.or(update.end));
+        // Copies that followers pass on come later. Behind NAT, this node may not reach their
+        // source (§7.16).
+        let address = if waiting.rid == update.rid { waiting.address } else { update.address };
+        *waiting = SessionUpdate { acknowledged, end, address, ..update };
+        self.since.get_or_insert(now);
+        true
+    }
+
+    /// Removes the updates for one entry.
+    fn take(&mut self, now: Instant) -> Vec<SessionUpdate> {
+        let updates = std::iter::from_fn(|| self.updates.remove(&self.turns.pop()?)).take(UPDATES_MAX);
+        let mut updates: Vec<_> = updates.inspect(|update| self.shares.remove(update.key, 1)).collect();
+        updates.sort_unstable_by_key(|update| (update.client, update.key));
+        self.since = (!self.updates.is_empty()).then_some(now - COLLECT_FOR);
+        updates
+    }
+}
+
+/// Log time, and changes of the role.
+impl Timekeeper {
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self {
+            config: Arc::clone(config),
+            own: OwnClock::default(),
+            confirmed_until: Instant::ZERO,
+            heard: None,
+            agenda: Agenda::default(),
+            seen: BTreeSet::new(),
+            elected_at: Instant::ZERO,
+            agreed_from: 0,
+            proposed: None,
+            is_checked: false,
+            correction: None,
+            refusing_since: None,
+            refused_median_s: None,
+            waiting: Waiting::default(),
+            wake: None,
+            repeat_at: Instant::ZERO,
+            repeat_all_after: None,
+        }
+    }
+
+    /// Notes log time as the leader has stated it.
+    pub(super) fn follow(&mut self, now: Instant, term: Term, time: Instant) {
+        self.heard = Some((term, time, now));
+    }
+
+    /// Begins to lead the term of the last entry. The node has executed the log up to `applied`.
+    /// Returns log time as this node knows it.
+    pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
+        let last = log.last();
+        (self.is_checked, self.proposed, self.correction, self.waiting, self.wake) = Default::default();
+        (self.elected_at, self.repeat_all_after) = (now, Some(last));
+        // Only a snapshot and upkeep entries change the agreed time.
+        let is_upkeep = |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Upkeep);
+        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
+        // A later leader may have continued from an earlier time than that of the heartbeat.
+        let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1) && !mutated!(LogTimeStops));
+        heard.map_or(Instant::ZERO, |(_, time, at)| time + now.since(at).min(LEADERLESS_MAX)).max(log.time_at(last))
+    }
+
+    /// Notes that this node does not lead any longer. Log time was `time`.
+    pub(super) fn step_down(&mut self, now: Instant, term: Term, time: Instant) {
+        self.follow(now, term, time);
+        (self.waiting, self.wake, self.refusing_since, self.refused_median_s) = Default::default();
+    }
+
+    /// Notes that a node has failed, which may have had to send messages for the entries up to
+    /// `last`.
+    pub(super) fn note_failure(&mut self, last: LogIndex) {
+        self.repeat_all_after = Some(last);
+    }
+
+    /// Takes the applier's report of its timers, sessions and clock. Returns whether it is new.
+    pub(super) fn set_agenda(&mut self, agenda: Agenda) -> bool {
+        std::mem::replace(&mut self.agenda, agenda) != agenda
+    }
+
+    /// When the next upkeep entry is due, if nothing happens before.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        self.wake
+    }
+
+    /// The session updates that wait for an entry, and their limit.
+    pub(super) fn queue(&self) -> Queue {
+        Queue::new("session updates", self.waiting.updates.len(), WAITING_MAX)
+    }
+
+    /// Checks that each waiting session update has one turn and a deadline, and that only a leader
+    /// has any.
+    pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
+        let Waiting { updates, turns, shares, since } = &self.waiting;
+        let count = updates.len();
+        invariant!(
+            turns.len() == count && shares.total() == count,
+            "{count} session updates have {} turns",
+            turns.len()
+        );
+        invariant!(since.is_some() == (count > 0), "{count} session updates wait since {since:?}");
+        invariant!(raft.is_leader() || count == 0, "a follower collects session updates");
+        Ok(())
+    }
+}
+
+/// The time of day.
+impl Timekeeper {
+    /// Takes the time of day that this node's machine shows, unless it has jumped against `uptime`.
+    pub(super) fn set_time_of_day(
+        &mut self,
+        now: Instant,
+        uptime: Duration,
+        time: UnixTime,
+        leader: Option<&Leader>,
+        out: &mut Outbox,
+    ) {
+        let (before, agreed) = (self.own.refused_s(), self.agreed_time(now, leader));
+        self.own.read(now, uptime, time, agreed);
+        let node = self.config.me.node();
+        match (before, self.own.refused_s()) {
+            (None, Some(seconds)) => {
+                out.counters_mut().clock_jumps_refused += 1;
+                tracing::warn!(
+                %node,
+                seconds,
+                "the clock of this machine has jumped; the node refuses the jump, and its time of day runs on as \
+                                     before; correct the clock, or if it is right now, run `hovercraft cluster accept-time`"
+                );
+            }
+            (Some(_), None) => tracing::info!(%node, "the node follows the clock of this machine again"),
+            _ => {}
+        }
+    }
+
+    /// Confirms that the clocks are right, as an operator demands.
+    pub(super) fn accept_time(&mut self, now: Instant) {
+        self.own.confirm();
+        self.confirmed_until = now + CONFIRMED_FOR;
+    }
+
+    /// This node's clock, as its acknowledgements state it.
+    pub(super) fn stated_clock(&self, now: Instant) -> u64 {
+        self.own.stated(now)
+    }
+
+    /// Length of the jump of its own clock that this node refuses, in seconds.
+    pub(super) fn refused_own_s(&self) -> Option<i64> {
+        self.own.refused_s()
+    }
+
+    /// Seconds by which the median that this leader refuses is ahead of the agreed time.
+    pub(super) fn refused_median_s(&self) -> Option<i64> {
+        self.refused_median_s
+    }
+
+    /// Seconds by which the agreed time of day is ahead of this node's clock.
+    pub(super) fn agreed_ahead_s(&self, now: Instant, leader: Option<&Leader>) -> Option<i64> {
+        Some(seconds_ahead(self.agreed_time(now, leader)?, self.own.time(now)))
+    }
+
+    /// Whether the members have agreed on a time of day, so that requests can be executed.
+    pub(super) fn knows_time_of_day(&self) -> bool {
+        self.proposed.is_some() || self.is_checked
+    }
+
+    /// As the leader, returns the log time and the time of day with which a history can begin now.
+    pub(super) fn time_of_founding(
+        &self,
+        now: Instant,
+        leader: &Leader,
+        raft: &Consensus,
+    ) -> Option<(Instant, UnixTime)> {
+        let readings = self.readings(now, leader, raft)?;
+        // One wrong clock must not decide the tokens while a third one is on its way.
+        let waits = readings.is_tied() && now.since(self.elected_at) < READINGS_PATIENCE;
+        (!waits).then_some((leader.time(now), readings.median()))
+    }
+
+    /// As the leader, compares the agreed time of day with the members' clocks. Returns the settings to
+    /// propose, if an operator has confirmed a time to which the tokens must move on.
+    pub(super) fn check_time_of_day(
+        &mut self,
+        now: Instant,
+        leader: &Leader,
+        raft: &Consensus,
+        applied: LogIndex,
+        out: &mut Outbox,
+    ) -> Option<Settings> {
+        let agreed = self.agreed();
+        let Some(readings) = self.readings(now, leader, raft) else {
+            // This node's own clock is enough, so that a failover need not wait for the other
+            // clocks.
+            self.is_checked |= self.reading(now, self.config.me, leader).is_some_and(|own| own.confirms(agreed));
+            return None;
+        };
+        let is_confirmed = now < self.confirmed_until;
+        let verdict = readings.judge(agreed, is_confirmed);
+        // An entry that is not executed yet may have changed the agreed time.
+        let is_current = applied >= self.agreed_from;
+        if verdict != Verdict::Keep && !is_current && !mutated!(StaleTimeCorrected) {
+            return None;
+        }
+        if let Some(seconds) = self.obey(now, verdict) {
+            out.counters_mut().clock_jumps_refused += 1;
+            tracing::warn!(
+            node = %self.config.me.node(),
+            seconds,
+            "the clocks of most members are far from the agreed time of day; the leader refuses the jump, and the \
+                             agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
+            );
+        }
+        let history =
+            is_confirmed.then(|| raft.settings().history.ahead_of(raft.log().last(), readings.median()))??;
+        Some(Settings { history, ..raft.settings().clone() })
+    }
+
+    /// The agreed time of day as the leader knows it.
+    fn agreed(&self) -> AgreedClock {
+        self.proposed.unwrap_or(self.agenda.clock)
+    }
+
+    /// The agreed time of day, as far as this node has executed the log and knows log time.
+    fn agreed_time(&self, now: Instant, leader: Option<&Leader>) -> Option<UnixTime> {
+        let Self { heard, agenda, .. } = self;
+        let heard = heard.map(|(_, time, at)| time + now.since(at));
+        let time = leader.map(|leader| leader.time(now)).or(heard)?;
+        agenda.clock.is_set().then(|| agenda.clock.at(time))
+    }
+
+    /// As the leader, returns the clock of a member, if it is known.
+    fn reading(&self, now: Instant, id: MemberId, leader: &Leader) -> Option<Reading> {
+        if id == self.config.me || mutated!(TimeOfLeader) {
+            return Some(Reading::new(self.own.stated(now), leader.time(now)));
+        }
+        let follower = leader.replicator().follower(id)?;
+        let is_silent = follower.heard().is_none_or(|at| now.since(at) > READINGS_PATIENCE);
+        follower.clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
+    }
+
+    /// As the leader, returns the clocks of the voters, if those of a quorum are known.
+    fn readings(&self, now: Instant, leader: &Leader, raft: &Consensus) -> Option<Readings> {
+        let (membership, time) = (raft.membership(), leader.time(now));
+        let is_quorum = membership.is_quorum(|id| self.reading(now, id, leader).is_some());
+        Readings::new(membership.voters().filter_map(|id| self.reading(now, id, leader)), time).filter(|_| is_quorum)
+    }
+
+    /// Prepares the correction that a verdict on the clocks demands. Returns the length of a
+    /// refused jump, once for each refusal that lasts.
+    fn obey(&mut self, now: Instant, verdict: Verdict) -> Option<i64> {
+        self.correction = match verdict {
+            Verdict::Correct(zero) => Some((zero, false)),
+            Verdict::GoBack(zero) => Some((zero, true)),
+            Verdict::Keep | Verdict::Refuse(_) => None,
+        };
+        self.is_checked |= self.correction.is_none();
+        let Verdict::Refuse(seconds) = verdict else {
+            (self.refusing_since, self.refused_median_s) = (None, None);
+            return None;
+        };
+        let lasts = now.since(*self.refusing_since.get_or_insert(now)) >= READINGS_PATIENCE;
+        (lasts && self.refused_median_s.replace(seconds).is_none()).then_some(seconds)
+    }
+}
+
+/// Upkeep entries: timers, sessions, and messages to clients.
+impl Timekeeper {
+    /// Parses the update of a session: a request with seq 0. A malformed one is counted.
+    pub(super) fn parse_update(head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<SessionUpdate> {
+        let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
+        let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
+        let Some((acknowledged, end)) = parse_update_body(body).filter(|_| client < NUMBER_MAX) else {
+            out.counters_mut().requests_refused_invalid_session += 1;
+            return None;
+        };
+        Some(SessionUpdate { client, key, acknowledged, end, address, rid, number })
+    }
+
+    /// Takes the update of a session. The leader collects it for an entry. A follower passes a
+    /// retransmission, or a copy for itself alone, to the leader, which may be deaf to clients.
+    pub(super) fn take_update(
+        &mut self,
+        now: Instant,
+        via: Via,
+        head: RequestHead,
+        body: Bytes,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) {
+        let Some(update) = Self::parse_update(&head, &body, out) else { return };
+        if !raft.is_leader() {
+            let is_repeated = self.is_repeated(&update) && !mutated!(RepeatedUpdatesNotPassed);
+            let is_overdue = via == Via::Unicast || is_repeated;
+            match raft.leader().filter(|_| is_overdue && !mutated!(UpdatesNotPassed)) {
+                Some(leader) => {
+                    let bodies = Bodies { found: vec![Body { head, body }], missing: Vec::new() };
+                    out.send(leader.node(), raft.term(), &Message::Bodies(bodies));
+                }
+                None => out.counters_mut().session_updates_ignored_not_leader += 1,
+            }
+        } else if self.waiting.add(now, update) {
+            out.counters_mut().session_updates_received += 1;
+        } else {
+            out.counters_mut().session_updates_refused_full += 1;
+        }
+    }
+
+    /// Notes an update that a follower receives. Returns whether it has received this one before.
+    fn is_repeated(&mut self, update: &SessionUpdate) -> bool {
+        if self.seen.len() == SEEN_MAX {
+            self.seen.clear();
+        }
+        !self.seen.insert((update.client, update.rid))
+    }
+
+    /// Lets the applier repeat the messages that clients have not acknowledged, if that is due.
+    pub(super) fn repeat_messages(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
+        let all = self.repeat_all_after.is_some_and(|last| applied >= last);
+        if !self.agenda.has_messages || !all && now < self.repeat_at || mutated!(MessagesNotRepeated) {
+            return;
+        }
+        if all {
+            self.repeat_all_after = None;
+        }
+        self.repeat_at = now + REPEAT_EVERY;
+        out.apply(Work::Repeat { now, all });
+    }
+
+    /// As the leader, decides whether an upkeep entry is due, and when to look again. If one is due,
+    /// returns whether its replier has to answer clients or to send them messages.
+    pub(super) fn upkeep_due(
+        &mut self,
+        now: Instant,
+        leader: &Leader,
+        raft: &Consensus,
+        execution: &Execution,
+    ) -> Option<bool> {
+        let (time, has_requests) = (leader.time(now), leader.pending() > 0);
+        let due = self.agenda.due;
+        let collected = self.waiting.since.map(|at| at + COLLECT_FOR);
+        let expires_in = (due > time && due != Instant::FAR_FUTURE).then(|| now + due.since(time));
+        self.wake = expires_in.into_iter().chain(collected.filter(|at| *at > now)).min();
+        let is_collected = collected.is_some_and(|at| at <= now) || self.waiting.updates.len() >= UPDATES_MAX;
+        let corrects = self.correction.is_some() && (has_requests || now < self.confirmed_until);
+        let log = raft.log();
+        // No upkeep entry is needed if the last entry is late enough to fire the timer.
+        let fires = due <= time && log.get(log.last()).is_none_or(|record| record.entry.time < due);
+        let fires = fires && !mutated!(TimersWaitForRequests);
+        let records = self.config.durable
+            && execution.halted().is_none()
+            && self.must_record(time.since(log.time_at(log.last())));
+        (fires || is_collected || corrects || records).then_some(fires || is_collected)
+    }
+
+    /// Makes the upkeep entry that is due. With `is_answered` it is announced to a replier. `None` if no
+    /// replier has room; the next tick tries again.
+    pub(super) fn next_entry(
+        &mut self,
+        now: Instant,
+        is_answered: bool,
+        leader: &mut Leader,
+        raft: &Consensus,
+        applied: LogIndex,
+    ) -> Option<AppendEntry> {
+        let me = self.config.me.node();
+        let replier = if is_answered { leader.announce_replier(now, raft, applied) } else { Some(me) };
+        // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the
+        // pause.
+        let is_overdue =
+            self.waiting.since.is_some_and(|at| now.since(at) >= OVERDUE_AFTER) && !mutated!(UpdatesWaitForReplier);
+        let (replier, time) = (replier.or(is_overdue.then_some(me))?, leader.time(now));
+        let body = self.take(now, time).emit();
+        Some(AppendEntry { entry: Entry::upkeep(replier, body.len(), time), body: Some(body) })
+    }
+
+    /// Takes the contents of the next upkeep entry, whose log time is `time`.
+    fn take(&mut self, now: Instant, time: Instant) -> Upkeep {
+        let correction = self.correction.take();
+        if let Some((zero, goes_back)) = correction {
+            let mut agreed = self.agreed();
+            agreed.correct(time, zero, goes_back);
+            self.proposed = Some(agreed);
+        }
+        let (clock, goes_back) = (correction.map(|(zero, _)| zero), correction.is_some_and(|(_, back)| back));
+        Upkeep { clock, goes_back, updates: self.waiting.take(now) }
+    }
+
+    /// Whether a durable cluster, whose last entry is `age` old, has to record log time.
+    fn must_record(&self, age: Duration) -> bool {
+        let age_max = if self.agenda.has_timers { UNRECORDED_WITH_TIMERS } else { UNRECORDED_WITH_SESSIONS };
+        self.agenda.due != Instant::FAR_FUTURE && age >= age_max && !mutated!(IdleTimeForgotten)
+    }
+}
+
+/// Mode `unreplicated`, where nothing has to be agreed and log time is the node's own.
+impl Timekeeper {
+    /// Fires the timers that are due, and repeats messages to clients.
+    pub(super) fn keep_up_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
+        let (due, has_messages) = (self.agenda.due, self.agenda.has_messages);
+        self.repeat_messages(now, execution.applied(), out);
+        // While a request or an upkeep entry is on its way, the next report of the applier decides.
+        if due <= now && execution.dispatched() == execution.applied() {
+            self.execute_alone(now, &Upkeep::default(), execution, out);
+        }
+        let repeats = has_messages.then_some(self.repeat_at);
+        self.wake = repeats.into_iter().chain([due]).filter(|at| *at > now).min();
+    }
+
+    /// Sets the time of day of the service, if this node's clock differs from it.
+    pub(super) fn set_time_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
+        let own = Reading::new(self.own.stated(now), now);
+        if own.confirms(self.agreed()) {
+            return;
+        }
+        let Some(readings) = Readings::new([own].into_iter(), now) else { return };
+        self.obey(now, readings.judge(self.agreed(), now < self.confirmed_until));
+        if self.correction.is_some() {
+            let upkeep = self.take(now, now);
+            self.execute_alone(now, &upkeep, execution, out);
+        }
+    }
+
+    /// Executes the update of a session at once.
+    pub(super) fn update_alone(
+        &self,
+        now: Instant,
+        head: &RequestHead,
+        body: &[u8],
+        execution: &mut Execution,
+        out: &mut Outbox,
+    ) {
+        if let Some(update) = Self::parse_update(head, body, out) {
+            self.execute_alone(now, &Upkeep { updates: vec![update], ..Upkeep::default() }, execution, out);
+        }
+    }
+
+    fn execute_alone(&self, now: Instant, upkeep: &Upkeep, execution: &mut Execution, out: &mut Outbox) {
+        let body = upkeep.emit();
+        execution.dispatch_alone(Entry::upkeep(self.config.me.node(), body.len(), now), body, out);
+    }
+}
+
+/// Parses the body of a session update: the number of the last message that the application has
+/// taken, and whether the session ends.
+fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
+    let (acknowledged, rest) = body.split_first_chunk()?;
+    let acknowledged = u64::from_be_bytes(*acknowledged);
+    let [code] = rest else { return None };
+    let end = *ENDS.get(usize::from(*code))?;
+    (acknowledged < NUMBER_MAX).then_some((acknowledged, end))
+}
