@@ -12,12 +12,12 @@ use crate::settings::Settings;
 /// sets others. Without a log (mode `unreplicated`) they stay in force.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ApplierConfig {
-    /// This node. It answers the entries whose replier it is.
+    /// Id of this node. The applier answers the entries that name it as their replier.
     pub me: NodeId,
     /// Maximum UDP payload to a client in bytes, including the header.
     pub packet_max: usize,
-    /// Initial epoch of the membership, which answers contain; see
-    /// [`Applier::set_membership_epoch`](super::Applier::set_membership_epoch).
+    /// Initial epoch of the membership, which answers name until the log or a
+    /// [`Work::Epoch`](super::Work::Epoch) raises it.
     pub epoch: u64,
     /// Initial settings. Their `reply_max` is at most what 65 535 packets of `packet_max` carry.
     pub settings: Settings,

@@ -11,7 +11,8 @@ pub enum Effect {
     TermStart,
     /// An entry that sets the membership. It does not concern the service.
     Membership,
-    /// An entry that sets the settings of the cluster.
+    /// An entry has set the settings of the cluster, or other work has changed how later entries
+    /// are executed or answered.
     Settings,
     /// An upkeep entry: it keeps sessions alive, acknowledges messages or sets the time of day.
     Upkeep,

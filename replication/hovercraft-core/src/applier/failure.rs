@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use r2p2::{Address, Digest};
 use thiserror::Error;
 
-use crate::entry::RequestHead;
+use super::Committed;
 use crate::id::LogIndex;
 use crate::session::SnapshotError;
 
@@ -21,11 +21,11 @@ use crate::session::SnapshotError;
 pub struct ApplyPanic {
     /// Index of the entry.
     pub index: LogIndex,
-    /// The request's identity.
+    /// Digest that identifies the request.
     pub identity: Digest,
-    /// Address of the client that sent it.
+    /// Address of the client that sent the request.
     pub client: Address,
-    /// The first bytes of its body.
+    /// The first bytes of the request; empty if a timer or a session callback has panicked.
     pub body_start: Box<[u8]>,
     /// Message of the panic.
     pub message: Box<str>,
@@ -44,10 +44,32 @@ pub struct Halt {
 const BODY_START_MAX: usize = 64;
 
 impl ApplyPanic {
-    pub(super) fn new(index: LogIndex, request: &RequestHead, body: &[u8], message: String) -> Self {
-        let body_start = body[..body.len().min(BODY_START_MAX)].into();
-        Self { index, identity: request.identity, client: request.client, body_start, message: message.into() }
+    pub(super) fn new(Committed { index, entry, body, .. }: &Committed, Panic { cause, message }: Panic) -> Self {
+        let (body, message) = match cause {
+            Cause::Write => (&body[..body.len().min(BODY_START_MAX)], message),
+            Cause::Timer => (&[][..], message + " (when it handled a timer)"),
+            Cause::SessionStart => (&[][..], message + " (when it handled a new session)"),
+            Cause::SessionEnd => (&[][..], message + " (when it handled the end of a session)"),
+        };
+        let (identity, client) = (entry.request.identity, entry.request.client);
+        Self { index: *index, identity, client, body_start: body.into(), message: message.into() }
     }
+}
+
+/// A panic of the service in a call that may have changed its state.
+#[derive(Debug)]
+pub(super) struct Panic {
+    pub(super) cause: Cause,
+    pub(super) message: String,
+}
+
+/// The kind of call in which the service has panicked.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Cause {
+    Write,
+    Timer,
+    SessionStart,
+    SessionEnd,
 }
 
 /// Reason why a snapshot cannot be restored.

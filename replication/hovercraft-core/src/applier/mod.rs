@@ -1,154 +1,109 @@
 //! Execution of the log: [`Applier`] passes committed entries to the session table and to the
 //! service, and answers clients (protocol.md §5.7, §7.8, §7.9).
 //!
-//! The effect of an entry on the service and the session table depends on nothing but the entry and
-//! these two. Which node answers only decides which packets are sent.
+//! This file has the control flow. The state is in five parts:
+//!
+//! | part | owns | in a snapshot |
+//! |---|---|---|
+//! | `Replicated` | service, sessions, settings, timers, messages, time of day | yes |
+//! | `Answering` | the packets to clients, gateways and routers | no |
+//! | `Health` | panics of the service, and the entry that an operator skips | no |
+//! | `Pipeline` | requests that the service has begun before their turn | no |
+//! | `Scheduler` | requests that wait for worker threads or run on them | no |
+//!
+//! The effect of an entry on `Replicated` depends only on the entry and on `Replicated` itself.
+//! Which node answers decides only which packets are sent.
 
-mod answer;
+mod answering;
 mod config;
 mod effect;
 mod failure;
 mod frozen;
-mod parallel;
+mod health;
 mod pipeline;
-mod requests;
+mod replicated;
 mod scheduler;
 #[cfg(test)]
 mod tests;
 mod unacknowledged;
-mod upkeep;
 mod work;
 
+use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::feedback::Outbox;
-use r2p2::wire::Feedback;
-use r2p2::{Address, Instant};
+use r2p2::Address;
+use r2p2::wire::{ReplyStatus, Session};
 
 pub use crate::checkpoints::Checkpoint;
 use crate::entry::{Entry, EntryKind, RequestHead};
-use crate::id::{ClusterId, LogIndex, NodeId};
+use crate::id::{LogIndex, NodeId};
 use crate::membership::Membership;
-use crate::service::{AgreedClock, Caller, Effects, Machine, QueryContext, Reply, Timers, UnixTime};
-use crate::session::{Admission, SessionTable, mix, mix_bytes};
+use crate::service::{Machine, QueryContext, Reply, SnapshotView, Timers};
+use crate::session::{Admission, Lookup, SessionTable};
 use crate::settings::Settings;
+use crate::upkeep::Upkeep;
+use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
-use failure::catch;
 pub use failure::{ApplyPanic, Halt, RestoreError};
+use failure::{Cause, Panic, catch};
 pub use frozen::Frozen;
-pub use parallel::Step;
-pub use scheduler::{Job, Plan, Route, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
-use scheduler::{Scheduler, State};
-use unacknowledged::Unacknowledged;
+use frozen::Head;
+use health::Health;
+use pipeline::Pipeline;
+pub use replicated::Agenda;
+use replicated::{Replicated, Turn};
+pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
+use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, MESSAGES_MAX};
-pub use upkeep::Agenda;
 pub use work::{Committed, Work};
+
+/// The driver's function that sends a packet to an address.
+pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
 
 /// A service with its session table, at one index of the log.
 ///
 /// It takes the node core's [`Work`] in order. It never waits, reads no clock and opens no socket:
 /// it passes packets to the `send` function of each call.
+///
+/// A driver without worker threads only calls [`handle`](Self::handle). One with workers repeats
+/// three things:
+///
+/// - It asks [`route`](Self::route) about its oldest work, and obeys.
+/// - If it has no work, or the work must wait, it calls [`step`](Self::step). When that returns
+///   `None`, only new work or a job can cause progress.
+/// - It passes each job that a worker has run to [`complete`](Self::complete).
 #[derive(Debug)]
 pub struct Applier {
-    service: Box<dyn Machine>,
-    /// Version of the service in this program.
-    program: u32,
-    /// Maximum number of requests that the service begins before their turn.
-    in_flight_max: usize,
-    sessions: SessionTable,
-    applied: LogIndex,
-    /// The settings in force, part of the replicated state once a log entry has set them.
-    settings: Settings,
-    /// Hash of the settings; 0 until a log entry has set them.
-    settings_hash: u64,
     me: NodeId,
-    packet_max: usize,
-    /// Epoch of the membership, which answers contain.
-    epoch: u64,
-    /// Feedback for the forwarders.
-    feedback: Outbox,
-    forwarders: Vec<Address>,
-    /// The latest [`Work::AnswerAt`].
-    answer_at: (LogIndex, Address),
-    /// Reused for every reply, so that its memory is allocated once.
-    reply: Reply,
-    /// The pending timers, which are replicated, and the messages of the present entry.
-    effects: Effects,
-    /// Unacknowledged messages to clients.
-    unacknowledged: Unacknowledged,
-    /// The agreed time of day.
-    clock: AgreedClock,
-    /// Sum of the hashes of all replies to writes since the first entry. It shows differences
-    /// between replicas whose service has no state hash.
-    replies_hash: u64,
-    /// The newest hash that the driver has not taken.
-    checkpoint: Option<Checkpoint>,
-    /// Whether an error has left the service's state unspecified.
-    broken: bool,
-    /// The entry on which the service has panicked.
-    halted: Option<LogIndex>,
-    has_timer_panicked: bool,
-    /// The next entry, if it is not to be executed; else 0.
-    skip: LogIndex,
-    /// Whether only the callbacks of that entry are skipped.
-    spares_request: bool,
-    /// The last entry that [`Applier::look_ahead`] has passed.
-    begun: LogIndex,
+    replicated: Replicated,
+    answering: Answering,
+    health: Health,
+    pipeline: Pipeline,
     scheduler: Scheduler,
-    /// State of the entry that retires now, if the scheduler has started its request.
-    started: Option<State>,
-    /// The service's state and the settings before the first entry.
-    initial: (Option<Vec<u8>>, Settings),
+    /// The result of the last [`Work::Checkpoint`], until the driver takes it.
+    checkpoint: Option<Checkpoint>,
     counters: ApplierCounters,
 }
 
 impl Applier {
-    /// Creates an applier before the first log entry.
+    /// Creates an applier before the first log entry. `service` is a
+    /// [`StateMachine`](crate::StateMachine) in its initial state.
     ///
     /// # Panics
     /// If `reply_max` exceeds its limit, see [`ApplierConfig::settings`], or if a limit of the
     /// sessions is invalid.
     pub fn new(service: impl Into<Box<dyn Machine>>, config: ApplierConfig) -> Self {
         let mut service = service.into();
-        // A service that cannot write its state can only be restored by a restart of the node.
-        let write = || {
-            let mut state = Vec::new();
-            service.view().write(&mut state).map(|()| state)
-        };
-        let initial = (catch(write).ok().and_then(Result::ok), config.settings.clone());
-        let reply_limit = answer::body_max(config.packet_max);
-        assert!(config.settings.reply_max <= reply_limit, "reply_max exceeds the {reply_limit} bytes of a message");
         Self {
-            scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
-            started: None,
-            program: service.version(),
-            in_flight_max: service.in_flight_max(),
-            service,
-            sessions: SessionTable::new(config.settings.sessions),
-            applied: 0,
-            settings_hash: 0,
             me: config.me,
-            packet_max: config.packet_max,
-            answer_at: (0, Address::NONE),
-            epoch: config.epoch,
-            feedback: Outbox::new(config.feedback_epoch),
-            forwarders: config.forwarders,
-            reply: Reply::new(config.settings.reply_max),
-            effects: Effects::default(),
-            unacknowledged: Unacknowledged::default(),
-            clock: AgreedClock::default(),
-            replies_hash: 0,
+            answering: Answering::new(&config),
+            health: Health::default(),
+            pipeline: Pipeline::new(config.me, service.in_flight_max()),
+            scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
+            replicated: Replicated::new(service, config.settings),
             checkpoint: None,
-            settings: config.settings,
-            broken: false,
-            halted: None,
-            skip: 0,
-            spares_request: false,
-            has_timer_panicked: false,
-            begun: 0,
-            initial,
             counters: ApplierCounters::default(),
         }
     }
@@ -158,133 +113,462 @@ impl Applier {
     ///
     /// # Errors
     /// The service panicked while it applied an entry. The entry does not count as applied, and no
-    /// packet was sent for it. The service's state is unspecified, so the applier ignores all work
-    /// until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
+    /// reply of the service was sent for it. The service's state is unspecified, so the applier
+    /// ignores all work until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
     ///
     /// # Panics
     /// - If an entry is not the next one of the log, or comes without its body.
     /// - After a failed [`Applier::restore`].
     /// - If the work needs an archive. The caller handles such work with [`Applier::freeze`] and
     ///   [`Applier::restore`].
-    pub fn handle(&mut self, work: Work, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
-        if matches!(work, Work::Reset) {
-            return Ok(self.reset());
+    pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
+        if !self.health.is_sound() && !matches!(work, Work::Reset) {
+            assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+            return Ok(self.count(Effect::Halted));
         }
-        if self.halted.is_some() {
-            self.counters.count(Effect::Halted);
-            return Ok(Effect::Halted);
-        }
-        assert!(!self.broken, "an applier cannot go on after an error");
-        match work {
-            Work::Reset => Ok(self.reset()),
-            Work::Skip(index) | Work::SkipCallbacks(index) => {
-                (self.skip, self.spares_request) = (index, matches!(work, Work::SkipCallbacks(_)));
-                Ok(Effect::Settings)
+        Ok(match work {
+            Work::Apply(committed) => {
+                return self.apply(&committed, self.answering.translation(committed.index), None, send);
             }
-            Work::AnswerAt(index, address) => {
-                self.answer_at = (index, address);
-                Ok(Effect::Settings)
-            }
-            Work::Forwarders(forwarders) => {
-                self.forwarders = forwarders;
-                Ok(Effect::Settings)
-            }
-            Work::Apply(committed) if committed.index == self.answer_at.0 => {
-                let (stated, seen) = (committed.entry.request.client, self.answer_at.1);
-                self.apply(&committed, &mut |to, packet| send(if to == stated { seen } else { to }, packet))
-            }
-            Work::Apply(committed) => self.apply(&committed, send),
-            Work::Answer { request } => Ok(self.answer_again(&request, send)),
-            Work::Epoch(epoch) => {
-                self.set_membership_epoch(epoch);
-                Ok(Effect::Membership)
+            Work::Query { request, body, .. } => self.answer_read(&request, &body, send),
+            Work::Answer { request } => self.answer_again(&request, send),
+            Work::Repeat { now, all } => {
+                self.replicated.repeat(now, all, &mut self.counters, &mut |message, to| {
+                    self.answering.send_message(message, to, send)
+                });
+                Effect::Repeated
             }
             Work::Checkpoint => {
-                let hash = self.hash_with(self.service.state_hash().unwrap_or(0));
-                self.checkpoint = Some(Checkpoint { index: self.applied, hash });
-                Ok(Effect::Hashed)
+                self.checkpoint = Some(Checkpoint { index: self.applied(), hash: self.replicated.checkpoint_hash() });
+                Effect::Hashed
+            }
+            Work::Reset => self.reset(),
+            Work::Skip(index) | Work::SkipCallbacks(index) => {
+                self.health.skip(index, matches!(work, Work::SkipCallbacks(_)));
+                Effect::Settings
+            }
+            Work::AnswerAt(index, address) => {
+                self.answering.translate(index, address);
+                Effect::Settings
+            }
+            Work::Forwarders(forwarders) => {
+                self.answering.set_forwarders(forwarders);
+                Effect::Settings
+            }
+            Work::Epoch(epoch) => {
+                self.answering.raise_epoch(epoch);
+                Effect::Membership
             }
             work @ (Work::Snapshot(_) | Work::Install(_)) => {
                 panic!("the caller must handle work that needs an archive: {work:?}")
             }
-            Work::Query { request, body, .. } => Ok(self.answer_read(&request, &body, send)),
-            Work::Repeat { now, all } => Ok(self.repeat(now, all, send)),
+        })
+    }
+
+    /// Sends feedback to gateways and routers about the requests answered since the last call. The
+    /// driver calls it after each batch of work.
+    pub fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
+        self.answering.flush_feedback(send);
+    }
+
+    /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of
+    /// `upcoming`, unless earlier ones are still in flight. The caller then passes exactly this work
+    /// to [`handle`](Self::handle), in order.
+    ///
+    /// The call is optional, and costs one comparison for a service that begins no request early.
+    #[inline]
+    pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
+        if self.pipeline.wants_requests(self.applied()) && self.health.is_sound() {
+            self.pipeline.fill(&mut upcoming.into_iter(), &mut self.replicated, &self.health);
         }
     }
 
-    /// The entry on which the service has panicked, until its state is restored.
-    pub fn halted(&self) -> Option<LogIndex> {
-        self.halted
+    /// Applies the next entry, and halts if the service panics.
+    ///
+    /// `translated` is the address at which this node reaches the entry's client, if the entry
+    /// states another. `started` is set if a job has already executed the entry's request.
+    fn apply(
+        &mut self,
+        committed: &Committed,
+        translated: Option<Address>,
+        started: Option<Started>,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, ApplyPanic> {
+        let stated = committed.entry.request.client;
+        let executed = match translated {
+            None => self.execute_entry(committed, started, send),
+            Some(seen) => self.execute_entry(committed, started, &mut |to, packet| {
+                send(if to == stated { seen } else { to }, packet)
+            }),
+        };
+        executed.map_err(|panic| {
+            let is_in_timer = panic.cause == Cause::Timer && !mutated!(AnsweredWriteSkipped);
+            self.health.panicked(Halt { index: committed.index, is_in_timer });
+            ApplyPanic::new(committed, panic)
+        })
     }
 
-    /// The entry on which the service has panicked, and whether a timer was the cause. The driver
-    /// passes it to [`Node::handle_halted`](crate::Node::handle_halted).
-    pub fn halt(&self) -> Option<Halt> {
-        self.halted.map(|index| Halt { index, is_in_timer: self.has_timer_panicked && !mutated!(AnsweredWriteSkipped) })
+    fn execute_entry(
+        &mut self,
+        committed: &Committed,
+        started: Option<Started>,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        let Committed { index, entry, ref body, replayed } = *committed;
+        let entry = &Entry { replier: if replayed { NodeId::NONE } else { entry.replier }, ..entry };
+        let is_replier = entry.replier == self.me;
+        let skew = Duration::from_nanos(if mutated!(ExpiryByLocalClock) { self.me.0.into() } else { 0 });
+        let time = self.replicated.begin_entry(index, entry.time + skew);
+        if entry.kind == EntryKind::Request {
+            assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
+        }
+        let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
+        self.replicated.call_back(turn, &mut self.counters)?;
+        let effect = match entry.kind {
+            EntryKind::Request => self.admit(turn, entry, body, started, send)?,
+            EntryKind::SessionOpen => self.open_session(turn, entry, send)?,
+            EntryKind::Upkeep => self.update_clock_and_sessions(turn, is_replier, body, send)?,
+            EntryKind::TermStart => Effect::TermStart,
+            EntryKind::Membership => {
+                self.answering.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
+                Effect::Membership
+            }
+            EntryKind::Settings => {
+                let settings = Settings::parse(body).expect("the node core has parsed the settings");
+                self.answering.follow(&settings);
+                self.replicated.change_settings(index, settings);
+                self.replicated.close_sessions(turn, &mut self.counters)?;
+                Effect::Settings
+            }
+        };
+        if self.replicated.has_new_messages() {
+            let deliver: &mut replicated::Deliver<'_> =
+                &mut |message, to| self.answering.send_message(message, to, send);
+            self.replicated.post(index, &mut self.counters, is_replier.then_some(deliver));
+        }
+        if is_replier && entry.is_request() && !mutated!(FeedbackForgotten) {
+            self.answering.finished(&entry.request);
+        }
+        self.replicated.end_entry();
+        Ok(self.count(effect))
+    }
+
+    /// Executes the request of an entry, unless its session refuses it.
+    fn admit(
+        &mut self,
+        turn: Turn,
+        entry: &Entry,
+        body: &Bytes,
+        started: Option<Started>,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        let admission = match entry.request.session {
+            None => Admission::Execute,
+            Some(_) if mutated!(ReadsNotKept) && entry.read_only && entry.replier != self.me => Admission::Execute,
+            Some(session) => self.replicated.admit(turn.index, entry, session),
+        };
+        let (request, is_replier) = (&entry.request, entry.replier == self.me);
+        let effect = match admission {
+            Admission::Execute => return self.execute_request(turn, entry, body, started, send),
+            Admission::Duplicate(remembered) => {
+                if is_replier {
+                    let answer = Answer::of_duplicate(&remembered, &mut self.counters);
+                    self.answering.send(request, &answer, &mut self.counters, send);
+                }
+                Effect::Duplicate
+            }
+            Admission::Expired => {
+                if is_replier {
+                    let answer = Answer::empty(Some(turn.index), Some(ReplyStatus::Expired));
+                    self.answering.send(request, &answer, &mut self.counters, send);
+                }
+                Effect::Expired
+            }
+            Admission::AboveWindow => {
+                if is_replier {
+                    answering::drop_request(request, &mut self.counters, send);
+                }
+                Effect::AboveWindow
+            }
+            Admission::BelowWindow => Effect::BelowWindow,
+        };
+        assert!(started.is_none(), "entry {} has started, but its session refuses it", turn.index);
+        Ok(effect)
+    }
+
+    /// Executes an admitted request, or takes its results from the job that has executed it. Caches
+    /// the reply to a write, and answers the client if this node is the replier.
+    fn execute_request(
+        &mut self,
+        Turn { index, time, .. }: Turn,
+        entry: &Entry,
+        body: &Bytes,
+        started: Option<Started>,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        let is_replier = entry.replier == self.me;
+        if entry.read_only && !is_replier {
+            return Ok(Effect::ReadElsewhere);
+        }
+        let mut context = self.replicated.context(index, time, self.sessions().caller(&entry.request));
+        if mutated!(VersionOfProgram) && self.me.0.is_multiple_of(2) {
+            context.version = self.service().version();
+        }
+        // A job has answered its client when it was complete.
+        let answers = is_replier && started.is_none();
+        let mut effect = if entry.read_only { Effect::Queried } else { Effect::Wrote };
+        let reply = self.answering.new_reply();
+        match started {
+            Some(Started::Read) => {}
+            Some(Started::Write(mut job)) => {
+                let executed = job.retire(&mut self.replicated, reply);
+                self.scheduler.recycle(job);
+                executed?;
+            }
+            None if self.health.skips_request(index) => {
+                tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
+                reply.fail("the request was skipped by decision of the operator");
+                effect = Effect::Skipped;
+            }
+            None if entry.read_only => query(self.replicated.service(), &context, body, reply, &mut self.counters),
+            None => self.replicated.write(context, body, reply)?,
+        }
+        answering::finish_reply(reply, &mut self.counters);
+        if !entry.read_only || mutated!(ReadChangesState) {
+            self.replicated.record_reply(index, entry.request.session, reply);
+        }
+        if answers {
+            self.answering.send_reply(&entry.request, index, &mut self.counters, send);
+        }
+        Ok(effect)
+    }
+
+    /// Opens a session, and tells its id to the client and to the service.
+    fn open_session(&mut self, turn: Turn, entry: &Entry, send: &mut Transmit<'_>) -> Result<Effect, Panic> {
+        let client = self.replicated.open_session(turn.index, entry);
+        if entry.replier == self.me
+            && let Some(nonce) = entry.request.session
+        {
+            let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
+            self.answering.send(&request, &Answer::empty(Some(turn.index), None), &mut self.counters, send);
+        }
+        self.replicated.close_sessions(turn, &mut self.counters)?;
+        self.replicated.announce_session(turn)?;
+        Ok(Effect::SessionOpened)
+    }
+
+    /// Executes an upkeep entry, and answers the clients whose session updates it contains.
+    fn update_clock_and_sessions(
+        &mut self,
+        turn: Turn,
+        is_replier: bool,
+        body: &Bytes,
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        let upkeep = Upkeep::parse(body).expect("the node core has parsed the upkeep");
+        if let Some(zero) = upkeep.clock {
+            self.replicated.correct_clock(turn, zero, upkeep.goes_back);
+        }
+        for update in upkeep.updates {
+            let was_open = self.replicated.update_session(turn.index, &update);
+            if is_replier {
+                let session = Some(Session { client: update.client, seq: 0, first_unacked: update.number.into() });
+                let request = RequestHead {
+                    client: update.address,
+                    rid: update.rid,
+                    key: update.key,
+                    session,
+                    ..RequestHead::NONE
+                };
+                let answer = Answer::empty(Some(turn.index), (!was_open).then_some(ReplyStatus::Expired));
+                self.answering.send(&request, &answer, &mut self.counters, send);
+                self.answering.finished(&request);
+            }
+        }
+        self.replicated.close_sessions(turn, &mut self.counters)?;
+        Ok(Effect::Upkeep)
+    }
+
+    /// Executes and answers a read that has no log entry of its own, on the present state.
+    fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
+        let (index, sessions) = (self.applied(), self.sessions());
+        let context = self.replicated.context(index, sessions.time(), sessions.reader(request));
+        let reply = self.answering.new_reply();
+        query(self.replicated.service(), &context, body, reply, &mut self.counters);
+        answering::finish_reply(reply, &mut self.counters);
+        self.answering.send_reply(request, index, &mut self.counters, send);
+        self.count(Effect::Queried)
+    }
+
+    /// Answers a retransmission from the session table. The retransmission has no log entry, so it
+    /// must not change the table.
+    fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
+        let Some(session) = request.session else { return self.count(Effect::NothingToAnswer) };
+        let lookup = self.sessions().lookup(session.client, request.key, session.seq);
+        let answer = match &lookup {
+            Lookup::Executed(remembered) => Answer::of_duplicate(remembered, &mut self.counters),
+            // Sessions that are yet to be opened are unknown too. Their ids are greater than the
+            // applied index.
+            Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
+                Answer::empty(None, Some(ReplyStatus::Expired))
+            }
+            Lookup::NotExecuted | Lookup::BelowWindow | Lookup::NoSession => {
+                return self.count(Effect::NothingToAnswer);
+            }
+        };
+        self.answering.send(request, &answer, &mut self.counters, send);
+        self.answering.finished(request);
+        self.count(Effect::AnsweredAgain)
+    }
+
+    fn count(&mut self, effect: Effect) -> Effect {
+        self.counters.count(effect);
+        effect
+    }
+
+    /// Decides how to execute the first work of `upcoming`. Without any, it returns
+    /// [`Route::Wait`].
+    #[inline]
+    pub fn route<'a>(&mut self, mut upcoming: impl Iterator<Item = &'a Work>) -> Route {
+        let Some(work) = upcoming.next() else { return Route::Wait };
+        if self.workers() == 0 || self.replicated.partitions().is_none_or(|of| self.scheduler.is_bypassed(of, work)) {
+            return Route::Now;
+        }
+        let (scheduler, mut lender) = self.lender();
+        scheduler.route(&mut lender, work, &mut upcoming)
+    }
+
+    /// Accepts work for which [`route`](Self::route) has just returned this plan. The ticket comes
+    /// back once: in [`Step::Executed`] or in a job, unless `step` returns an error for it.
+    pub fn schedule(&mut self, work: Work, plan: Plan) -> Ticket {
+        let translated = if let Work::Apply(entry) = &work { self.answering.translation(entry.index) } else { None };
+        self.scheduler.push(self.replicated.sessions(), (work, plan), translated)
+    }
+
+    /// Starts, executes or retires one piece of scheduled work, if that is possible now.
+    ///
+    /// # Errors
+    /// As for [`handle`](Self::handle). It is the first panic in log order, with any number of
+    /// workers.
+    pub fn step(&mut self, send: &mut Transmit<'_>) -> Result<Option<Step>, ApplyPanic> {
+        if self.scheduler.is_settled() {
+            return Ok(None);
+        }
+        let (scheduler, mut lender) = self.lender();
+        let Some(mut next) = scheduler.next(&mut lender) else { return Ok(None) };
+        if let Next::Run(job) | Next::Dispatch(job) = &mut next {
+            job.complete_context(&self.replicated);
+        }
+        Ok(Some(match next {
+            Next::Retire => self.retire(send)?,
+            Next::Dispatch(job) => Step::Dispatch(job),
+            Next::Run(mut job) => {
+                job.run();
+                let step = Step::Executed(job.ticket(), job.cost());
+                self.complete(job, send);
+                step
+            }
+        }))
+    }
+
+    /// Takes back a job that has [run](Job::run), and answers its client.
+    pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
+        job.answer(&self.answering, &mut self.counters, send);
+        self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
+    }
+
+    /// Executes the oldest scheduled work, or the part of it that its job has left to do.
+    fn retire(&mut self, send: &mut Transmit<'_>) -> Result<Step, ApplyPanic> {
+        let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
+        let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
+        match work {
+            Work::Query { .. } if started.is_some() => self.count(Effect::Queried),
+            Work::Apply(committed) if self.health.is_sound() => self.apply(&committed, translated, started, send)?,
+            work => self.handle(work, send)?,
+        };
+        Ok(step)
+    }
+
+    fn lender(&mut self) -> (&mut Scheduler, Lender<'_>) {
+        let (applied, reply_max) = (self.applied(), self.settings().reply_max);
+        let (service, sessions) = self.replicated.partitions_and_sessions();
+        let (health, counters, origin) = (&self.health, &mut self.counters, self.answering.origin());
+        (&mut self.scheduler, Lender { service, sessions, health, counters, applied, reply_max, origin })
+    }
+
+    /// Returns the present state, which another thread can write.
+    ///
+    /// # Panics
+    /// After an error of this applier, or if the service panics.
+    pub fn freeze(&self) -> Frozen {
+        assert!(self.health.is_sound(), "there is no state to snapshot after an error");
+        assert!(self.scheduler.is_settled(), "a snapshot waits for all scheduled work");
+        self.replicated.freeze()
+    }
+
+    /// Returns the present state as bytes, as [`Applier::freeze`] would write it.
+    ///
+    /// # Panics
+    /// After an error of this applier, or if the service panics.
+    pub fn snapshot(&self) -> Vec<u8> {
+        let mut to = Vec::new();
+        Box::new(self.freeze()).write(&mut to).expect("writing to a vector cannot fail");
+        to
+    }
+
+    /// Replaces all replicated state by that of a snapshot. `from` must end where the snapshot ends.
+    ///
+    /// # Errors
+    /// See [`RestoreError`], which says after which errors the state is unspecified. The node must
+    /// then stop.
+    ///
+    /// # Panics
+    /// After an earlier error that left the state unspecified.
+    pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
+        assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+        let head = Head::read(from, self.applied(), self.service().version())?;
+        let restored = self.replicated.restore(head, from);
+        self.health.restored(restored.is_ok());
+        self.answering.follow(self.replicated.settings());
+        restored
     }
 
     /// Returns to the state before the first entry.
     fn reset(&mut self) -> Effect {
-        let (Some(state), settings) = &self.initial else {
-            tracing::error!("the service cannot restore its initial state; start this node again");
-            return Effect::Halted;
-        };
-        let restored = catch(|| self.service.restore_from(&mut &state[..]));
-        if let Err(error) = restored.unwrap_or_else(Err) {
+        if let Err(error) = self.replicated.reset() {
             tracing::error!(error, "the service cannot restore its initial state; start this node again");
             return Effect::Halted;
         }
-        self.sessions = SessionTable::new(settings.sessions);
-        (self.effects, self.unacknowledged, self.clock, self.replies_hash) = Default::default();
-        self.adopt(settings.clone());
-        self.has_timer_panicked = false;
-        (self.applied, self.begun, self.halted, self.skip, self.broken) = (0, 0, None, 0, false);
+        self.answering.follow(self.replicated.settings());
+        self.health = Health::default();
+        self.pipeline.reset();
         Effect::Settings
     }
 
-    /// Sends feedback to gateways and routers about the requests answered since the last call. To
-    /// be called after a batch of work.
-    pub fn flush_feedback(&mut self, send: &mut dyn FnMut(Address, Bytes)) {
-        if self.feedback.is_fresh() {
-            let forwarders = &self.forwarders;
-            self.feedback.flush(&mut |packet| forwarders.iter().for_each(|to| send(*to, packet.clone())));
-        }
-    }
-
-    /// Records that the group has finished a request: it was answered, or has no answer. The
-    /// gateway can then give its credit to another request (protocol.md §9).
-    fn finished(&mut self, request: &RequestHead) {
-        if !self.forwarders.is_empty() {
-            self.feedback.answered(Feedback { rid: request.rid, client: request.client });
-        }
-    }
-
-    /// Records that the membership of this epoch is in force, unless a later one already is.
+    /// Checks the invariants of all parts. The time for that grows with the number of sessions,
+    /// cached replies, timers and messages, so only tests and the simulator call it.
     ///
-    /// Answers contain the epoch, so that clients with an older one ask for the members. It is not
-    /// part of the replicated state.
-    pub fn set_membership_epoch(&mut self, epoch: u64) {
-        self.epoch = self.epoch.max(epoch);
-    }
-
-    /// Epoch of the membership that answers contain.
-    pub fn membership_epoch(&self) -> u64 {
-        self.epoch
+    /// # Errors
+    /// The first violated invariant.
+    pub fn check(&self) -> Result<(), &'static str> {
+        self.health.check(self.applied())?;
+        self.answering.check(self.settings())?;
+        self.pipeline.check(self.applied())?;
+        self.scheduler.check(self.applied())?;
+        // A panic leaves an entry half applied.
+        if self.health.is_sound() { self.replicated.check() } else { Ok(()) }
     }
 
     /// Index of the last applied entry.
+    #[inline]
     pub fn applied(&self) -> LogIndex {
-        self.applied
+        self.replicated.applied()
     }
 
-    /// Hash of the service's state, the session table and the applied index, equal on all replicas
-    /// at equal indices. `None` if the service has no state hash, has panicked, or has scheduled
-    /// work.
-    pub fn state_hash(&self) -> Option<u64> {
-        if self.broken && self.halted.is_some() || !self.scheduler.is_settled() {
-            return None;
-        }
-        Some(self.hash_with(self.service.state_hash()?))
+    /// Returns the work for the leader that follows from the applied state. The driver passes it to
+    /// [`Node::handle_agenda`](crate::Node::handle_agenda) together with the applied index.
+    pub fn agenda(&mut self) -> Agenda {
+        self.replicated.agenda()
     }
 
     /// Returns the result of the last [`Work::Checkpoint`], once. The driver passes it to
@@ -293,12 +577,44 @@ impl Applier {
         self.checkpoint.take()
     }
 
-    /// Combines the hash of the service with that of all other replicated state.
-    fn hash_with(&self, service: u64) -> u64 {
-        let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
-        let upkeep = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
-        let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
-        mix(&[service, self.sessions.hash(), self.applied, self.settings_hash, upkeep, replies])
+    /// The entry on which the service has panicked, and whether a timer was the cause. The driver
+    /// passes it to [`Node::handle_halted`](crate::Node::handle_halted).
+    pub fn halt(&self) -> Option<Halt> {
+        self.health.halt()
+    }
+
+    /// Index of the entry on which the service has panicked, until its state is restored.
+    pub fn halted(&self) -> Option<LogIndex> {
+        self.halt().map(|halt| halt.index)
+    }
+
+    /// Hash of all replicated state, equal on all replicas at equal indices. `None` if the service
+    /// has no state hash, has panicked, or has scheduled work.
+    pub fn state_hash(&self) -> Option<u64> {
+        if self.halt().is_none() && self.scheduler.is_settled() { self.replicated.state_hash() } else { None }
+    }
+
+    /// Whether the service begins requests before their turn, as one in another process does.
+    #[inline]
+    pub fn has_pipeline(&self) -> bool {
+        self.pipeline.is_used()
+    }
+
+    /// Number of workers that may get jobs; 0 for a service without partitions.
+    #[inline]
+    pub fn workers(&self) -> usize {
+        self.scheduler.workers()
+    }
+
+    /// Whether all scheduled work has retired, and all jobs are complete.
+    #[inline]
+    pub fn is_idle(&self) -> bool {
+        self.scheduler.is_idle()
+    }
+
+    /// Epoch of the membership that answers name. A client with an older one asks for the members.
+    pub fn membership_epoch(&self) -> u64 {
+        self.answering.epoch()
     }
 
     /// Counters of this applier since its start. They are not part of the replicated state.
@@ -306,125 +622,41 @@ impl Applier {
         &self.counters
     }
 
-    /// The settings in force.
+    /// The settings of the cluster that are in force at the applied index.
     pub fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    /// Puts the settings of a log entry or a snapshot into force.
-    fn adopt(&mut self, settings: Settings) {
-        self.settings_hash = if settings.service_version == 0 { 0 } else { mix_bytes(&settings.emit()) };
-        self.reply.clear();
-        self.reply.set_limit(settings.reply_max);
-        self.settings = settings;
-    }
-
-    /// The cluster and the epoch that answers name.
-    fn origin(&self) -> (ClusterId, u64) {
-        (self.settings.cluster, self.epoch)
-    }
-
-    /// Without a log (mode `unreplicated`) the version of the program is in force.
-    fn version_in_force(&self) -> u32 {
-        if self.settings.service_version == 0 { self.program } else { self.settings.service_version }
-    }
-
-    /// The context of the entry at `index`, whose time is `now`.
-    fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
-        let (version, seed) = (self.version_in_force(), mix(&[self.settings.seed, index]));
-        QueryContext { index, now, version, seed, caller, clock: self.clock, history: self.settings.history }
+        self.replicated.settings()
     }
 
     /// The pending timers of the service.
     pub fn timers(&self) -> &Timers {
-        &self.effects.timers
+        self.replicated.timers()
     }
 
     /// Number of unacknowledged messages to clients, and their size in bytes.
     pub fn messages(&self) -> (usize, usize) {
-        self.unacknowledged.fill()
+        self.replicated.unacknowledged().fill()
     }
 
-    /// The service.
+    /// This node's copy of the service. Tests get its concrete type with `downcast`.
     pub fn service(&self) -> &dyn Machine {
-        &*self.service
+        self.replicated.service()
     }
 
-    /// The session table.
+    /// The sessions that are open at the applied index.
     pub fn sessions(&self) -> &SessionTable {
-        &self.sessions
+        self.replicated.sessions()
     }
+}
 
-    fn apply(&mut self, committed: &Committed, send: &mut dyn FnMut(Address, Bytes)) -> Result<Effect, ApplyPanic> {
-        let Committed { index, entry, ref body, replayed } = *committed;
-        let entry = &Entry { replier: if replayed { NodeId::NONE } else { entry.replier }, ..entry };
-        assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
-        if entry.kind == EntryKind::Request {
-            assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
-        }
-        let skew =
-            if mutated!(ExpiryByLocalClock) { Duration::from_nanos(self.me.0.into()) } else { Default::default() };
-        // The first entry of a term may have time 0, and a damaged message may name any earlier
-        // time.
-        let time = self.sessions.advance(entry.time + skew);
-        if self.has_callbacks(time) {
-            self.call_back(index, time, entry)?;
-        }
-        let effect = match (entry.kind, entry.request.session) {
-            (EntryKind::TermStart, _) => Effect::TermStart,
-            (EntryKind::Membership, _) => {
-                self.set_membership_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
-                Effect::Membership
-            }
-            (EntryKind::Settings, _) => {
-                let settings = Settings::parse(body).expect("the node core has parsed the settings");
-                assert!(
-                    settings.service_version <= self.program,
-                    "the node core stops before a version that this program does not have"
-                );
-                if !mutated!(SettingsOfConfig) {
-                    self.sessions.set_limits(settings.sessions);
-                }
-                settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
-                if settings.history.begins_at(index) && !mutated!(SessionsOutliveHistory) {
-                    self.sessions.end_all();
-                }
-                self.adopt(settings);
-                self.close_sessions(index, time, entry)?;
-                Effect::Settings
-            }
-            (EntryKind::Upkeep, _) => self.keep_up(index, time, entry, body, send)?,
-            (EntryKind::SessionOpen, nonce) => {
-                let effect = self.open(index, entry, nonce, send);
-                self.close_sessions(index, time, entry)?;
-                self.open_session(index, time, entry)?;
-                effect
-            }
-            (EntryKind::Request, None) => self.execute(index, time, entry, body, send)?,
-            (EntryKind::Request, Some(_)) if mutated!(ReadsNotKept) && entry.read_only && entry.replier != self.me => {
-                Effect::ReadElsewhere
-            }
-            (EntryKind::Request, Some(session)) => {
-                match self.sessions.admit(
-                    session,
-                    index,
-                    entry.time,
-                    entry.read_only,
-                    (entry.request.client, entry.request.key),
-                ) {
-                    Admission::Execute => self.execute(index, time, entry, body, send)?,
-                    refused => self.refuse(index, entry, refused, send),
-                }
-            }
-        };
-        if !self.effects.messages.is_empty() {
-            self.post(index, entry, send);
-        }
-        if entry.replier == self.me && entry.is_request() && !mutated!(FeedbackForgotten) {
-            self.finished(&entry.request);
-        }
-        self.applied = index;
-        self.counters.count(effect);
-        Ok(effect)
+/// Lets the service execute a read. A panic becomes an error reply.
+fn query(
+    service: &dyn Machine,
+    context: &QueryContext,
+    body: &Bytes,
+    reply: &mut Reply,
+    counters: &mut ApplierCounters,
+) {
+    if let Err(message) = catch(|| service.query(context, body, reply)) {
+        answering::fail_read(context.index, &message, reply, counters);
     }
 }

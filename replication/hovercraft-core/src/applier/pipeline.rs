@@ -1,53 +1,87 @@
-//! Requests in flight: a service may begin requests before their turn (protocol.md §5.7).
-//!
-//! The applier only looks ahead, and changes no replicated state for that. Admission, cached
-//! replies, messages and the applied index follow entry by entry, as for any other service. So they
-//! do not depend on how many entries a replica has seen at once.
-//!
-//! A request that has begun cannot be taken back. The applier therefore stops at the first entry
-//! that it might refuse, or before which it has to call the service for another reason.
+//! Requests that a service begins before their turn: [`Pipeline`] (protocol.md §5.7).
 
 use r2p2::wire::Session;
 
-use super::failure::catch;
-use super::{Applier, Committed, Work};
+use super::health::Health;
+use super::replicated::Replicated;
+use super::{Committed, Work};
 use crate::entry::EntryKind;
-use crate::service::Class;
+use crate::id::{LogIndex, NodeId};
 use crate::session::excludes;
 
-impl Applier {
-    /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of `upcoming`,
-    /// unless earlier ones are still in flight. The caller then passes exactly this work to
-    /// [`handle`](Self::handle), in order.
-    ///
-    /// The call is optional, and costs nothing for a service without a pipeline.
+/// Decides how far ahead a service may [begin](crate::StateMachine::begin) requests.
+///
+/// Looking ahead changes no replicated state. Admission, cached replies, messages and the applied
+/// index follow entry by entry, as for any other service. So they do not depend on how many entries
+/// a replica has seen at once.
+///
+/// A request that has begun cannot be taken back. The pipeline therefore stops at the first entry
+/// that its session might refuse, or before which a timer or a callback might run.
+#[derive(Debug)]
+pub(super) struct Pipeline {
+    me: NodeId,
+    /// The service's `IN_FLIGHT_MAX`; 0 if it begins no request early.
+    depth: usize,
+    /// Index of the last entry that [`fill`](Self::fill) has passed.
+    begun: LogIndex,
+}
+
+impl Pipeline {
+    pub(super) fn new(me: NodeId, depth: usize) -> Self {
+        Self { me, depth, begun: 0 }
+    }
+
+    /// Whether the service ever begins requests early.
     #[inline]
-    pub fn look_ahead<'a>(&mut self, upcoming: impl IntoIterator<Item = &'a Work>) {
-        if self.in_flight_max == 0 || self.begun > self.applied || self.broken {
-            return;
+    pub(super) fn is_used(&self) -> bool {
+        self.depth > 0
+    }
+
+    /// Whether the service begins requests early, and has completed all that it has begun.
+    #[inline]
+    pub(super) fn wants_requests(&self, applied: LogIndex) -> bool {
+        self.is_used() && self.begun <= applied
+    }
+
+    /// Forgets the requests in flight, because the service has returned to its initial state.
+    pub(super) fn reset(&mut self) {
+        self.begun = 0;
+    }
+
+    /// Checks the requests in flight after the entry at `applied`. Returns the violated invariant.
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
+        if self.begun > applied + self.depth as u64 {
+            return Err("at most IN_FLIGHT_MAX requests have begun and are not complete");
         }
-        let due = self.agenda().due;
-        let mut time = self.sessions.time();
+        Ok(())
+    }
+
+    /// Lets the service begin the requests at the front of `upcoming`.
+    pub(super) fn fill(
+        &mut self,
+        upcoming: &mut dyn Iterator<Item = &Work>,
+        replicated: &mut Replicated,
+        health: &Health,
+    ) {
+        let due = replicated.agenda().due;
+        let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
-        for work in upcoming.into_iter().take(self.in_flight_max) {
+        for work in upcoming.take(self.depth) {
             let &Work::Apply(Committed { index, ref entry, ref body, replayed }) = work else { return };
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request || self.skip == index || time >= due {
+            if entry.kind != EntryKind::Request || health.skips_callbacks(index) || time >= due {
                 return;
             }
             if let Some(session) = entry.request.session {
                 let is_excluded = earlier.iter().any(|other| excludes(other, &session)) && !mutated!(CopiesBegun);
-                if is_excluded || !self.sessions.would_admit(session, entry.request.key) {
+                if is_excluded || !replicated.sessions().would_admit(session, entry.request.key) {
                     return;
                 }
                 earlier.push(session);
             }
-            if !entry.read_only || (entry.replier == self.me && !replayed) {
-                let class = if entry.read_only { Class::Read } else { Class::Write };
-                let context = self.context(index, time, self.sessions.caller(&entry.request));
-                if !catch(|| self.service.begin(&context, class, body)).unwrap_or(false) {
-                    return;
-                }
+            let is_executed_here = !entry.read_only || (entry.replier == self.me && !replayed);
+            if is_executed_here && !replicated.begin(index, time, entry, body) {
+                return;
             }
             self.begun = index;
         }

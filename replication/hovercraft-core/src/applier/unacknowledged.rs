@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes};
 use r2p2::Instant;
 
 use crate::id::LogIndex;
-use crate::session::{Key, OrderedSlab, SnapshotError, mix, mix_bytes};
+use crate::session::{Handle, OrderedSlab, SnapshotError, mix, mix_bytes};
 
 /// Maximum number of unacknowledged messages of one session. One more drops the oldest.
 pub const MESSAGES_MAX: usize = 1024;
@@ -53,8 +53,8 @@ struct Queue {
     /// Number of the next message. The first one has number 1.
     next: u64,
     /// The kept messages, which are the newest ones.
-    kept: VecDeque<Key>,
-    /// When this node repeats them, and the wait before that.
+    kept: VecDeque<Handle>,
+    /// Local time of the next repetition of the kept messages, and the wait after that repetition.
     repeat: (Instant, Duration),
 }
 
@@ -63,18 +63,20 @@ struct Queue {
 pub(super) struct Message {
     pub(super) client: u64,
     pub(super) number: u64,
-    /// Index of the entry that caused it.
+    /// Index of the entry that caused the message.
     pub(super) index: LogIndex,
     /// The contents; `None` if the client misses this message, because it was too long.
     pub(super) body: Option<Bytes>,
     hash: u64,
 }
 
-/// The sessions with unacknowledged messages, as this node repeats them if it leads.
+/// The schedule by which this node repeats unacknowledged messages if it leads. Each session with
+/// such messages is in exactly one of the two sets.
 #[derive(Clone, Debug, Default)]
 struct Repetition {
     /// Sessions without a time for the next repetition.
     fresh: BTreeSet<u64>,
+    /// Sessions by the local time of their next repetition.
     due: BTreeSet<(Instant, u64)>,
 }
 
@@ -83,7 +85,7 @@ struct Repetition {
 pub(super) struct Outgoing<'a> {
     pub(super) client: u64,
     pub(super) number: u64,
-    /// Number of the oldest message that is kept for this client. It misses all before.
+    /// Number of the oldest message that is kept for this client, which misses all earlier ones.
     pub(super) first: u64,
     pub(super) index: LogIndex,
     pub(super) body: Option<&'a Bytes>,
@@ -189,7 +191,7 @@ impl Unacknowledged {
         } else {
             self.repetition.fresh.insert(client);
         }
-        removed.into_iter().for_each(|key| self.remove(key));
+        removed.into_iter().for_each(|handle| self.remove(handle));
     }
 
     /// Removes everything about a session that has ended.
@@ -198,7 +200,7 @@ impl Unacknowledged {
         self.sum = self.sum.wrapping_sub(queue.hash(client));
         self.repetition.fresh.remove(&client);
         self.repetition.due.remove(&(queue.repeat.0, client));
-        queue.kept.into_iter().for_each(|key| self.remove(key));
+        queue.kept.into_iter().for_each(|handle| self.remove(handle));
     }
 
     /// Whether any client has messages to acknowledge.
@@ -206,8 +208,8 @@ impl Unacknowledged {
         !self.repetition.fresh.is_empty() || !self.repetition.due.is_empty()
     }
 
-    /// Passes the messages to `send` that are to be repeated at `now`, at least those of one
-    /// session, and stops when `budget` is exceeded. With `all`, those of every session are.
+    /// Passes the messages whose repetition is due at `now` to `send`. With `all`, the messages of
+    /// every session are due. After `budget` messages, it begins with no further session.
     pub(super) fn repeat(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
         let wait = if all { Duration::ZERO } else { REPEAT_AFTER_MIN };
         for client in std::mem::take(&mut self.repetition.fresh) {
@@ -255,16 +257,38 @@ impl Unacknowledged {
         (self.messages.len(), self.bytes)
     }
 
+    /// The sessions that have received a message and have not ended.
+    pub(super) fn clients(&self) -> impl Iterator<Item = u64> {
+        self.queues.keys().copied()
+    }
+
+    /// Checks the sums and the schedule against the messages. Returns the violated invariant.
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        let queues = self.queues.iter().map(|(client, queue)| queue.hash(*client));
+        let sum = queues.chain(self.messages.iter().map(|message| message.hash)).fold(0, u64::wrapping_add);
+        if sum != self.sum || self.messages.iter().map(Message::cost).sum::<usize>() != self.bytes {
+            return Err("the hash and the size of the unacknowledged messages are those of their contents");
+        }
+        let Repetition { fresh, due } = &self.repetition;
+        for (client, queue) in &self.queues {
+            let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.repeat.0, *client)));
+            if schedules != usize::from(queue.acknowledged + 1 < queue.next) {
+                return Err("exactly the sessions with unacknowledged messages are scheduled for a repetition");
+            }
+        }
+        Ok(())
+    }
+
     fn outgoing<'a>(&'a self, client: u64, queue: &Queue, number: u64) -> Outgoing<'a> {
         let first = queue.first();
         let place = number.checked_sub(first).and_then(|place| queue.kept.get(place as usize));
-        let message = place.map(|key| self.messages.get(*key));
+        let message = place.map(|handle| self.messages.get(*handle));
         let (index, body) = message.map_or((0, None), |message| (message.index, message.body.as_ref()));
         Outgoing { client, number, first, index, body }
     }
 
-    fn remove(&mut self, key: Key) {
-        let message = self.messages.remove(key);
+    fn remove(&mut self, handle: Handle) {
+        let message = self.messages.remove(handle);
         self.bytes -= message.cost();
         self.sum = self.sum.wrapping_sub(message.hash);
     }
@@ -346,6 +370,7 @@ mod tests {
     fn repeated(table: &mut Unacknowledged, now: Instant, all: bool) -> Vec<(u64, u64, u64)> {
         let mut sent = Vec::new();
         table.repeat(now, all, 100, &mut |message| sent.push((message.client, message.number, message.first)));
+        assert_eq!(table.check(), Ok(()));
         sent
     }
 

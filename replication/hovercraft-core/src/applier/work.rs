@@ -13,7 +13,7 @@ use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 pub struct Committed {
     /// Index of the entry.
     pub index: LogIndex,
-    /// The entry.
+    /// The entry as the log stores it.
     pub entry: Entry,
     /// The request's body; empty if there is none.
     pub body: Bytes,
@@ -42,7 +42,7 @@ pub enum Work {
     Reset,
     /// Answer a retransmission of an executed write from its session's cache.
     Answer {
-        /// The retransmission.
+        /// Head of the retransmitted request.
         request: RequestHead,
     },
     /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
@@ -51,9 +51,8 @@ pub enum Work {
     /// Replace the state by a snapshot from the archive, with
     /// [`Applier::restore`](super::Applier::restore). Later work refers to the new state.
     Install(SnapshotInfo),
-    /// Call [`Applier::set_membership_epoch`](super::Applier::set_membership_epoch) with this
-    /// epoch. It follows the installation of a snapshot, whose membership the applier does not
-    /// read. Log entries need no such call.
+    /// Name this epoch of the membership in answers, unless they already name a later one. It
+    /// follows the installation of a snapshot, whose membership the applier does not read.
     Epoch(u64),
     /// Answer the entry with this index at this address, and not at the one that the entry states
     /// (protocol.md §7.16).
@@ -66,17 +65,17 @@ pub enum Work {
     Repeat {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to repeat those of every client at once, because a node that had to send some
-        /// may have failed.
+        /// Whether to repeat the messages of every client at once, because a replier may have
+        /// failed before it sent them.
         all: bool,
     },
     /// Execute and answer a read that has no log entry of its own, on the present state.
     Query {
-        /// The read.
+        /// Head of the read.
         request: RequestHead,
-        /// Its body.
+        /// Body of the read.
         body: Bytes,
-        /// Time of its arrival, on the clock of this node.
+        /// Time at which the read arrived, on the clock of this node.
         received: Instant,
     },
 }

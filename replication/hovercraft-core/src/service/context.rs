@@ -74,7 +74,7 @@ impl QueryContext {
         Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
     }
 
-    /// Replaces the time.
+    /// Replaces the log time that [`now`](Self::now) returns.
     #[must_use]
     pub const fn with_time(self, now: Instant) -> Self {
         Self { now, ..self }
@@ -92,7 +92,7 @@ impl QueryContext {
         Self { clock, ..self }
     }
 
-    /// Replaces the history.
+    /// Replaces the history of the cluster, from which tokens derive.
     #[must_use]
     pub const fn with_history(self, history: History) -> Self {
         Self { history, ..self }
@@ -122,8 +122,8 @@ impl QueryContext {
         self.history.token(self.index)
     }
 
-    /// The present history of the cluster. A service that grants leases asks it when those of an
-    /// earlier history are over.
+    /// The present history of the cluster. It tells a service that grants leases when the leases of
+    /// earlier histories are over.
     pub const fn history(&self) -> History {
         self.history
     }
@@ -236,8 +236,8 @@ impl<'a, E> Context<'a, E> {
         self.effects.timers.cancel(id)
     }
 
-    /// Sends a message to a client, in bytes as they are. For a
-    /// [`StateMachine`](super::StateMachine).
+    /// Sends a message to a client without encoding it, as a [`StateMachine`](super::StateMachine)
+    /// needs.
     ///
     /// The client receives the messages of its session once and in order, or learns how many it has
     /// missed. It misses the oldest ones if it has too many unacknowledged messages, and a message

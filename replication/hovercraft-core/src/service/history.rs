@@ -15,8 +15,8 @@ const LEAD_MARGIN: u64 = 1_000_000;
 ///
 /// A history begins when a cluster starts empty, is restored from a backup, or is recovered from
 /// one node. The state may then lack the end of an earlier history, whose clients still have tokens
-/// and rely on leases. A cluster cannot know that it is the first one, so every history reckons
-/// with an earlier one.
+/// and rely on leases. A cluster cannot know that it is the first one, so every history assumes
+/// that there was an earlier one.
 ///
 /// The default is a history without a known beginning, for tests of a service. Its tokens are the
 /// indices of the log, and no lease has to wait.
@@ -85,14 +85,14 @@ impl History {
     }
 
     /// Records how far the token at `index` is ahead of the time of day `date`, so that the next
-    /// history begins above the tokens of this one. `None` if that is so already.
+    /// history begins above the tokens of this one. Returns `None` if the recorded lead suffices.
     pub(crate) fn ahead_of(self, index: u64, date: UnixTime) -> Option<Self> {
         let lead = self.token(index).saturating_sub(micros(date));
         (lead > self.lead && !mutated!(TokensFollowClockBack))
             .then_some(Self { lead: lead.saturating_add(LEAD_MARGIN), ..self })
     }
 
-    /// The numbers that the settings store.
+    /// The fields as numbers, in the order in which the settings of a cluster store them.
     pub(crate) const fn to_numbers(self) -> [u64; 5] {
         [self.first_index, self.first_token, self.began.as_nanos(), self.lead, self.lease_wait_s]
     }

@@ -1,15 +1,21 @@
 //! The interface between the replicated log and the user's code.
 //!
-//! Users implement [`Service`], whose requests and replies are values. The log executes a
-//! [`StateMachine`], whose requests and replies are bytes. [`Typed`] makes one out of every
-//! service. A program that needs its own encoding implements [`StateMachine`] itself. Functions
-//! that start a service accept both ([`IntoStateMachine`]).
+//! | to write | implement | start |
+//! |---|---|---|
+//! | nearly every service | [`Service`], whose requests, replies and state are serde values | `S` |
+//! | one with long requests | [`ParallelService`] in addition | [`Parallel<S>`] |
+//! | one with its own encoding or a large state | [`StateMachine`], which handles bytes | `M` |
+//! | one with both needs | [`ParallelMachine`] in addition | `Parallel<M, Bytewise>` |
+//!
+//! Each kind is an adapter to the next lower one. [`Parallel`] makes one service out of many
+//! partitions, and [`Typed`] makes a state machine out of a service. At the bottom every state
+//! machine becomes a `Box<dyn Machine>`, the only form that the applier knows ([`Machine`]).
 
 mod codec;
 mod context;
 mod history;
+mod idempotency;
 mod interface;
-mod keys;
 mod machine;
 mod parallel;
 mod reply;
@@ -25,8 +31,8 @@ pub use codec::{KEY_LEN_MAX, Message, decode, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use history::History;
+pub use idempotency::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub use interface::Interface;
-pub use keys::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
 pub use machine::Machine;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
@@ -39,6 +45,9 @@ pub use wall_clock::{AgreedClock, UnixTime};
 
 /// A deterministic state machine whose requests and replies are bytes. Every node of a group runs
 /// one copy of it.
+///
+/// Implement [`Service`] instead, unless you need your own encoding, have a state of many
+/// megabytes, or pass requests on to another process.
 ///
 /// The group puts all requests of its clients into one log. Every node executes the writes of that
 /// log in order, each on its own copy, and one node answers the client. A read is executed on one
@@ -222,8 +231,8 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Returns the partitions of a [`Parallel`] service. A wrapper that passes all calls on
-    /// unchanged passes this one on too.
+    /// Returns the partitions of a [`Parallel`] service, which the node lends to worker threads.
+    /// Only a wrapper around such a service overrides this method, to pass the call on.
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
     }

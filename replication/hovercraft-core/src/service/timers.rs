@@ -39,7 +39,8 @@ impl Timers {
         Self { reserved: TIMERS_MAX - TIMERS_MAX / partitions, ..Self::default() }
     }
 
-    /// Sets the timer that stands for a partition to the time of the partition's next timer.
+    /// Sets the timer whose id is the number of a partition to `next`, the time of that partition's
+    /// next timer. Cancels it if the partition has no timer.
     pub(crate) fn follow(&mut self, partition: u64, next: Option<Instant>) {
         match next {
             Some(at) => self.set(partition, at).expect("there are fewer partitions than timers"),
@@ -110,7 +111,8 @@ impl Timers {
         self.by_time.iter().copied()
     }
 
-    /// Like [`iter`](Self::iter), with the partitions of each timer; 0 unless it was widened.
+    /// The time, the id and the partitions of all timers, in the order in which they fire. The
+    /// partitions are a bit set, which is 0 for a timer that needs only its own partition.
     pub(crate) fn with_partitions(&self) -> impl Iterator<Item = (Instant, u64, u64)> {
         self.iter().map(|(at, id)| (at, id, self.across.get(&(at, id)).copied().unwrap_or(0)))
     }
@@ -128,6 +130,19 @@ impl Timers {
     /// Hash of all timers; 0 if there are none.
     pub(crate) fn hash(&self) -> u64 {
         self.sum
+    }
+
+    /// Checks that both indices and the hash describe the same timers. Returns the violated
+    /// invariant.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        if self.by_time.len() != self.by_id.len() || self.iter().any(|(at, id)| self.get(id) != Some(at)) {
+            return Err("each timer is listed by its time and by its id");
+        }
+        let hashes = self.with_partitions().map(|(at, id, partitions)| hash(id, at, partitions));
+        if hashes.fold(0, u64::wrapping_add) != self.sum {
+            return Err("the hash of the timers is that of their contents");
+        }
+        Ok(())
     }
 
     /// Removes the hash and the partitions of a timer that has ended or was moved.
@@ -176,6 +191,7 @@ mod tests {
             timers.widen(2, 0b101);
             assert_eq!(timers.with_partitions().collect::<Vec<_>>(), [(at(5), 2, 0b101), (at(5), 3, 0)]);
             assert!(timers.next_across() == Some(at(5)) && timers.hash() != narrow.hash());
+            assert_eq!(timers.check(), Ok(()));
             end(&mut timers);
             end(&mut narrow);
             assert_eq!(timers, narrow);

@@ -5,10 +5,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::codec::{Message, decode, decode_request, encode, encode_into};
-use super::keys::KeyTable;
+use super::idempotency::IdempotencyTable;
 use super::{Class, ClientId, Context, Partitions, QueryContext, Reply, SessionEnd, StateMachine};
 
-/// A deterministic service. Every node of a group runs one copy of it.
+/// A deterministic service: the trait that nearly every user implements. Every node of a group runs
+/// one copy of it.
 ///
 /// The group puts all requests of its clients into one log. Every node executes the writes of that
 /// log in order, each on its own copy, and one node answers the client. A read is executed on one
@@ -88,7 +89,7 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
-    /// Only [`Parallel`](super::Parallel) has partitions.
+    /// Returns the partitions that workers can borrow. Only [`Parallel`](super::Parallel) has any.
     #[doc(hidden)]
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         None
@@ -101,7 +102,7 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 /// change. A write with an [idempotency key](super::with_key) is executed once, whichever clients
 /// with the same client key send it.
 #[derive(Clone, Debug, Default)]
-pub struct Typed<S>(pub S, KeyTable);
+pub struct Typed<S>(pub S, IdempotencyTable);
 
 impl<S: Service> Typed<S> {
     /// Decodes the result of [`StateMachine::snapshot`].
@@ -174,7 +175,8 @@ impl<S: Service> StateMachine for Typed<S> {
 
 /// A [`Service`] or a [`StateMachine`]: what a node can run.
 ///
-/// The parameter only tells the two apart, and the compiler finds it.
+/// `Kind` is [`Valuewise`] for a service and [`Bytewise`] for a state machine. It only keeps the
+/// two blanket implementations apart, and the compiler infers it.
 pub trait IntoStateMachine<Kind> {
     /// The state machine that executes the log.
     type Machine: StateMachine;
@@ -195,7 +197,7 @@ impl<S: Service> IntoStateMachine<Valuewise> for S {
     type Machine = Typed<S>;
 
     fn into_state_machine(self) -> Typed<S> {
-        Typed(self, KeyTable::default())
+        Typed(self, IdempotencyTable::default())
     }
 }
 

@@ -87,7 +87,8 @@ impl AgreedClock {
         self.zero > UnixTime::EPOCH
     }
 
-    /// Corrects the clock at the log time `now`. With `goes_back` it does not stand still.
+    /// Corrects the clock at the log time `now`. `zero` is the new time of day at log time 0. A
+    /// clock that is set back stands still until it has caught up, unless `goes_back` is set.
     pub(crate) fn correct(&mut self, now: Instant, zero: UnixTime, goes_back: bool) {
         let floor = if goes_back || mutated!(TimeOfDayGoesBack) { UnixTime::EPOCH } else { self.at(now) };
         *self = Self { zero, floor: if self.is_set() { floor } else { UnixTime::EPOCH } };

@@ -11,7 +11,7 @@ pub enum Admission {
     /// Execute the request. A write counts as executed from now on, and
     /// [`record`](super::SessionTable::record) may add its reply.
     Execute,
-    /// The write was executed before. Do not execute it, and answer with this.
+    /// The write was executed before. Do not execute it, and answer with the remembered result.
     Duplicate(Remembered),
     /// The client has received the reply or has given up. Neither execute nor answer the request.
     BelowWindow,
@@ -41,7 +41,7 @@ pub struct CachedReply {
     pub body: Bytes,
 }
 
-/// State of an operation.
+/// State of an operation in its session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lookup {
     /// The operation is a write and was executed.

@@ -1,86 +1,185 @@
-//! The reply cache of the session table.
+//! The replies that the sessions keep for retransmissions: [`ReplyCache`].
 
+use bytes::{Buf, BufMut};
+use r2p2::Shares;
 use r2p2::wire::ReplyStatus;
 
-use super::{Cached, Key, Remembered, SessionTable, cost};
+use super::reply_body::ReplyBody;
+use super::{CachedReply, Handle, LOOKED_AT_MAX, OrderedSlab, SnapshotError, mix, mix_bytes};
 use crate::id::LogIndex;
 
-impl SessionTable {
-    /// Caches the reply to the write that was admitted at `index`. If there is no room, client keys
-    /// that use a large share of the cache lose their oldest replies.
-    ///
-    /// Returns the hash of the reply and its index if it was cached, so that it is hashed only
-    /// once.
-    ///
-    /// # Panics
-    /// If the write was not admitted last, or if its reply was already recorded.
-    pub fn record(
-        &mut self,
-        client: u64,
-        seq: u64,
-        index: LogIndex,
-        status: Option<ReplyStatus>,
-        body: &[u8],
-    ) -> Option<u64> {
-        #[cfg(feature = "mutations")]
-        match self.by_client.get(&client).map(|key| self.lookup(client, self.sessions.get(*key).owner, seq)) {
-            None if mutated!(ExpiredExecuted) => return None,
-            Some(super::Lookup::Executed(Remembered::Reply(_))) if mutated!(DuplicatesExecuted) => return None,
-            _ => {}
-        }
-        // `admit` has moved the session of the write to the end.
-        let key = self.sessions.back().expect("a reply is recorded right after the write was admitted");
-        let session = self.sessions.get(key);
-        assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
-        if cost(body) > self.limits.cache_bytes_max {
-            self.counters.replies_evicted += 1;
-            return None;
-        }
-        while self.reply_bytes.total() + cost(body) > self.limits.cache_bytes_max {
-            self.counters.replies_evicted += 1;
-            let dispensable = self.dispensable_reply(self.sessions.get(key).owner)?;
-            self.evict(dispensable);
-        }
-        let before = self.sum;
-        self.keep(key, seq, index, status, body);
-        Some(self.sum.wrapping_sub(before))
+/// Memory that a cached reply takes beside its body, in bytes.
+pub const REPLY_COST: usize = 128;
+
+const _: () = assert!(size_of::<Cached>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
+
+/// The cached replies of all sessions in log order, and the memory that each client key uses.
+#[derive(Clone, Debug)]
+pub(super) struct ReplyCache {
+    replies: OrderedSlab<Cached>,
+    bytes: Shares,
+    /// Sum of the hashes of all replies.
+    sum: u64,
+}
+
+/// An executed write, and the status of its reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Written {
+    /// Id of the session.
+    pub(super) client: u64,
+    pub(super) seq: u64,
+    /// Index of the entry that executed the write.
+    pub(super) index: LogIndex,
+    pub(super) status: Option<ReplyStatus>,
+}
+
+#[derive(Clone, Debug)]
+struct Cached {
+    write: Written,
+    /// Number of the client key that owns the session.
+    owner: u32,
+    body: ReplyBody,
+    /// Hash of this reply. It is stored so that a long body is hashed only once.
+    hash: u64,
+}
+
+impl ReplyCache {
+    pub(super) fn new() -> Self {
+        Self { replies: OrderedSlab::new(), bytes: Shares::default(), sum: 0 }
     }
 
-    /// Adds a reply, which must be the newest.
-    pub(super) fn keep(&mut self, key: Key, seq: u64, index: LogIndex, status: Option<ReplyStatus>, body: &[u8]) {
-        let session = self.sessions.get_mut(key);
-        let cached = Cached::new(session.client, seq, index, status, body);
-        self.reply_bytes.add(session.owner, cost(body));
-        self.sum = self.sum.wrapping_add(cached.hash);
-        // A session's operations are mostly ordered by seq, so the place is nearly always the last
-        // one.
-        let is_last = session.replies.back().is_none_or(|&(last, _)| last < seq);
-        let place =
-            if is_last { session.replies.len() } else { session.replies.partition_point(|&(other, _)| other < seq) };
-        let taken = session.replies.get(place).is_some_and(|&(other, _)| other == seq);
-        assert!(!taken, "({}, {seq}) has been recorded before", session.client);
-        session.replies.insert(place, (seq, self.replies.push_back(cached)));
+    /// Adds the newest reply, of a session with the client key `owner`. Returns its handle and its
+    /// hash.
+    pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (Handle, u64) {
+        let hash = mix(&[3, write.client, write.seq, write.index, status_code(write.status).into(), mix_bytes(body)]);
+        self.bytes.add(owner, cost(body));
+        self.sum = self.sum.wrapping_add(hash);
+        (self.replies.push_back(Cached { write, owner, body: ReplyBody::new(body), hash }), hash)
     }
 
-    /// Evicts a reply. Its write still counts as executed.
-    pub(super) fn evict(&mut self, reply: Key) {
-        let cached = self.replies.remove(reply);
+    /// Removes a reply, and returns the write to which it belongs.
+    pub(super) fn remove(&mut self, handle: Handle) -> Written {
+        let cached = self.replies.remove(handle);
+        self.bytes.remove(cached.owner, cost(&cached.body));
         self.sum = self.sum.wrapping_sub(cached.hash);
-        let key = self.by_client[&cached.client];
-        self.reply_bytes.remove(self.sessions.get(key).owner, cost(&cached.body));
-        let replies = &mut self.sessions.get_mut(key).replies;
-        let place = replies.binary_search_by_key(&cached.seq, |&(seq, _)| seq);
-        replies.remove(place.expect("a session lists all of its cached replies"));
+        cached.write
     }
 
-    pub(super) fn remembered(&self, key: Key, seq: u64) -> Remembered {
-        let replies = &self.sessions.get(key).replies;
-        match replies.binary_search_by_key(&seq, |&(seq, _)| seq) {
-            Ok(place) if mutated!(ReplyOfAnotherSeq) => {
-                Remembered::Reply(self.replies.get(replies[place.saturating_sub(1)].1).reply())
-            }
-            Ok(place) => Remembered::Reply(self.replies.get(replies[place].1).reply()),
-            Err(_) => Remembered::Gone,
+    pub(super) fn get(&self, handle: Handle) -> CachedReply {
+        let Cached { write, body, .. } = self.replies.get(handle);
+        CachedReply { index: write.index, status: write.status, body: body.to_bytes() }
+    }
+
+    pub(super) fn oldest(&self) -> Option<Handle> {
+        self.replies.front()
+    }
+
+    /// The reply to evict for a new one of the client key `owner`, so that no key displaces another
+    /// (protocol.md §3.5).
+    ///
+    /// A key is *heavy* if it uses at least the average amount of memory. The victim is the first
+    /// reply of a heavy key among the oldest replies. If there is none, it is the oldest reply of
+    /// all, unless `owner` is heavy itself. The result is then `None`: the new reply is not cached.
+    pub(super) fn victim(&self, owner: u32) -> Option<Handle> {
+        let mut oldest = self.replies.handles().take(LOOKED_AT_MAX);
+        let heavy = oldest.find(|handle| self.bytes.is_heavy(self.replies.get(*handle).owner));
+        heavy.or_else(|| self.oldest().filter(|_| !self.bytes.is_heavy(owner)))
+    }
+
+    /// Number of cached replies.
+    pub(super) fn len(&self) -> usize {
+        self.replies.len()
+    }
+
+    /// Memory that all replies take, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.total()
+    }
+
+    /// Sum of the hashes of all replies.
+    pub(super) fn sum(&self) -> u64 {
+        self.sum
+    }
+
+    /// Encodes the number of replies, and then each reply as [`parse_reply`] decodes it.
+    pub(super) fn emit(&self, to: &mut Vec<u8>) {
+        to.put_u64(self.len() as u64);
+        for Cached { write, body, .. } in self.replies.iter() {
+            [write.client, write.seq, write.index].into_iter().for_each(|number| to.put_u64(number));
+            to.put_u8(status_code(write.status));
+            to.put_u64(body.len() as u64);
+            to.put_slice(body);
         }
+    }
+
+    /// Checks the sums against the replies. Returns the violated invariant.
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        let sum = self.replies.iter().map(|cached| cached.hash).fold(0, u64::wrapping_add);
+        if sum != self.sum || self.replies.iter().map(|cached| cost(&cached.body)).sum::<usize>() != self.bytes() {
+            return Err("the hash and the size of the reply cache are those of its contents");
+        }
+        Ok(())
+    }
+}
+
+/// Memory that a cached reply with this body takes, in bytes.
+pub(super) fn cost(body: &[u8]) -> usize {
+    body.len() + REPLY_COST
+}
+
+/// Decodes one reply of a snapshot, and returns its write and its body. Any bytes are safe.
+pub(super) fn parse_reply<'a>(from: &mut &'a [u8]) -> Result<(Written, &'a [u8]), SnapshotError> {
+    let (client, seq, index) = (from.try_get_u64()?, from.try_get_u64()?, from.try_get_u64()?);
+    let status = status_from(from.try_get_u8()?).ok_or(SnapshotError::Damaged("a reply has an unknown status"))?;
+    let len = usize::try_from(from.try_get_u64()?).map_err(|_| SnapshotError::Truncated)?;
+    let body = from.split_off(..len).ok_or(SnapshotError::Truncated)?;
+    Ok((Written { client, seq, index, status }, body))
+}
+
+/// Code of a status in snapshots and hashes. It is independent of the code on the wire, which may
+/// change.
+const fn status_code(status: Option<ReplyStatus>) -> u8 {
+    match status {
+        None => 0,
+        Some(ReplyStatus::Expired) => 1,
+        Some(ReplyStatus::ReplyGone) => 2,
+        Some(ReplyStatus::TooLarge) => 3,
+        Some(ReplyStatus::ServiceError) => 4,
+        Some(ReplyStatus::NotLeader) => 5,
+    }
+}
+
+const fn status_from(code: u8) -> Option<Option<ReplyStatus>> {
+    Some(match code {
+        0 => None,
+        1 => Some(ReplyStatus::Expired),
+        2 => Some(ReplyStatus::ReplyGone),
+        3 => Some(ReplyStatus::TooLarge),
+        4 => Some(ReplyStatus::ServiceError),
+        5 => Some(ReplyStatus::NotLeader),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn push(cache: &mut ReplyCache, owner: u32, len: usize) -> Handle {
+        let index = cache.len() as u64;
+        cache.push(Written { client: owner.into(), seq: index, index, status: None }, owner, &vec![0; len]).0
+    }
+
+    #[test]
+    fn a_heavy_key_loses_its_oldest_reply_or_its_new_one() {
+        let mut cache = ReplyCache::new();
+        let light = push(&mut cache, 1, 0);
+        let heavy = push(&mut cache, 2, 100_000);
+        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [Some(heavy); 2]);
+        cache.remove(heavy);
+        (1..LOOKED_AT_MAX).for_each(|_| _ = push(&mut cache, 1, 0));
+        push(&mut cache, 2, 100_000);
+        assert_eq!([1, 2].map(|owner| cache.victim(owner)), [Some(light), None]);
+        assert_eq!(cache.check(), Ok(()));
     }
 }

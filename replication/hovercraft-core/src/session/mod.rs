@@ -7,13 +7,12 @@
 
 mod admission;
 mod cache;
-mod eviction;
-mod lifetime;
 mod mixing;
 mod ordered_slab;
+mod own_expiries;
 mod owners;
 mod reply_body;
-mod snapshot;
+mod snapshot_error;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -21,19 +20,21 @@ mod window;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use r2p2::wire::{ReplyStatus, Session};
-use r2p2::{Address, Instant, Shares};
+use bytes::{Buf, BufMut};
+use r2p2::wire::{ReplyStatus, Session, SessionTerms};
+use r2p2::{Address, Instant};
 
 use crate::entry::RequestHead;
 use crate::id::LogIndex;
 use crate::service::{Caller, ClientId, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
-use lifetime::Lifetimes;
+pub use cache::REPLY_COST;
+use cache::{ReplyCache, Written, cost};
 pub(crate) use mixing::{mix, mix_bytes};
-pub(crate) use ordered_slab::{Key, OrderedSlab};
+pub(crate) use ordered_slab::{Handle, OrderedSlab};
+use own_expiries::OwnExpiries;
 use owners::Owners;
-use reply_body::ReplyBody;
-pub use snapshot::SnapshotError;
+pub use snapshot_error::SnapshotError;
 use window::{Place, Window};
 
 /// Limits of a [`SessionTable`]. They determine replicated state, so the log sets them
@@ -63,10 +64,14 @@ impl Default for SessionLimits {
     }
 }
 
-/// Memory that a cached reply takes beside its body, in bytes.
-pub const REPLY_COST: usize = 128;
+/// Minimum expiry time that a client can choose for its session.
+const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 
-const _: () = assert!(size_of::<Cached>() + size_of::<(u64, Key)>() + 3 * size_of::<u32>() <= REPLY_COST);
+/// Number of the oldest sessions or replies among which an eviction searches its victim.
+const LOOKED_AT_MAX: usize = 64;
+
+/// Version of the format of [`SessionTable::snapshot`].
+const FORMAT: u16 = 2;
 
 /// Counters of a table. They are not replicated: a table restored from a snapshot starts at 0.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -94,50 +99,43 @@ pub struct SessionTable {
     limits: SessionLimits,
     /// Log time: the latest time of all entries.
     time: Instant,
-    by_client: BTreeMap<u64, Key>,
+    by_client: BTreeMap<u64, Handle>,
     owners: Owners,
-    /// The sessions that the service never sees. They are few, so a request finds out cheaply.
+    /// Ids of the sessions that the service never sees. The set is small, so a lookup for each
+    /// request is cheap.
     anonymous: BTreeSet<u64>,
     /// The sessions, least recently used first.
     sessions: OrderedSlab<SessionState>,
-    /// The cached replies in log order.
-    replies: OrderedSlab<Cached>,
-    reply_bytes: Shares,
-    lifetimes: Lifetimes,
-    /// Sum of the hashes of all sessions, executed seqs and cached replies; see
-    /// [`SessionTable::hash`].
+    cache: ReplyCache,
+    own_expiries: OwnExpiries,
+    /// The sessions that have ended since the last call of [`SessionTable::take_ended`].
+    ended: VecDeque<(u64, SessionEnd)>,
+    /// Sum of the hashes of all sessions and executed seqs; see [`SessionTable::hash`].
     sum: u64,
     counters: SessionCounters,
 }
 
+/// An open session.
 #[derive(Clone, Debug)]
 struct SessionState {
+    /// Id of the session: the index of the entry that opened it.
     client: u64,
+    /// Index of the last entry that used the session.
     used_index: LogIndex,
+    /// Log time of the last entry that used the session.
     used_time: Instant,
     /// Number of the key of the client that has opened the session, or 0 without one.
     owner: u32,
     /// Address from which the client has sent its last request.
     address: Address,
-    /// When the session was opened.
+    /// Log time at which the session was opened.
     opened: Instant,
     /// Expiry time that the client has chosen; zero for that of the cluster.
     own_expiry: Duration,
     window: Window,
-    /// Seqs and keys of the cached replies, ordered by seq.
-    replies: VecDeque<(u64, Key)>,
+    /// Seqs and handles of the cached replies, ordered by seq.
+    replies: VecDeque<(u64, Handle)>,
     /// Hash of the fields above, except the executed seqs and the replies.
-    hash: u64,
-}
-
-#[derive(Clone, Debug)]
-struct Cached {
-    client: u64,
-    seq: u64,
-    index: LogIndex,
-    status: Option<ReplyStatus>,
-    body: ReplyBody,
-    /// Hash of this reply. It is stored so that a long body is hashed only once.
     hash: u64,
 }
 
@@ -157,9 +155,9 @@ impl SessionTable {
             owners: Owners::default(),
             anonymous: BTreeSet::new(),
             sessions: OrderedSlab::new(),
-            replies: OrderedSlab::new(),
-            reply_bytes: Shares::default(),
-            lifetimes: Lifetimes::default(),
+            cache: ReplyCache::new(),
+            own_expiries: OwnExpiries::default(),
+            ended: VecDeque::new(),
             sum: 0,
             counters: SessionCounters::default(),
         }
@@ -184,15 +182,22 @@ impl SessionTable {
     fn expire(&mut self) {
         // Log time never decreases, so the least recently used session is the first to expire,
         // except for those with an expiry time of their own.
-        while let Some(key) = self.sessions.front() {
-            let is_in_use = self.time.since(self.sessions.get(key).used_time) < self.limits.session_expiry;
+        while let Some(handle) = self.sessions.front() {
+            let is_in_use = self.time.since(self.sessions.get(handle).used_time) < self.limits.session_expiry;
             if is_in_use || mutated!(SessionsNeverExpire) {
                 break;
             }
-            self.end(key, SessionEnd::Expired);
+            self.end(handle, SessionEnd::Expired);
             self.counters.expired += 1;
         }
-        self.expire_own();
+        if self.own_expiries.may_be_due(self.time) && !mutated!(SessionsNeverExpire) {
+            for client in
+                self.own_expiries.take_expired(self.time, |client| own_end(&self.by_client, &self.sessions, client))
+            {
+                self.end(self.by_client[&client], SessionEnd::Expired);
+                self.counters.expired += 1;
+            }
+        }
     }
 
     /// Opens a session and returns its id, which is the index of the entry that requested it. Only
@@ -206,8 +211,8 @@ impl SessionTable {
         assert!(index > newest, "session {index} opened after session {newest}");
         while self.sessions.len() >= self.limits.sessions_max {
             let newest = if mutated!(NewestSessionEvicted) { self.sessions.back() } else { None };
-            let Some(dispensable) = newest.or(self.dispensable(owner)) else { break };
-            self.end(dispensable, SessionEnd::Evicted);
+            let Some(victim) = newest.or(self.victim(owner)) else { break };
+            self.end(victim, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
         let window = Window::new(self.limits.seq_window);
@@ -217,6 +222,52 @@ impl SessionTable {
         self.owners.insert(owner, index);
         self.counters.opened += 1;
         index
+    }
+
+    /// Opens a session that expires when it is unused for the time in `terms`, or for the cluster's
+    /// expiry time if that is shorter. A time of zero stands for that of the cluster. See [`Self::open`].
+    pub fn open_with_terms(
+        &mut self,
+        index: LogIndex,
+        time: Instant,
+        (address, owner): (Address, u32),
+        terms: SessionTerms,
+    ) -> u64 {
+        let client = self.open(index, time, address, owner);
+        if !terms.expiry.is_zero() && !mutated!(OwnExpiryIgnored) {
+            self.set_own_expiry(client, terms.expiry.max(OWN_EXPIRY_MIN));
+        }
+        if terms.is_anonymous {
+            self.anonymous.insert(client);
+            self.sum = self.sum.wrapping_add(anonymous_hash(client));
+        }
+        client
+    }
+
+    /// Sets the expiry time that the client of an open session has chosen.
+    fn set_own_expiry(&mut self, client: u64, own_expiry: Duration) {
+        let session = self.sessions.get_mut(self.by_client[&client]);
+        session.own_expiry = own_expiry;
+        session.rehash(&mut self.sum);
+        self.own_expiries.insert(client, session.used_time + own_expiry);
+        self.own_expiries.prune(self.sessions.len(), |client| own_end(&self.by_client, &self.sessions, client));
+    }
+
+    /// The session to evict when the client key `owner` opens one too many.
+    ///
+    /// It is the least recently used session of the keys with the most sessions. So no client can
+    /// end the sessions of another key by opening its own (protocol.md §3.5).
+    fn victim(&self, owner: u32) -> Option<Handle> {
+        let (most, oldest) = self.owners.most()?;
+        if self.owners.count(owner) >= most {
+            // The new session would make this owner the one with the most.
+            let own = self.sessions.iter().take(LOOKED_AT_MAX).find(|session| session.owner == owner);
+            let own = own.map(|session| session.client).or_else(|| self.owners.first(owner))?;
+            return self.by_client.get(&own).copied();
+        }
+        let mut oldest_uses = self.sessions.iter().take(LOOKED_AT_MAX);
+        let found = oldest_uses.find(|session| self.owners.count(session.owner) == most);
+        self.by_client.get(&found.map_or(oldest, |session| session.client)).copied()
     }
 
     /// Decides whether to execute the request of the entry at `index`, and updates the session. The
@@ -237,13 +288,13 @@ impl SessionTable {
         (address, owner): (Address, u32),
     ) -> Admission {
         self.advance(time);
-        let Some(key) = self.find(request.client, owner) else {
+        let Some(handle) = self.find(request.client, owner) else {
             return if mutated!(ExpiredExecuted) { Admission::Execute } else { Admission::Expired };
         };
         // This comes first, because a request may be below the first unacknowledged seq that it
         // carries itself.
-        self.touch(key, index, request.first_unacked, address);
-        let session = self.sessions.get_mut(key);
+        self.touch(handle, index, request.first_unacked, address);
+        let session = self.sessions.get_mut(handle);
         match session.window.place(request.seq) {
             Place::Below => Admission::BelowWindow,
             Place::Inside
@@ -256,7 +307,7 @@ impl SessionTable {
                 if mutated!(DuplicatesExecuted) {
                     return Admission::Execute;
                 }
-                Admission::Duplicate(self.remembered(key, request.seq))
+                Admission::Duplicate(self.remembered(handle, request.seq))
             }
             Place::Inside => {
                 if !read_only || mutated!(ReadChangesState) {
@@ -268,14 +319,136 @@ impl SessionTable {
         }
     }
 
+    /// Caches the reply to the write that was admitted at `index`. If there is no room, client keys
+    /// that use a large share of the cache lose their oldest replies.
+    ///
+    /// If the reply is cached, this returns a hash of it and its index, so that the caller need not
+    /// hash the body again.
+    ///
+    /// # Panics
+    /// If the write was not admitted last, or if its reply was already recorded.
+    pub fn record(
+        &mut self,
+        client: u64,
+        seq: u64,
+        index: LogIndex,
+        status: Option<ReplyStatus>,
+        body: &[u8],
+    ) -> Option<u64> {
+        if mutated!(ExpiredExecuted) && !self.by_client.contains_key(&client) {
+            return None;
+        }
+        // `admit` has moved the session of the write to the end.
+        let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
+        let session = self.sessions.get(handle);
+        assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
+        if mutated!(DuplicatesExecuted) && session.place_of_reply(seq).is_ok() {
+            return None;
+        }
+        if cost(body) > self.limits.cache_bytes_max {
+            self.counters.replies_evicted += 1;
+            return None;
+        }
+        let owner = session.owner;
+        while self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
+            self.counters.replies_evicted += 1;
+            self.evict_reply(self.cache.victim(owner)?);
+        }
+        Some(self.keep_reply(handle, Written { client, seq, index, status }, body))
+    }
+
+    /// Caches a reply, which must be the newest of all. Returns its hash.
+    fn keep_reply(&mut self, handle: Handle, write: Written, body: &[u8]) -> u64 {
+        let (session, seq) = (self.sessions.get_mut(handle), write.seq);
+        // A session's operations are mostly ordered by seq, so the place is nearly always the last
+        // one.
+        let is_last = session.replies.back().is_none_or(|&(last, _)| last < seq);
+        let place = if is_last { Err(session.replies.len()) } else { session.place_of_reply(seq) };
+        let Err(place) = place else { panic!("({}, {seq}) has been recorded before", session.client) };
+        let (reply, hash) = self.cache.push(write, session.owner, body);
+        session.replies.insert(place, (seq, reply));
+        hash
+    }
+
+    /// Evicts a reply from the cache. Its write still counts as executed.
+    fn evict_reply(&mut self, reply: Handle) {
+        let write = self.cache.remove(reply);
+        let session = self.sessions.get_mut(self.by_client[&write.client]);
+        let place = session.place_of_reply(write.seq).expect("a session lists all of its cached replies");
+        session.replies.remove(place);
+    }
+
+    /// The reply to a write that the session has executed.
+    fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
+        let session = self.sessions.get(handle);
+        let Ok(place) = session.place_of_reply(seq) else { return Remembered::Gone };
+        let place = if mutated!(ReplyOfAnotherSeq) { place.saturating_sub(1) } else { place };
+        Remembered::Reply(self.cache.get(session.replies[place].1))
+    }
+
+    /// Marks a session as used by the entry at `index`, which contains no request. Returns
+    /// whether the session is open.
+    pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: Address) -> bool {
+        let Some(handle) = self.find(client, owner) else { return false };
+        if !mutated!(KeepAliveIgnored) {
+            self.touch(handle, index, 0, address);
+        }
+        true
+    }
+
+    /// Ends a session because its client wants that. Returns whether it was open.
+    pub fn close(&mut self, client: u64, reason: SessionEnd) -> bool {
+        let Some(&handle) = self.by_client.get(&client) else { return false };
+        self.end(handle, reason);
+        true
+    }
+
+    /// Ends all sessions, in the order in which they were opened.
+    pub fn end_all(&mut self) {
+        while let Some((_, &handle)) = self.by_client.first_key_value() {
+            self.end(handle, SessionEnd::Evicted);
+        }
+    }
+
+    /// Ends all sessions of a client key, in the order in which they were opened.
+    pub fn revoke(&mut self, owner: u32) {
+        while let Some(client) = self.owners.first(owner) {
+            self.end(self.by_client[&client], SessionEnd::Evicted);
+        }
+    }
+
+    /// Takes the next session that has ended since the last call, with the reason.
+    pub fn take_ended(&mut self) -> Option<(u64, SessionEnd)> {
+        self.ended.pop_front()
+    }
+
+    /// Whether [`Self::take_ended`] has a session to return.
+    pub fn has_ended(&self) -> bool {
+        !self.ended.is_empty()
+    }
+
+    /// Address from which the client of an open session was last heard, and its key.
+    pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
+        let session = self.sessions.get(*self.by_client.get(&client)?);
+        Some((session.address, session.owner))
+    }
+
+    /// Log time at which the next session expires, if none is used before.
+    pub fn next_expiry(&mut self) -> Option<Instant> {
+        let own = self.own_expiries.next(|client| own_end(&self.by_client, &self.sessions, client));
+        let oldest =
+            self.sessions.front().map(|handle| self.sessions.get(handle).used_time + self.limits.session_expiry);
+        own.into_iter().chain(oldest).min()
+    }
+
     /// Returns the state of an operation of a client with the key `owner` at this point of the log,
     /// without changing anything.
     #[must_use]
     pub fn lookup(&self, client: u64, owner: u32, seq: u64) -> Lookup {
-        let Some(key) = self.find(client, owner) else { return Lookup::NoSession };
-        let window = &self.sessions.get(key).window;
+        let Some(handle) = self.find(client, owner) else { return Lookup::NoSession };
+        let window = &self.sessions.get(handle).window;
         if window.contains(seq) {
-            Lookup::Executed(self.remembered(key, seq))
+            Lookup::Executed(self.remembered(handle, seq))
         } else if window.place(seq) == Place::Below {
             Lookup::BelowWindow
         } else {
@@ -285,8 +458,8 @@ impl SessionTable {
 
     /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
-        self.find(request.client, owner).is_some_and(|key| {
-            let window = &self.sessions.get(key).window;
+        self.find(request.client, owner).is_some_and(|handle| {
+            let window = &self.sessions.get(handle).window;
             let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
             is_inside && !window.contains(request.seq)
         })
@@ -317,7 +490,12 @@ impl SessionTable {
     /// It is a sum that every change updates, so this call is cheap.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        mix(&[self.sum, self.time.as_nanos(), self.sessions.len() as u64, self.replies.len() as u64])
+        mix(&[
+            self.sum.wrapping_add(self.cache.sum()),
+            self.time.as_nanos(),
+            self.sessions.len() as u64,
+            self.cache.len() as u64,
+        ])
     }
 
     /// Number of open sessions.
@@ -335,13 +513,13 @@ impl SessionTable {
     /// Number of cached replies.
     #[must_use]
     pub fn cached_replies(&self) -> usize {
-        self.replies.len()
+        self.cache.len()
     }
 
     /// Memory that the cached replies take; at most `cache_bytes_max`.
     #[must_use]
     pub fn cached_bytes(&self) -> usize {
-        self.reply_bytes.total()
+        self.cache.bytes()
     }
 
     /// Log time: the latest time of all entries so far.
@@ -365,9 +543,9 @@ impl SessionTable {
             self.end(least_recently_used, SessionEnd::Evicted);
             self.counters.evicted += 1;
         }
-        while self.reply_bytes.total() > limits.cache_bytes_max {
-            let Some(oldest) = self.replies.front() else { break };
-            self.evict(oldest);
+        while self.cache.bytes() > limits.cache_bytes_max {
+            let Some(oldest) = self.cache.oldest() else { break };
+            self.evict_reply(oldest);
             self.counters.replies_evicted += 1;
         }
         self.expire();
@@ -386,15 +564,15 @@ impl SessionTable {
     }
 
     /// Finds the session of a client with the key `owner`.
-    fn find(&self, client: u64, owner: u32) -> Option<Key> {
-        let key = *self.by_client.get(&client)?;
-        (self.sessions.get(key).owner == owner || mutated!(SessionsOfOthersUsed)).then_some(key)
+    fn find(&self, client: u64, owner: u32) -> Option<Handle> {
+        let handle = *self.by_client.get(&client)?;
+        (self.sessions.get(handle).owner == owner || mutated!(SessionsOfOthersUsed)).then_some(handle)
     }
 
     /// Marks a session as used by the entry at `index`, and drops everything below `first_unacked`.
-    fn touch(&mut self, key: Key, index: LogIndex, first_unacked: u64, address: Address) {
+    fn touch(&mut self, handle: Handle, index: LogIndex, first_unacked: u64, address: Address) {
         let first_unacked = if mutated!(FenceIgnored) { 0 } else { first_unacked };
-        let session = self.sessions.get_mut(key);
+        let session = self.sessions.get_mut(handle);
         debug_assert!(session.used_index < index, "entry {index} came after entry {}", session.used_index);
         let client = session.client;
         session.used_index = index;
@@ -403,27 +581,23 @@ impl SessionTable {
         session.window.advance(first_unacked, |seq| {
             self.sum = self.sum.wrapping_sub(executed_hash(client, seq));
         });
-        self.sum = self.sum.wrapping_sub(session.hash);
-        session.hash = session.hash_now();
-        self.sum = self.sum.wrapping_add(session.hash);
+        session.rehash(&mut self.sum);
         while let Some(&(seq, reply)) = session.replies.front()
             && seq < first_unacked
         {
             session.replies.pop_front();
-            let cached = self.replies.remove(reply);
-            self.reply_bytes.remove(session.owner, cost(&cached.body));
-            self.sum = self.sum.wrapping_sub(cached.hash);
+            self.cache.remove(reply);
         }
-        self.sessions.move_to_back(key);
+        self.sessions.move_to_back(handle);
     }
 
     /// Removes a session and everything it has executed.
-    fn end(&mut self, key: Key, reason: SessionEnd) {
-        let session = self.sessions.remove(key);
+    fn end(&mut self, handle: Handle, reason: SessionEnd) {
+        let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
             self.sum = self.sum.wrapping_sub(anonymous_hash(session.client));
         } else {
-            self.lifetimes.ended.push_back((session.client, reason));
+            self.ended.push_back((session.client, reason));
         }
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
@@ -432,10 +606,172 @@ impl SessionTable {
             self.sum = self.sum.wrapping_sub(executed_hash(session.client, seq));
         }
         for (_, reply) in session.replies {
-            let cached = self.replies.remove(reply);
-            self.reply_bytes.remove(session.owner, cost(&cached.body));
-            self.sum = self.sum.wrapping_sub(cached.hash);
+            self.cache.remove(reply);
         }
+    }
+
+    /// Encodes the table. [`SessionTable::restore`] returns a table that behaves the same.
+    ///
+    /// Equal tables give equal bytes, whatever their history. Numbers are in network byte order, and of
+    /// type u64 unless stated otherwise.
+    ///
+    /// 1. Head: format version u16, log time.
+    /// 2. Sessions: their number; each session, least recently used first: client id, key of its owner
+    ///    u32, address of the client (16 bytes as in an entry) and port u16, time of opening, last
+    ///    index, last time, its [`SessionTerms`], first unacknowledged seq, number of executed seqs,
+    ///    the executed seqs.
+    /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length of
+    ///    the body, the body.
+    /// 4. Tail: [`SessionTable::hash`].
+    #[must_use]
+    pub fn snapshot(&self) -> Vec<u8> {
+        let mut to = Vec::new();
+        to.put_u16(FORMAT);
+        to.put_u64(self.time.as_nanos());
+        to.put_u64(self.sessions.len() as u64);
+        for session in self.sessions.iter() {
+            to.put_u64(session.client);
+            to.put_u32(session.owner);
+            to.put_slice(&session.address.to_bytes());
+            to.put_u64(session.opened.as_nanos());
+            to.put_u64(session.used_index);
+            to.put_u64(session.used_time.as_nanos());
+            let is_anonymous = self.anonymous.contains(&session.client);
+            to.put_u64(SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word());
+            to.put_u64(session.window.first());
+            to.put_u64(session.window.len());
+            session.window.iter().for_each(|seq| to.put_u64(seq));
+        }
+        self.cache.emit(&mut to);
+        to.put_u64(self.hash());
+        to
+    }
+
+    /// Decodes a table from the bytes of [`SessionTable::snapshot`]. Any bytes are safe. `limits`
+    /// are those that were in force when the snapshot was taken.
+    ///
+    /// # Errors
+    /// See [`SnapshotError`].
+    ///
+    /// # Panics
+    /// If `sessions_max` or `seq_window` is 0.
+    pub fn restore(limits: SessionLimits, mut from: &[u8]) -> Result<Self, SnapshotError> {
+        let version = from.try_get_u16()?;
+        if version != FORMAT {
+            return Err(SnapshotError::Version { found: version, expected: FORMAT });
+        }
+        let mut table = Self::new(limits);
+        table.time = Instant::from_nanos(from.try_get_u64()?);
+        let mut newest = (0, Instant::ZERO);
+        for _ in 0..from.try_get_u64()? {
+            newest = table.restore_session(&mut from, newest)?;
+        }
+        let mut newest = 0;
+        for _ in 0..from.try_get_u64()? {
+            newest = table.restore_reply(&mut from, newest)?;
+        }
+        // The hash detects all remaining inconsistencies.
+        table.sum = table.sum_from_scratch();
+        if from.try_get_u64()? != table.hash() {
+            return Err(SnapshotError::Damaged("the session table has another hash than when it was saved"));
+        }
+        if from.has_remaining() {
+            return Err(SnapshotError::Damaged("there are bytes after the session table"));
+        }
+        Ok(table)
+    }
+
+    /// Decodes and adds a session, and returns the index and the time of its last use. These must
+    /// not precede `newest`, the last use of the previous session in the snapshot.
+    fn restore_session(
+        &mut self,
+        from: &mut &[u8],
+        newest: (LogIndex, Instant),
+    ) -> Result<(LogIndex, Instant), SnapshotError> {
+        let (client, owner) = (from.try_get_u64()?, from.try_get_u32()?);
+        let address = Address::v6(from.try_get_u128()?.into(), from.try_get_u16()?);
+        let opened = Instant::from_nanos(from.try_get_u64()?);
+        let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
+        let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.try_get_u64()?);
+        if opened > used.1 {
+            return Err(SnapshotError::Damaged("a session was used before it was opened"));
+        }
+        if client == 0 || used.0 < client || used.0 < newest.0 || used.1 < newest.1 || used.1 > self.time {
+            return Err(SnapshotError::Damaged("a session's last use is out of order"));
+        }
+        if self.sessions.len() >= self.limits.sessions_max {
+            return Err(SnapshotError::Damaged("there are more sessions than sessions_max"));
+        }
+        let mut window = Window::new(self.limits.seq_window);
+        window.advance(from.try_get_u64()?, |_| ());
+        let mut above = None;
+        for _ in 0..from.try_get_u64()? {
+            let seq = from.try_get_u64()?;
+            if above.is_some_and(|above| seq <= above) || window.place(seq) != Place::Inside {
+                return Err(SnapshotError::Damaged("an executed seq is out of order or outside the window"));
+            }
+            window.insert(seq);
+            above = Some(seq);
+        }
+        let session = SessionState::new((client, owner), used, address, opened, window);
+        if self.by_client.insert(client, self.sessions.push_back(session)).is_some() {
+            return Err(SnapshotError::Damaged("a session occurs twice"));
+        }
+        self.owners.insert(owner, client);
+        if !own_expiry.is_zero() {
+            self.set_own_expiry(client, own_expiry);
+        }
+        if is_anonymous {
+            self.anonymous.insert(client);
+        }
+        Ok(used)
+    }
+
+    /// Decodes and caches a reply, and returns the index of its entry. That must exceed `newest`,
+    /// the index of the previous reply in the snapshot.
+    fn restore_reply(&mut self, from: &mut &[u8], newest: LogIndex) -> Result<LogIndex, SnapshotError> {
+        let (write @ Written { client, seq, index, .. }, body) = cache::parse_reply(from)?;
+        if index <= newest {
+            return Err(SnapshotError::Damaged("a reply is out of order"));
+        }
+        if self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
+            return Err(SnapshotError::Damaged("the replies exceed cache_bytes_max"));
+        }
+        let handle = self.by_client.get(&client).copied();
+        let Some(handle) = handle.filter(|&handle| self.sessions.get(handle).window.contains(seq)) else {
+            return Err(SnapshotError::Damaged("a reply belongs to a write that was not executed"));
+        };
+        if self.sessions.get(handle).place_of_reply(seq).is_ok() {
+            return Err(SnapshotError::Damaged("a write has two replies"));
+        }
+        self.keep_reply(handle, write, body);
+        Ok(index)
+    }
+
+    /// Checks the limits, the indices and the hash against the contents of the table.
+    ///
+    /// # Errors
+    /// The first violated invariant.
+    pub fn check(&self) -> Result<(), &'static str> {
+        self.cache.check()?;
+        if self.len() > self.limits.sessions_max || self.cached_bytes() > self.limits.cache_bytes_max {
+            return Err("the sessions and their cached replies are within the limits");
+        }
+        let is_indexed = |(client, handle): (&u64, &Handle)| self.sessions.get(*handle).client == *client;
+        if self.by_client.len() != self.len() || !self.by_client.iter().all(is_indexed) {
+            return Err("each session is found by its id");
+        }
+        if !self.sessions.iter().map(|session| session.used_time).is_sorted() {
+            return Err("the sessions are ordered by their last use");
+        }
+        let replies = self.sessions.iter().flat_map(|of| of.replies.iter().filter(|(seq, _)| of.window.contains(*seq)));
+        if replies.count() != self.cache.len() {
+            return Err("each cached reply belongs to an executed, unacknowledged write of an open session");
+        }
+        if self.sum != self.sum_from_scratch() {
+            return Err("the hash of the session table is that of its contents");
+        }
+        Ok(())
     }
 
     /// Computes `sum` from the contents of the table.
@@ -444,14 +780,13 @@ impl SessionTable {
             let executed = session.window.iter().map(|seq| executed_hash(session.client, seq));
             executed.fold(session.hash_now(), u64::wrapping_add)
         });
-        let replies = self.replies.iter().map(|cached| cached.hash);
         let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
-        sessions.chain(replies).chain(anonymous).fold(0, u64::wrapping_add)
+        sessions.chain(anonymous).fold(0, u64::wrapping_add)
     }
 }
 
 impl SessionState {
-    /// `used` is the index and the time of the last use.
+    /// Creates a session without replies, with the expiry time of the cluster.
     fn new(
         (client, owner): (u64, u32),
         (used_index, used_time): (LogIndex, Instant),
@@ -466,6 +801,19 @@ impl SessionState {
         session
     }
 
+    /// Position of the reply to the write `seq` in `replies`. The error is the position at which
+    /// that reply would belong.
+    fn place_of_reply(&self, seq: u64) -> Result<usize, usize> {
+        self.replies.binary_search_by_key(&seq, |&(seq, _)| seq)
+    }
+
+    /// Updates `hash` after a change of the fields, and replaces the old hash in `sum`.
+    fn rehash(&mut self, sum: &mut u64) {
+        let before = self.hash;
+        self.hash = self.hash_now();
+        *sum = sum.wrapping_sub(before).wrapping_add(self.hash);
+    }
+
     fn hash_now(&self) -> u64 {
         let address = self.address.word();
         let lifetime = self.opened.as_nanos().rotate_left(16) ^ (self.own_expiry.as_nanos() as u64).rotate_left(40);
@@ -474,16 +822,11 @@ impl SessionState {
     }
 }
 
-impl Cached {
-    fn new(client: u64, seq: u64, index: LogIndex, status: Option<ReplyStatus>, body: &[u8]) -> Self {
-        let code = u64::from(snapshot::status_code(status));
-        let hash = mix(&[3, client, seq, index, code, mix_bytes(body)]);
-        Self { client, seq, index, status, body: ReplyBody::new(body), hash }
-    }
-
-    fn reply(&self) -> CachedReply {
-        CachedReply { index: self.index, status: self.status, body: self.body.to_bytes() }
-    }
+/// Log time at which a session ends unless it is used. `None` if the session has ended, or has the
+/// expiry time of the cluster.
+fn own_end(by_client: &BTreeMap<u64, Handle>, sessions: &OrderedSlab<SessionState>, client: u64) -> Option<Instant> {
+    let session = sessions.get(*by_client.get(&client)?);
+    (!session.own_expiry.is_zero()).then(|| session.used_time + session.own_expiry)
 }
 
 /// Whether the admission of a request can make the table refuse a later one.
@@ -498,9 +841,4 @@ fn anonymous_hash(client: u64) -> u64 {
 
 fn executed_hash(client: u64, seq: u64) -> u64 {
     mix(&[2, client, seq])
-}
-
-/// Memory that a cached reply takes, in bytes.
-fn cost(body: &[u8]) -> usize {
-    body.len() + REPLY_COST
 }

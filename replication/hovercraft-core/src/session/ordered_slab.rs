@@ -1,8 +1,8 @@
 //! [`OrderedSlab`]: an ordered list with removal, and moves to the end, in constant time.
 
-/// An ordered list whose values keep their [`Key`] while other values are added and removed.
+/// An ordered list whose values keep their [`Handle`] while other values are added and removed.
 ///
-/// Keys are positions in memory that depend on the history of the list. They must never influence
+/// Handles are positions in memory that depend on the history of the list. They must never influence
 /// replicated state. The order of the values may.
 #[derive(Clone, Debug)]
 pub(crate) struct OrderedSlab<T> {
@@ -16,7 +16,7 @@ pub(crate) struct OrderedSlab<T> {
 
 /// Identifies a value in its list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Key(u32);
+pub(crate) struct Handle(u32);
 
 #[derive(Clone, Debug)]
 struct Slot<T> {
@@ -38,7 +38,7 @@ impl<T> OrderedSlab<T> {
     }
 
     /// Adds a value at the end.
-    pub(crate) fn push_back(&mut self, value: T) -> Key {
+    pub(crate) fn push_back(&mut self, value: T) -> Handle {
         let at = if self.free == NONE {
             let at = u32::try_from(self.slots.len())
                 .ok()
@@ -55,52 +55,53 @@ impl<T> OrderedSlab<T> {
         };
         self.link_back(at);
         self.len += 1;
-        Key(at)
+        Handle(at)
     }
 
-    /// Removes and returns a value. Its key may identify another value later.
-    pub(crate) fn remove(&mut self, key: Key) -> T {
-        self.unlink(key.0);
-        let slot = &mut self.slots[key.0 as usize];
+    /// Removes and returns a value. Its handle may identify another value later.
+    pub(crate) fn remove(&mut self, handle: Handle) -> T {
+        self.unlink(handle.0);
+        let slot = &mut self.slots[handle.0 as usize];
         let value = slot.value.take().expect(DANGLING);
         slot.after = self.free;
-        self.free = key.0;
+        self.free = handle.0;
         self.len -= 1;
         value
     }
 
-    pub(crate) fn move_to_back(&mut self, key: Key) {
-        debug_assert!(self.slots[key.0 as usize].value.is_some(), "{DANGLING}");
-        if self.back != key.0 {
-            self.unlink(key.0);
-            self.link_back(key.0);
+    pub(crate) fn move_to_back(&mut self, handle: Handle) {
+        debug_assert!(self.slots[handle.0 as usize].value.is_some(), "{DANGLING}");
+        if self.back != handle.0 {
+            self.unlink(handle.0);
+            self.link_back(handle.0);
         }
     }
 
-    pub(crate) fn front(&self) -> Option<Key> {
-        (self.front != NONE).then_some(Key(self.front))
+    pub(crate) fn front(&self) -> Option<Handle> {
+        (self.front != NONE).then_some(Handle(self.front))
     }
 
-    pub(crate) fn back(&self) -> Option<Key> {
-        (self.back != NONE).then_some(Key(self.back))
+    pub(crate) fn back(&self) -> Option<Handle> {
+        (self.back != NONE).then_some(Handle(self.back))
     }
 
-    pub(crate) fn get(&self, key: Key) -> &T {
-        self.slots[key.0 as usize].value.as_ref().expect(DANGLING)
+    pub(crate) fn get(&self, handle: Handle) -> &T {
+        self.slots[handle.0 as usize].value.as_ref().expect(DANGLING)
     }
 
-    pub(crate) fn get_mut(&mut self, key: Key) -> &mut T {
-        self.slots[key.0 as usize].value.as_mut().expect(DANGLING)
+    pub(crate) fn get_mut(&mut self, handle: Handle) -> &mut T {
+        self.slots[handle.0 as usize].value.as_mut().expect(DANGLING)
     }
 
     /// Iterates from the first value to the last.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        let mut at = self.front;
-        std::iter::from_fn(move || {
-            let slot = self.slots.get(at as usize)?;
-            at = slot.after;
-            slot.value.as_ref()
-        })
+        self.handles().map(|handle| self.get(handle))
+    }
+
+    /// The handles of all values, from the first to the last.
+    pub(crate) fn handles(&self) -> impl Iterator<Item = Handle> {
+        let after = |handle: &Handle| Some(self.slots[handle.0 as usize].after).filter(|at| *at != NONE).map(Handle);
+        std::iter::successors(self.front(), after)
     }
 
     fn link_back(&mut self, at: u32) {
@@ -128,7 +129,7 @@ impl<T> OrderedSlab<T> {
     }
 }
 
-const DANGLING: &str = "a key is used only while its value is in the list";
+const DANGLING: &str = "a handle is used only while its value is in the list";
 
 #[cfg(test)]
 mod tests {
@@ -153,12 +154,12 @@ mod tests {
         #[test]
         fn behaves_like_a_vec(steps in prop::collection::vec((0..3, any::<prop::sample::Index>()), 0..200)) {
             let mut slab = OrderedSlab::new();
-            let mut model: Vec<(Key, usize)> = Vec::new();
+            let mut model: Vec<(Handle, usize)> = Vec::new();
             for (value, (kind, which)) in steps.into_iter().enumerate() {
                 match kind {
                     1 if !model.is_empty() => {
-                        let (key, value) = model.remove(which.index(model.len()));
-                        prop_assert_eq!(slab.remove(key), value);
+                        let (handle, value) = model.remove(which.index(model.len()));
+                        prop_assert_eq!(slab.remove(handle), value);
                     }
                     2 if !model.is_empty() => {
                         let moved = model.remove(which.index(model.len()));
@@ -170,8 +171,8 @@ mod tests {
                 prop_assert_eq!(slab.len(), model.len());
                 prop_assert_eq!(slab.front(), model.first().map(|first| first.0));
                 prop_assert!(slab.iter().copied().eq(model.iter().map(|&(_, value)| value)));
-                for &(key, value) in &model {
-                    prop_assert_eq!(*slab.get(key), value);
+                for &(handle, value) in &model {
+                    prop_assert_eq!(*slab.get(handle), value);
                 }
             }
         }

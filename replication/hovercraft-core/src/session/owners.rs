@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The sessions by the key of their owner. All replicas have the same.
+/// The open sessions, grouped by the number of the client key that owns them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Owners {
     /// Ids of the sessions of each owner.

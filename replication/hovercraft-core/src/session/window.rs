@@ -69,7 +69,8 @@ impl Window {
 
     /// The executed seqs in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = u64> {
-        (0..self.width).map_while(|offset| self.first.checked_add(offset)).filter(|&seq| self.contains(seq))
+        let seqs = (0..self.width).map_while(|offset| self.first.checked_add(offset));
+        seqs.filter(|&seq| self.contains(seq)).take(self.executed as usize)
     }
 
     /// Number of executed seqs in the window.

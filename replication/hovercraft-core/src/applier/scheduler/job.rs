@@ -5,79 +5,150 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::applier::failure::catch;
+use crate::applier::answering::{self, Answer, Answering, Origin};
+use crate::applier::failure::{Cause, Panic, catch};
+use crate::applier::replicated::Replicated;
+use crate::applier::{ApplierCounters, Transmit};
 use crate::entry::RequestHead;
-use crate::id::ClusterId;
-use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, QueryContext, Reply};
+use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
+
+/// Maximum size in bytes of a buffer for replies that is kept for another job.
+const SPARE_REPLY_MAX: usize = 4096;
 
 /// Number of a piece of work that the scheduler has accepted.
 pub type Ticket = u64;
 
 /// A request together with its partitions. Any thread may [run](Self::run) it.
 pub struct Job {
+    task: Task,
+    reply: Reply,
+    /// The messages of a write, and the next timer of each of its partitions.
+    effects: Effects,
+    /// Message of the service's panic.
+    panic: Option<String>,
+}
+
+/// The inputs of a job.
+pub(super) struct Task {
     pub(super) ticket: Ticket,
     pub(super) cost: Duration,
     pub(super) access: Access,
+    /// The borrowed partitions; `None` after a read has dropped them or a write has returned them.
     pub(super) loan: Option<Box<dyn Loan>>,
     pub(super) partitions: PartitionSet,
     pub(super) body: Bytes,
-    pub(in crate::applier) context: QueryContext,
-    /// The request, if this node answers it.
-    pub(in crate::applier) answer_to: Option<RequestHead>,
-    /// The cluster and the epoch that the answer names.
-    pub(in crate::applier) origin: (ClusterId, u64),
-    pub(in crate::applier) reply: Reply,
-    /// The messages of a write, and the next timer of each of its partitions.
-    pub(super) effects: Effects,
-    /// Message of the service's panic.
-    pub(in crate::applier) panic: Option<String>,
+    pub(super) context: QueryContext,
+    /// The request and the origin that its answer names; `None` if another node answers it.
+    pub(super) answer_to: Option<(RequestHead, Origin)>,
 }
 
 impl Job {
+    /// Creates a job. It reuses the memory of `spare`, a job that has been [cleared](Self::clear).
+    pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
+        let (effects, panic) = Default::default();
+        let Some(mut job) = spare else { return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic }) };
+        job.reply.set_limit(reply_max);
+        (job.task, job.effects, job.panic) = (task, effects, panic);
+        job
+    }
+
     /// Executes the request, and catches a panic of the service. Must be called exactly once.
     pub fn run(&mut self) {
-        let class = self.class();
-        let mut context = Context::new(self.context, &mut self.effects);
-        let loan = self.loan.as_mut().expect("a job runs once");
-        self.panic = catch(|| loan.execute(class, &mut context, &self.body, &mut self.reply)).err();
+        let class = if self.is_write() { Class::Write } else { Class::Read };
+        let mut context = Context::new(self.task.context, &mut self.effects);
+        let loan = self.task.loan.as_mut().expect("a job runs once");
+        self.panic = catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
         if class == Class::Read {
             // Freeing a view may take long, so the worker does it.
-            let _ = catch(|| drop(self.loan.take()));
+            let _ = catch(|| drop(self.task.loan.take()));
         }
     }
 
-    /// The ticket of the request.
+    /// The ticket that the driver got when it scheduled the request.
     pub fn ticket(&self) -> Ticket {
-        self.ticket
+        self.task.ticket
     }
 
-    /// The time that the service has estimated.
+    /// The time that the service has estimated for the request.
     pub fn cost(&self) -> Duration {
-        self.cost
+        self.task.cost
     }
 
     /// Whether the job reads a view, so that no other request waits for it.
     pub fn is_on_view(&self) -> bool {
-        self.access == Access::View
+        self.task.access == Access::View
     }
 
-    pub(in crate::applier) fn class(&self) -> Class {
-        if self.access == Access::Exclusive { Class::Write } else { Class::Read }
+    fn is_write(&self) -> bool {
+        self.task.access == Access::Exclusive
     }
 
-    /// Moves the results of a write to the applier, as if it had executed the write just now.
-    pub(in crate::applier) fn retire(&mut self, effects: &mut Effects, reply: &mut Reply) -> Result<(), String> {
-        for partition in self.partitions.iter().filter(|_| !mutated!(TimersOfJobsLost)) {
-            effects.timers.follow(partition, self.effects.timers.get(partition));
+    pub(super) fn has_panicked(&self) -> bool {
+        self.panic.is_some()
+    }
+
+    /// Adds the version, the seed, the time of day and the history to the context of a new job. The
+    /// scheduler knows only its index, its log time and its caller.
+    pub(in crate::applier) fn complete_context(&mut self, replicated: &Replicated) {
+        let QueryContext { index, now, caller, .. } = self.task.context;
+        self.task.context = replicated.context(index, now, caller);
+    }
+
+    /// Answers the client of a job that has run, if this node is the replier. A write that has
+    /// panicked gets no answer.
+    pub(in crate::applier) fn answer(
+        &mut self,
+        answering: &Answering,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        let index = self.task.context.index;
+        if !self.is_write()
+            && let Some(message) = self.panic.take()
+        {
+            answering::fail_read(index, &message, &mut self.reply, counters);
         }
-        effects.messages.append(&mut self.effects.messages);
+        answering::finish_reply(&mut self.reply, counters);
+        if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {
+            answering.send_as(*origin, request, &Answer::of_reply(index, &self.reply), counters, send);
+        }
+    }
+
+    /// Returns the partitions of a write to the service, and notes the next timer of each. Returns
+    /// false for a read, which has dropped its partitions.
+    pub(super) fn return_partitions(&mut self, service: &mut dyn Partitions) -> bool {
+        let Some(loan) = self.task.loan.take() else { return false };
+        service.take_back(loan);
+        // A write that has panicked will be skipped, so the timers that it has cancelled still
+        // count.
+        if !self.has_panicked() || mutated!(PanicCancelsTimers) {
+            self.task.partitions.iter().for_each(|number| service.follow_timers(number, &mut self.effects.timers));
+        }
+        true
+    }
+
+    /// Moves the timers, the messages and the reply of a write out of the job, as if the service had
+    /// executed the write just now.
+    pub(in crate::applier) fn retire(&mut self, replicated: &mut Replicated, reply: &mut Reply) -> Result<(), Panic> {
+        replicated.take_effects(self.task.partitions.iter(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);
-        self.panic.take().map_or(Ok(()), Err)
+        self.panic.take().map_or(Ok(()), |message| Err(Panic { cause: Cause::Write, message }))
+    }
+
+    /// Drops the request and the reply of a retired job. Returns whether the job is small enough to
+    /// be kept for another request.
+    pub(super) fn clear(&mut self) -> bool {
+        self.task.body = Bytes::new();
+        self.reply.clear();
+        self.reply.capacity() <= SPARE_REPLY_MAX
     }
 }
 
 impl fmt::Debug for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Job").field("ticket", &self.ticket).field("access", &self.access).finish_non_exhaustive()
+        f.debug_struct("Job")
+            .field("ticket", &self.task.ticket)
+            .field("access", &self.task.access)
+            .finish_non_exhaustive()
     }
 }

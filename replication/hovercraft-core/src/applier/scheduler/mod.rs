@@ -17,26 +17,28 @@
 //! short.
 
 mod fences;
-mod intake;
 mod job;
 mod slot;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
-use r2p2::Instant;
+use r2p2::wire::{Session, SessionTerms};
+use r2p2::{Address, Instant};
 
+use super::answering::Origin;
 use super::failure::catch;
-use super::{ApplierCounters, Work};
-use crate::id::{ClusterId, LogIndex, NodeId};
-use crate::service::{Access, Class, Effects, Partitions, QueryContext, Reply};
+use super::health::Health;
+use super::{ApplierCounters, Committed, Work};
+use crate::entry::EntryKind;
+use crate::id::{LogIndex, NodeId};
+use crate::service::{Access, Class, ClientId, Partitions, QueryContext};
 use crate::session::SessionTable;
+use crate::upkeep::Upkeep;
 use fences::Fences;
-pub use intake::{Plan, Route};
+use job::Task;
 pub use job::{Job, Ticket};
-use slot::{Claim, Request};
-pub(super) use slot::{Slot, State};
+use slot::{Claim, Request, Slot, State};
 
 /// Maximum number of pieces of work in the window. Further work waits with the driver.
 pub const WINDOW_MAX: usize = 256;
@@ -46,8 +48,6 @@ pub const VIEWS_MAX: usize = 16;
 pub const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
 /// Number of entries after which further ones wait for a read on a view.
 const VIEW_ENTRIES_MAX: u64 = 65_536;
-/// Maximum size in bytes of a buffer for replies that is kept for another job.
-const SPARE_REPLY_MAX: usize = 4096;
 
 /// Minimum cost of a long request. On the applier's thread it would delay other requests by more
 /// than the hand-over to a worker takes.
@@ -71,10 +71,43 @@ pub const fn poll_time(workers: usize) -> Duration {
     if workers >= SEVERAL_WORKERS { LONG } else { Duration::ZERO }
 }
 
+/// Number of upcoming pieces of work that the scheduler searches for an independent request.
+const SIGHT: usize = 8;
+
+/// The next step for the oldest work that a driver has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Route {
+    /// Pass the work to `handle`, as without workers.
+    Now,
+    /// Pass the work to `schedule`, with this plan.
+    Schedule(Plan),
+    /// Ask again after a step, or after a job is complete.
+    Wait,
+}
+
+/// The partitions and the time that a piece of work needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Plan {
+    claim: Claim,
+    cost: Duration,
+}
+
+/// Result of one step with the scheduled work.
+#[derive(Debug)]
+pub enum Step {
+    /// A worker has to run this job.
+    Dispatch(Box<Job>),
+    /// The calling thread has executed the work with this ticket and this estimated cost.
+    Executed(Ticket, Duration),
+    /// A request that was started earlier has retired.
+    Retired,
+}
+
+/// Decides when each request of a parallel service starts, and on which thread.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     me: NodeId,
-    pub(super) workers: usize,
+    workers: usize,
     /// Cost below which a request never goes to a worker.
     cost_min: Duration,
     window: VecDeque<Slot>,
@@ -106,16 +139,34 @@ pub(super) struct Scheduler {
     is_held_up: bool,
 }
 
-/// The parts of an applier that the scheduler uses.
+/// The state that the scheduler borrows for one call.
 pub(super) struct Lender<'a> {
     pub(super) service: &'a mut dyn Partitions,
     pub(super) sessions: &'a mut SessionTable,
     pub(super) counters: &'a mut ApplierCounters,
     pub(super) applied: LogIndex,
-    pub(super) skip: LogIndex,
-    pub(super) is_halted: bool,
+    pub(super) health: &'a Health,
     pub(super) reply_max: usize,
-    pub(super) origin: (ClusterId, u64),
+    pub(super) origin: Origin,
+}
+
+/// Work that has left the window, and is executed in log order now.
+pub(super) struct Retired {
+    pub(super) ticket: Ticket,
+    pub(super) cost: Duration,
+    pub(super) work: Work,
+    /// The address at which this node reaches the entry's client, if the entry states another.
+    pub(super) translated: Option<Address>,
+    /// `None` unless a job has executed the request.
+    pub(super) started: Option<Started>,
+}
+
+/// A request that a job has executed before its turn.
+pub(super) enum Started {
+    /// The read is answered, or still runs on a view.
+    Read,
+    /// The write is executed, or has panicked. The job has its reply, timers and messages.
+    Write(Box<Job>),
 }
 
 /// The next action of the applier's thread.
@@ -150,17 +201,204 @@ impl Scheduler {
         }
     }
 
+    /// Number of workers that may get jobs.
+    #[inline]
+    pub(super) fn workers(&self) -> usize {
+        self.workers
+    }
+
+    /// Checks the window, which follows the entry at `applied`. Returns the violated invariant.
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
+        if self.window.len() > WINDOW_MAX || self.views.len() > VIEWS_MAX || self.spare.len() > WINDOW_MAX {
+            return Err("the scheduler's window, views and spare jobs are within their limits");
+        }
+        if !self.window.iter().map(|slot| slot.at.0).is_sorted()
+            || self.window.front().is_some_and(|slot| slot.at.0 < applied)
+        {
+            return Err("scheduled work is in log order, and follows the applied entry");
+        }
+        let mut borrowed = Claim::default();
+        for slot in self.window.iter().filter(|slot| matches!(slot.state, State::Running)) {
+            if slot.claim.conflicts_with(borrowed) {
+                return Err("no running request needs a partition that another one writes");
+            }
+            borrowed.add(slot.claim);
+        }
+        Ok(())
+    }
+
     /// Whether the service has exactly the state after the applied index.
     #[inline]
     pub(super) fn is_settled(&self) -> bool {
         self.window.is_empty()
     }
 
+    /// Whether the window is empty, and no read runs on a view.
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.is_settled() && self.views.is_empty()
     }
 
+    /// Whether this work is too short for a worker, and nothing is in flight.
+    #[inline]
+    pub(super) fn is_bypassed(&self, service: &dyn Partitions, work: &Work) -> bool {
+        let is_short = |request: Request<'_>| cost(service, request.body) < self.cost_min;
+        self.is_idle() && Request::of(work, self.me).is_none_or(is_short)
+    }
+
+    /// Decides whether `work` enters the window, waits outside, or needs no window.
+    pub(super) fn route(
+        &mut self,
+        lender: &mut Lender<'_>,
+        work: &Work,
+        upcoming: &mut dyn Iterator<Item = &Work>,
+    ) -> Route {
+        if matches!(work, Work::AnswerAt(..)) {
+            return Route::Now;
+        }
+        if self.outlives_view(work) {
+            lender.counters.waits_for_old_views += u64::from(!std::mem::replace(&mut self.is_held_up, true));
+            return Route::Wait;
+        }
+        if self.window.len() >= WINDOW_MAX {
+            lender.counters.waits_for_full_window += u64::from(!std::mem::replace(&mut self.is_held_up, true));
+            return Route::Wait;
+        }
+        self.is_held_up = false;
+        if !self.window.is_empty() {
+            let plan = if self.is_draining { None } else { self.plan(lender, work) };
+            return plan.map_or(Route::Wait, Route::Schedule);
+        }
+        self.last = (lender.applied, lender.sessions.time());
+        (self.expiry_of_new, self.is_draining) = (Instant::FAR_FUTURE, false);
+        match self.plan(lender, work) {
+            Some(plan) if self.pays(lender.service, plan, upcoming) => Route::Schedule(plan),
+            _ => Route::Now,
+        }
+    }
+
+    /// Adds work to the window. `translated` is the address at which this node reaches the entry's
+    /// client, if the entry states another.
+    pub(super) fn push(
+        &mut self,
+        sessions: &SessionTable,
+        (work, Plan { claim, cost }): (Work, Plan),
+        translated: Option<Address>,
+    ) -> Ticket {
+        let may_overtake = Request::of(&work, self.me)
+            .is_some_and(|request| request.head.session.is_none_or(|session| self.leaves_alone(session)));
+        if let Work::Apply(Committed { index, entry, body, .. }) = &work {
+            self.last = (*index, self.last.1.max(entry.time));
+            match (entry.kind, entry.request.session) {
+                (EntryKind::Request, Some(session)) => self.fences.push(*index, session),
+                (EntryKind::SessionOpen, nonce) => {
+                    let own = Some(SessionTerms::of(nonce).expiry).filter(|own| !own.is_zero());
+                    let expiry = sessions.limits().session_expiry.min(own.unwrap_or(Duration::MAX));
+                    self.expiry_of_new = self.expiry_of_new.min(self.last.1 + expiry);
+                }
+                (EntryKind::Upkeep, _) => {
+                    let updates = Upkeep::parse(body).into_iter().flat_map(|upkeep| upkeep.updates);
+                    // The end of a session excludes every seq.
+                    for update in updates.filter(|update| update.end.is_some()) {
+                        self.fences
+                            .push(*index, Session { client: update.client, seq: u64::MAX, first_unacked: u64::MAX });
+                    }
+                }
+                _ => {}
+            }
+        }
+        let state = if may_overtake { State::Waiting } else { State::InOrder };
+        self.window.push_back(Slot { work, state, translated, at: self.last, claim, cost });
+        self.first + self.window.len() as u64 - 1
+    }
+
+    /// Whether no entry in the window can make the session refuse this request.
+    fn leaves_alone(&self, request: Session) -> bool {
+        !self.fences.exclude(request) || mutated!(CopiesOvertake)
+    }
+
+    /// Whether `work` is an entry so far ahead of the oldest running view that it must wait for it.
+    fn outlives_view(&self, work: &Work) -> bool {
+        let (Some((_, (index, time))), Work::Apply(next)) = (self.views.iter().min(), work) else { return false };
+        next.index > index + VIEW_ENTRIES_MAX || next.entry.time > *time + VIEW_AGE_MAX
+    }
+
+    /// Returns the partitions and the time that `work` needs, or `None` for a barrier. A barrier
+    /// needs the whole state, or changes how later work is executed.
+    fn plan(&self, lender: &mut Lender<'_>, work: &Work) -> Option<Plan> {
+        if !lender.health.is_sound() {
+            return None;
+        }
+        let committed = match work {
+            Work::Apply(committed) => committed,
+            Work::Query { .. } => return self.plan_request(lender.service, work),
+            Work::Answer { .. } | Work::Repeat { .. } => return Some(Plan::default()),
+            Work::Checkpoint if mutated!(CheckpointOvertaken) => return Some(Plan::default()),
+            _ => return None,
+        };
+        let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
+        let may_expire = self.last.1.max(committed.entry.time) >= expiry && !mutated!(ExpiryOvertaken);
+        if may_expire || lender.health.skips_callbacks(committed.index) {
+            return None;
+        }
+        let mut plan = Plan::default();
+        let mut call_back = |client, end| {
+            let set = catch(|| lender.service.of_session(ClientId(client), end)).ok()?;
+            if !mutated!(CallbacksOvertaken) {
+                plan.claim.add(Claim::new(Class::Write, set));
+            }
+            Some(())
+        };
+        match committed.entry.kind {
+            EntryKind::Request => return self.plan_request(lender.service, work),
+            EntryKind::TermStart => {}
+            EntryKind::Membership | EntryKind::Settings => return None,
+            // The new session might evict any other.
+            EntryKind::SessionOpen
+                if lender.sessions.len() + self.window.len() >= lender.sessions.limits().sessions_max =>
+            {
+                return None;
+            }
+            EntryKind::SessionOpen => call_back(committed.index, None)?,
+            EntryKind::Upkeep => {
+                let upkeep = Upkeep::parse(&committed.body).filter(|upkeep| upkeep.clock.is_none())?;
+                for update in upkeep.updates.iter().filter(|update| update.end.is_some()) {
+                    call_back(update.client, update.end)?;
+                }
+            }
+        }
+        Some(plan)
+    }
+
+    fn plan_request(&self, service: &dyn Partitions, work: &Work) -> Option<Plan> {
+        let Some(request) = Request::of(work, self.me) else { return Some(Plan::default()) };
+        // A panic occurs again when the request is executed, as on a replica without workers.
+        let set = catch(|| service.of_request(request.body)).ok()??;
+        Some(Plan { claim: Claim::new(request.class, set), cost: cost(service, request.body) })
+    }
+
+    /// Whether a request should open the window: it is long, or another one can run beside it.
+    fn pays(&mut self, service: &dyn Partitions, plan: Plan, upcoming: &mut dyn Iterator<Item = &Work>) -> bool {
+        if plan.cost >= LONG || plan.cost < self.cost_min {
+            return plan.cost >= self.cost_min;
+        }
+        if self.known_dependent > 0 {
+            self.known_dependent -= 1;
+            return false;
+        }
+        let mut dependent = 0;
+        let plans = upcoming.take(SIGHT).map_while(|work| self.plan_request(service, work));
+        for other in plans.filter(|other| other.cost >= self.cost_min) {
+            if !other.claim.conflicts_with(plan.claim) {
+                return true;
+            }
+            dependent += 1;
+        }
+        self.known_dependent = dependent;
+        false
+    }
+
+    /// Returns the next action: retire the oldest slot if that is possible, or else start a request.
     pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         let first = self.window.front()?;
         let retires = match first.state {
@@ -169,7 +407,10 @@ impl Scheduler {
             State::Read | State::Written(_) => return self.search(lender).or(Some(Next::Retire)),
             // No earlier entry is left that could exclude the request.
             State::Waiting | State::InOrder => {
-                lender.is_halted || !self.suits_worker(first) || !self.may_start(lender, first) || self.leads_chain()
+                !lender.health.is_sound()
+                    || !self.suits_worker(first)
+                    || !self.may_start(lender, first)
+                    || self.leads_chain()
             }
         };
         if retires {
@@ -183,7 +424,7 @@ impl Scheduler {
 
     /// Starts the oldest request that can start.
     fn search(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
-        if lender.is_halted {
+        if !lender.health.is_sound() {
             return None;
         }
         let (mut position, mut earlier) = self.searched;
@@ -208,47 +449,39 @@ impl Scheduler {
     }
 
     /// Removes the first slot.
-    pub(super) fn pop(&mut self) -> (Ticket, Slot) {
+    pub(super) fn pop(&mut self) -> Retired {
         let slot = self.window.pop_front().expect("only a slot in the window retires");
         self.fences.retire(slot.at.0);
         (self.searched.0, self.has_retired) = (self.searched.0.saturating_sub(1), true);
         self.first += 1;
-        (self.first - 1, slot)
+        let started = match slot.state {
+            State::Read => Some(Started::Read),
+            State::Written(job) => Some(Started::Write(job)),
+            State::InOrder | State::Waiting | State::Running => None,
+        };
+        Retired { ticket: self.first - 1, cost: slot.cost, work: slot.work, translated: slot.translated, started }
     }
 
     /// Takes back a job that has run, with its partitions.
     pub(super) fn complete(&mut self, service: &mut dyn Partitions, mut job: Box<Job>) {
-        self.long_jobs -= usize::from(job.cost >= LONG);
-        if job.access == Access::View {
-            return self.views.retain(|(ticket, _)| *ticket != job.ticket);
+        self.long_jobs -= usize::from(job.cost() >= LONG);
+        if job.is_on_view() {
+            return self.views.retain(|(ticket, _)| *ticket != job.ticket());
         }
-        let position = (job.ticket - self.first) as usize;
+        let position = (job.ticket() - self.first) as usize;
         if position < self.searched.0 {
             self.searched = Default::default();
         }
         let slot = &mut self.window[position];
-        if job.panic.is_none() || mutated!(PanicFreesPartitions) {
+        if !job.has_panicked() || mutated!(PanicFreesPartitions) {
             slot.claim = Claim::default();
         }
-        slot.state = match job.loan.take() {
-            None => State::Read,
-            Some(loan) => {
-                service.take_back(loan);
-                // A write that has panicked will be skipped, so the timers that it has cancelled
-                // still count.
-                for partition in job.partitions.iter().filter(|_| job.panic.is_none() || mutated!(PanicCancelsTimers)) {
-                    service.follow_timers(partition, &mut job.effects.timers);
-                }
-                State::Written(job)
-            }
-        };
+        slot.state = if job.return_partitions(service) { State::Written(job) } else { State::Read };
     }
 
     /// Keeps the memory of a write that has retired.
     pub(super) fn recycle(&mut self, mut job: Box<Job>) {
-        if self.spare.len() < WINDOW_MAX && job.reply.capacity() <= SPARE_REPLY_MAX {
-            job.body = Bytes::new();
-            job.reply.clear();
+        if self.spare.len() < WINDOW_MAX && job.clear() {
             self.spare.push(job);
         }
     }
@@ -292,6 +525,7 @@ impl Scheduler {
         cost < LONG || claim.is_write() && cost < CHAIN_COST_MAX && length >= CHAIN_MIN
     }
 
+    /// Lends its partitions to the request at `position` of the window, and returns its job.
     fn start(&mut self, lender: &mut Lender<'_>, position: usize) -> Next {
         let is_for_worker = self.suits_worker(&self.window[position]);
         let (ticket, slot) = (self.first + position as u64, &mut self.window[position]);
@@ -313,14 +547,10 @@ impl Scheduler {
         let mut caller = lender.sessions.caller(&head);
         if matches!(slot.work, Work::Query { .. }) {
             caller = lender.sessions.reader(&head);
-        } else if slot.answer_at.0 == index {
-            head.client = slot.answer_at.1;
+        } else if let Some(address) = slot.translated {
+            head.client = address;
         }
-        let mut spare = self.spare.pop();
-        let mut reply =
-            spare.as_mut().map_or(Reply::new(0), |spare| std::mem::replace(&mut spare.reply, Reply::new(0)));
-        reply.set_limit(lender.reply_max);
-        let job = Job {
+        let task = Task {
             ticket,
             cost: slot.cost,
             access,
@@ -328,19 +558,9 @@ impl Scheduler {
             partitions,
             body: request.body.clone(),
             context: QueryContext { caller, ..QueryContext::at(index).with_time(time) },
-            answer_to: request.is_answered.then_some(head),
-            origin: lender.origin,
-            reply,
-            effects: Effects::default(),
-            panic: None,
+            answer_to: request.is_answered.then_some((head, lender.origin)),
         };
-        let job = match spare {
-            Some(mut spare) => {
-                *spare = job;
-                spare
-            }
-            None => Box::new(job),
-        };
+        let job = Job::new(task, lender.reply_max, self.spare.pop());
         slot.state = State::Running;
         if access == Access::View {
             (slot.state, slot.claim) = (State::Read, Claim::default());
@@ -350,4 +570,10 @@ impl Scheduler {
         lender.counters.requests_on_workers += u64::from(is_for_worker);
         if is_for_worker { Next::Dispatch(job) } else { Next::Run(job) }
     }
+}
+
+/// The service's estimate of the time for a request; zero if the service panics.
+#[inline]
+fn cost(service: &dyn Partitions, request: &[u8]) -> Duration {
+    catch(|| service.cost(request)).unwrap_or_default()
 }

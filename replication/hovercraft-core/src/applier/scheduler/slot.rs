@@ -13,20 +13,21 @@ use crate::service::{Class, PartitionSet};
 
 /// A piece of work in the window.
 #[derive(Debug)]
-pub(in crate::applier) struct Slot {
-    pub(in crate::applier) work: Work,
-    pub(in crate::applier) state: State,
-    /// The [`Work::AnswerAt`] that was in force when the work came.
-    pub(in crate::applier) answer_at: (LogIndex, Address),
+pub(super) struct Slot {
+    pub(super) work: Work,
+    pub(super) state: State,
+    /// The address at which this node reaches the entry's client, if the entry states another.
+    pub(super) translated: Option<Address>,
     /// Index and log time of the entry, or of the last entry before this work.
     pub(super) at: (LogIndex, Instant),
     /// The partitions that later work must leave alone for now.
     pub(super) claim: Claim,
-    pub(in crate::applier) cost: Duration,
+    pub(super) cost: Duration,
 }
 
+/// Progress of the work in a slot.
 #[derive(Debug)]
-pub(in crate::applier) enum State {
+pub(super) enum State {
     /// The work is executed when all earlier work has retired.
     InOrder,
     /// The request starts as soon as its partitions are free.

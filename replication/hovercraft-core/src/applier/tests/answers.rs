@@ -99,8 +99,8 @@ fn answers_name_the_epoch_of_the_membership() {
     let write = group.request(1, Some((session, 1, 1)), "append x");
     assert_eq!(only(group.apply(write.clone()).1).extensions.epoch, Some(1));
     let before = group.nodes[0].state_hash();
-    group.nodes[0].set_membership_epoch(3);
-    group.nodes[0].set_membership_epoch(2);
+    group.nodes[0].handle(Work::Epoch(3), &mut |_, _| ()).unwrap();
+    group.nodes[0].handle(Work::Epoch(2), &mut |_, _| ()).unwrap();
     assert_eq!(group.nodes[0].state_hash(), before, "the epoch is not part of the state");
     let again = only(group.answer_again(1, &write.0.request).1);
     assert_eq!(again.extensions.epoch, Some(3), "the present epoch, not that of the execution");

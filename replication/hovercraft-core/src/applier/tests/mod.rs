@@ -5,20 +5,21 @@ mod histories;
 mod pipeline;
 mod retransmissions;
 mod snapshots;
+mod streaming;
 mod workers;
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use r2p2::DigestKey;
-use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus, Session};
+use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus};
+use r2p2::{DigestKey, Instant};
 
 use super::*;
 use crate::entry::identity;
-use crate::service::ClientId;
-use crate::service::{Class, Context, StateMachine};
+use crate::id::ClusterId;
+use crate::service::{Class, ClientId, Context, StateMachine};
 use crate::session::mix_bytes;
-use crate::upkeep::{SessionUpdate, Upkeep};
+use crate::upkeep::SessionUpdate;
 
 /// A service that appends to a text, and panics or fails on demand.
 #[derive(Debug, Default)]
@@ -143,6 +144,7 @@ impl Group {
                 node.handle(Work::Skip(self.index), &mut send).unwrap();
             }
             effects.push(node.handle(Work::Apply(committed.clone()), &mut send).unwrap());
+            assert_eq!(node.check(), Ok(()));
         }
         (effects, packets)
     }

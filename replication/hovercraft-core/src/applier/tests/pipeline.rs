@@ -6,6 +6,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::service::SessionEnd;
+use crate::session::mix;
 
 #[test]
 fn requests_in_flight_change_neither_state_nor_answers() {
@@ -21,6 +22,7 @@ fn requests_in_flight_change_neither_state_nor_answers() {
             let mut packets = Vec::new();
             for (at, work) in log.iter().enumerate() {
                 applier.look_ahead(log[at..].iter().take(rng.random_range(0..sight)));
+                assert_eq!(applier.check(), Ok(()));
                 deepest = deepest.max(applier.service().downcast::<Remote>().in_flight.borrow().len());
                 applier.handle(work.clone(), &mut |_, packet| packets.push(packet)).unwrap();
             }

@@ -105,6 +105,7 @@ impl Driven {
             if let Step::Dispatch(job) = step {
                 self.jobs.push_back(job);
             }
+            assert_eq!(self.applier.check(), Ok(()));
         }
     }
 }

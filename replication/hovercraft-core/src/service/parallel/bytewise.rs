@@ -24,10 +24,12 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
     /// Number of partitions: a power of two up to 64.
     const PARTITIONS: usize = 1;
 
-    /// Estimates the time for a request.
+    /// Estimates the time for a request. The order of magnitude suffices: it only chooses the
+    /// thread.
     fn cost(request: &[u8]) -> Duration;
 
-    /// Declares the partitions of a request.
+    /// Declares the partitions that a request needs. The result may depend only on the request, and
+    /// must be the same in all versions of the program.
     fn needs(request: &[u8]) -> Needs {
         let _ = request;
         Needs::one(0)
@@ -39,7 +41,8 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
         Needs::ALL
     }
 
-    /// Returns a cheap copy of this partition for a long read.
+    /// Returns a cheap copy of this partition for a long read, which then runs while writes
+    /// continue. With `None`, writes to the read's partitions wait for the read.
     fn read_view(&self) -> Option<Self> {
         None
     }
@@ -71,23 +74,20 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        let needs = M::needs(request);
-        let set = needs.of_request(M::PARTITIONS);
-        if needs.is_one {
-            self.change_one(set.first(), context, |state, context| state.apply(context, request, reply));
-        } else {
-            self.change_several(set, context, |parts, context| M::apply_across(parts, context, request, reply));
-        }
+        self.write(
+            (M::needs(request), reply),
+            context,
+            |state, reply, context| state.apply(context, request, reply),
+            |parts, reply, context| M::apply_across(parts, context, request, reply),
+        );
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        let needs = M::needs(request);
-        let set = needs.of_request(M::PARTITIONS);
-        if needs.is_one {
-            self.parts.partition(set.first()).state.query(context, request, reply);
-        } else {
-            M::query_across(&self.parts.share(set), context, request, reply);
-        }
+        self.read(
+            (M::needs(request), reply),
+            |state, reply| state.query(context, request, reply),
+            |parts, reply| M::query_across(parts, context, request, reply),
+        );
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_>) {
@@ -95,15 +95,11 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        for partition in self.of_session(client, None).iter() {
-            self.change_one(partition, context, |state, context| state.session_opened(client, context));
-        }
+        self.notify((client, None), context, |state, context| state.session_opened(client, context));
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        for partition in self.of_session(client, Some(reason)).iter() {
-            self.change_one(partition, context, |state, context| state.session_closed(client, reason, context));
-        }
+        self.notify((client, Some(reason)), context, |state, context| state.session_closed(client, reason, context));
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -17,7 +17,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn cost(&self, request: &[u8]) -> Duration;
 
-    /// The partitions of a request; `None` if it needs the service itself.
+    /// The partitions of a request. `None` if no worker can execute it, because it has an
+    /// idempotency key or cannot be decoded.
     #[doc(hidden)]
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
 
@@ -33,8 +34,8 @@ pub trait Partitions {
     #[doc(hidden)]
     fn take_back(&mut self, loan: Box<dyn Loan>);
 
-    /// Notes the timers of a partition whose write has ended without a panic, and sets the timer
-    /// that stands for them.
+    /// Records in `of_job` when the next timer of a partition is due, after a write on a worker has
+    /// returned that partition without a panic.
     #[doc(hidden)]
     fn follow_timers(&mut self, partition: u64, of_job: &mut Timers);
 
@@ -51,7 +52,7 @@ pub trait Partitions {
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
 
-/// Kind of a loan.
+/// The way in which a request borrows its partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Access {
     /// For a write. All other calls on these partitions wait.
@@ -62,25 +63,26 @@ pub enum Access {
     View,
 }
 
-/// Borrowed partitions.
+/// Partitions that a job has borrowed from the service.
 pub trait Loan: Any + Send {
     /// Executes a request that needs only these partitions.
     fn execute(&mut self, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 
-/// The differences between partitions that take values and those that take bytes.
+/// Gives [`Parallel`] one interface to a [`ParallelService`](super::ParallelService) and a
+/// [`ParallelMachine`](super::ParallelMachine). The markers `Valuewise` and `Bytewise` implement it.
 pub trait Layer<S>: Sized + 'static {
     /// Number of partitions.
     const COUNT: usize;
-    /// See [`Partitions::cost`].
+    /// Estimates the time for an encoded request.
     fn cost(request: &[u8]) -> Duration;
-    /// See [`Partitions::of_request`].
+    /// The partitions of an encoded request; `None` if no worker can execute it.
     fn needs(request: &[u8]) -> Option<Needs>;
-    /// See [`Partitions::of_session`].
+    /// The partitions that learn of the beginning or the end of a session.
     fn session_needs(client: ClientId, end: Option<SessionEnd>) -> Needs;
     /// Returns a view of a partition.
     fn read_view(state: &S) -> Option<S>;
-    /// See [`Loan::execute`].
+    /// Executes an encoded request on borrowed partitions.
     fn execute(on: &mut Parallel<S, Self>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
 }
 

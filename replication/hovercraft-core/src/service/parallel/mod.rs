@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
-use super::{Context, Timers, Valuewise};
+use super::{ClientId, Context, SessionEnd, Timers, Valuewise};
 use crate::session::mix;
 pub use bytewise::ParallelMachine;
 use lending::Layer;
@@ -61,7 +61,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Self::whole((0..Kind::COUNT as u64).map(|number| (partition(number), Timers::share(Kind::COUNT))))
     }
 
-    /// All partitions, for tests and invariants.
+    /// Iterates over all partitions, for tests and invariants.
     pub fn iter(&self) -> impl Iterator<Item = &S> {
         self.parts.present().map(|partition| &*partition.state)
     }
@@ -80,6 +80,52 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
 
     fn holding(parts: Parts<S>) -> Self {
         Self { parts, across: Timers::default(), kind: PhantomData }
+    }
+
+    /// Executes a write with `in_one` if it needs one partition, and otherwise with `across`.
+    #[inline]
+    fn write<Input, E, R>(
+        &mut self,
+        (needs, input): (Needs, Input),
+        context: &mut Context<'_, E>,
+        in_one: impl FnOnce(&mut S, Input, &mut Context<'_, E>) -> R,
+        across: impl FnOnce(&mut Parts<S>, Input, &mut Context<'_, E>) -> R,
+    ) -> R {
+        let set = needs.of_request(Kind::COUNT);
+        if needs.is_one {
+            self.change_one(set.first(), context, |state, context| in_one(state, input, context))
+        } else {
+            self.change_several(set, context, |parts, context| across(parts, input, context))
+        }
+    }
+
+    /// Executes a read with `in_one` if it needs one partition, and otherwise with `across`.
+    #[inline]
+    fn read<Input, R>(
+        &self,
+        (needs, input): (Needs, Input),
+        in_one: impl FnOnce(&S, Input) -> R,
+        across: impl FnOnce(&Parts<S>, Input) -> R,
+    ) -> R {
+        let set = needs.of_request(Kind::COUNT);
+        if needs.is_one {
+            in_one(&self.parts.partition(set.first()).state, input)
+        } else {
+            across(&self.parts.share(set), input)
+        }
+    }
+
+    /// Calls `callback` for each partition that wants to learn that a session has begun (`end` is
+    /// `None`) or ended.
+    fn notify<E>(
+        &mut self,
+        (client, end): (ClientId, Option<SessionEnd>),
+        context: &mut Context<'_, E>,
+        callback: impl Fn(&mut S, &mut Context<'_, E>),
+    ) {
+        for number in Kind::session_needs(client, end).of_callback(Kind::COUNT).iter() {
+            self.change_one(number, context, &callback);
+        }
     }
 
     /// Makes a call that may change one partition and its timers.
@@ -141,7 +187,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         Some((id, PartitionSet(partitions)))
     }
 
-    /// Updates `across` from the timers of a partition.
+    /// Records the time of a partition's next timer that needs several partitions.
     fn follow_across(&mut self, number: u64) {
         self.across.follow(number, self.parts.partition(number).timers.next_across());
     }
@@ -153,8 +199,8 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 }
 
-/// Makes a call whose context has the timers of a partition, and updates the applier's timer for
-/// it.
+/// Makes a call whose context has the timers of partition `number`. Then sets the applier's timer
+/// with that number to the time of the partition's next timer.
 #[inline]
 fn with_timers<E, R>(
     number: u64,

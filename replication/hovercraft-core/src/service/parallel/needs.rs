@@ -46,7 +46,7 @@ impl Needs {
         PartitionSet(bits)
     }
 
-    /// The partitions of a request. It needs at least one, which keeps its timers.
+    /// The partitions that a request gets. It gets at least one, which keeps the timers that it sets.
     #[inline]
     pub(super) fn of_request(self, count: usize) -> PartitionSet {
         PartitionSet(self.of_callback(count).0.max(1))
@@ -64,7 +64,7 @@ pub fn partition_of(key: impl AsRef<[u8]>) -> u64 {
     add(hash, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte))) >> 32
 }
 
-/// Partitions that exist, one bit for each.
+/// A set of partitions of a service: bit `n` stands for partition `n`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PartitionSet(pub(crate) u64);
 

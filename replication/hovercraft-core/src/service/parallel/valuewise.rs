@@ -102,23 +102,12 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn apply(&mut self, request: S::Request, context: &mut Context<'_, S::Event>) -> S::Reply {
-        let needs = S::needs(&request);
-        let set = needs.of_request(S::PARTITIONS);
-        if needs.is_one {
-            self.change_one(set.first(), context, |state, context| state.apply(request, context))
-        } else {
-            self.change_several(set, context, |parts, context| S::apply_across(parts, request, context))
-        }
+        self.write((S::needs(&request), request), context, S::apply, S::apply_across)
     }
 
     fn query(&self, request: S::Request, context: &QueryContext) -> S::Reply {
-        let needs = S::needs(&request);
-        let set = needs.of_request(S::PARTITIONS);
-        if needs.is_one {
-            self.parts.partition(set.first()).state.query(request, context)
-        } else {
-            S::query_across(&self.parts.share(set), request, context)
-        }
+        let across = |parts: &Parts<S>, request| S::query_across(parts, request, context);
+        self.read((S::needs(&request), request), |state, request| state.query(request, context), across)
     }
 
     fn timer(&mut self, partition: u64, context: &mut Context<'_, S::Event>) {
@@ -126,15 +115,11 @@ impl<S: ParallelService> Service for Parallel<S> {
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_, S::Event>) {
-        for partition in self.of_session(client, None).iter() {
-            self.change_one(partition, context, |state, context| state.session_opened(client, context));
-        }
+        self.notify((client, None), context, |state, context| state.session_opened(client, context));
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_, S::Event>) {
-        for partition in self.of_session(client, Some(reason)).iter() {
-            self.change_one(partition, context, |state, context| state.session_closed(client, reason, context));
-        }
+        self.notify((client, Some(reason)), context, |state, context| state.session_closed(client, reason, context));
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -73,11 +73,9 @@ proptest! {
             }
             for table in &tables {
                 prop_assert_eq!(table.hash(), tables[0].hash());
-                prop_assert_eq!(table.sum, table.sum_from_scratch());
+                prop_assert_eq!(table.check(), Ok(()));
                 prop_assert!(table.len() <= sessions_max);
                 prop_assert!(table.cached_bytes() <= cache_bytes_max);
-                let cached: usize = table.replies.iter().map(|cached| cost(&cached.body)).sum();
-                prop_assert_eq!(table.cached_bytes(), cached);
                 prop_assert!(table.sessions.iter().all(|session| session.window.len() <= seq_window));
                 prop_assert_eq!(table.len(), model.sessions.len());
                 prop_assert_eq!(table.cached_replies(), model.replies.len());

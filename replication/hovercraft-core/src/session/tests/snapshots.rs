@@ -6,7 +6,7 @@ fn lower_limits_end_what_exceeds_them() {
         let (mut table, mut limits) = (sample(), limits());
         change(&mut limits);
         table.set_limits(limits);
-        assert_eq!(table.sum, table.sum_from_scratch());
+        assert_eq!(table.check(), Ok(()));
         let restored = SessionTable::restore(limits, &table.snapshot()).unwrap();
         assert_eq!(restored.hash(), table.hash());
         (table.len(), table.cached_replies())

@@ -19,23 +19,25 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::codec::encode;
 use super::{QueryContext, Reply};
 
-/// Log time for which the group remembers a key.
+/// Log time for which the group remembers an idempotency key.
 pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Maximum number of remembered keys. One more makes the group forget the oldest one of the owner
-/// with the most.
+/// Maximum number of remembered idempotency keys. Beyond it, the client key that has used the most
+/// loses its oldest one.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered keys and replies in bytes. Beyond it, the group forgets the
-/// oldest ones of the owner with the most bytes.
+/// Maximum size of all remembered idempotency keys and their replies in bytes. Beyond it, the client
+/// key that uses the most bytes loses its oldest ones.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
-/// Error of the service if a key comes with another request than before.
+/// Error message for a write whose idempotency key was used with another request before.
 pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
 
-/// Prefix of an idempotency key whose reply is true only in its own session, as that to a claim of
-/// a lock. In any other session the key is refused with [`KEY_REUSED`]. The prefix is no part of
+/// Prefix that ties an idempotency key to the session that first uses it. The prefix is no part of
 /// the key.
+///
+/// Some replies are true only for one session, such as "you hold the lock". Another session that
+/// repeats such a request must not get that reply, so it gets the error [`KEY_REUSED`].
 pub const KEY_OF_SESSION: char = '\0';
 
 /// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
@@ -47,12 +49,12 @@ pub fn with_key(request: &[u8], key: &str) -> Bytes {
     [request, &encode(&key)].concat().into()
 }
 
-/// The keys of executed writes, with their replies.
+/// The idempotency keys of executed writes, with their replies.
 ///
-/// Only its entries are part of a snapshot. The rest follows from them.
+/// A snapshot contains only `executed`, from which the other fields follow.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(from = "Vec<Executed>")]
-pub(super) struct KeyTable {
+pub(super) struct IdempotencyTable {
     /// The entries by their numbers, which rise with time.
     executed: BTreeMap<u64, Executed>,
     owners: BTreeMap<u32, Share>,
@@ -60,7 +62,7 @@ pub(super) struct KeyTable {
     bytes: usize,
 }
 
-/// The entries of one owner. There is at least one.
+/// The remembered writes of one client key. A share is removed with its last write.
 #[derive(Clone, Debug, Default)]
 struct Share {
     /// Number of each entry by its key.
@@ -89,7 +91,7 @@ impl Executed {
     }
 }
 
-impl KeyTable {
+impl IdempotencyTable {
     /// Repeats the reply to the write with this key. Returns false if the write is to be executed.
     pub(super) fn repeat(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
         while let Some((_, oldest)) = self.executed.first_key_value()
@@ -172,7 +174,7 @@ fn identify<'a>(at: &QueryContext, key: &'a str, request: &[u8]) -> (&'a str, u1
     (bare.unwrap_or(key), digest)
 }
 
-impl From<Vec<Executed>> for KeyTable {
+impl From<Vec<Executed>> for IdempotencyTable {
     fn from(executed: Vec<Executed>) -> Self {
         let mut table = Self::default();
         executed.into_iter().for_each(|executed| table.push(executed));
@@ -180,7 +182,7 @@ impl From<Vec<Executed>> for KeyTable {
     }
 }
 
-impl Serialize for KeyTable {
+impl Serialize for IdempotencyTable {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(self.executed.values())
     }
@@ -203,26 +205,26 @@ mod tests {
     }
 
     /// Asks for a key, and returns the repeated reply.
-    fn repeated(table: &mut KeyTable, now: Instant, key: &str, request: &[u8]) -> Option<Vec<u8>> {
+    fn repeated(table: &mut IdempotencyTable, now: Instant, key: &str, request: &[u8]) -> Option<Vec<u8>> {
         let mut reply = Reply::new(KEY_BYTES_MAX);
         table.repeat(&by(7, now), key, request, &mut reply).then(|| reply.as_bytes().to_vec())
     }
 
     #[test]
     fn a_key_stands_for_one_request() {
-        let (now, mut table) = (Instant::ZERO, KeyTable::default());
+        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
         assert_eq!(repeated(&mut table, now, "a", b"buy"), None);
         table.record(&by(7, now), "a", b"buy", &reply(b"bought"));
         assert_eq!(repeated(&mut table, now, "a", b"buy").unwrap(), b"bought");
         assert_eq!(repeated(&mut table, now, "a", b"sell").unwrap(), KEY_REUSED.as_bytes());
         assert_eq!(repeated(&mut table, now, "b", b"buy"), None);
-        let mut copy: KeyTable = decode(&encode(&table)).unwrap();
+        let mut copy: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert_eq!(repeated(&mut copy, now, "a", b"buy").unwrap(), b"bought");
     }
 
     #[test]
     fn a_key_of_a_session_is_refused_in_another() {
-        let (key, mut table) = (format!("{KEY_OF_SESSION}a"), KeyTable::default());
+        let (key, mut table) = (format!("{KEY_OF_SESSION}a"), IdempotencyTable::default());
         let within = |session| by(7, Instant::ZERO).with_client(crate::ClientId(session));
         table.record(&within(1), &key, b"claim", &reply(b"held"));
         for (session, expected) in [(1, "held"), (2, KEY_REUSED)] {
@@ -235,9 +237,9 @@ mod tests {
 
     #[test]
     fn another_owner_neither_reads_nor_evicts_a_key() {
-        let (now, mut table) = (Instant::ZERO, KeyTable::default());
+        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
         table.record(&by(7, now), "0", b"buy", &reply(b"bought"));
-        let mut table: KeyTable = decode(&encode(&table)).unwrap();
+        let mut table: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert!(!table.repeat(&by(8, now), "0", b"buy", &mut reply(b"")));
         for number in 0..=KEYS_MAX {
             table.record(&by(8, now), &number.to_string(), b"", &reply(b"x"));
@@ -249,7 +251,7 @@ mod tests {
 
     #[test]
     fn keys_are_forgotten_by_age_number_and_size() {
-        let (now, mut table) = (Instant::ZERO, KeyTable::default());
+        let (now, mut table) = (Instant::ZERO, IdempotencyTable::default());
         for number in 0..=KEYS_MAX {
             table.record(&by(7, now), &number.to_string(), b"", &reply(b"x"));
         }

@@ -1,0 +1,318 @@
+//! The packets that one node sends for executed entries: [`Answering`].
+
+use bytes::Bytes;
+use r2p2::Address;
+use r2p2::feedback::Outbox;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::server::write_response;
+use r2p2::wire::{
+    ClientKey, Extensions, Feedback, MessageType, Policy, ReplyStatus, SEAL_LEN, Session, write_drop_for,
+};
+
+use super::unacknowledged::Outgoing;
+use super::{ApplierConfig, ApplierCounters, Transmit};
+use crate::entry::RequestHead;
+use crate::id::{ClusterId, LogIndex};
+use crate::service::Reply;
+use crate::session::{CachedReply, Remembered};
+use crate::settings::Settings;
+
+const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
+
+/// Writes the answers and messages to clients, and the feedback to gateways and routers.
+///
+/// Nothing here is replicated or part of a snapshot: it only decides which packets this node sends.
+#[derive(Debug)]
+pub(super) struct Answering {
+    packet_max: usize,
+    origin: Origin,
+    feedback: Outbox,
+    /// The gateways and routers that receive the feedback.
+    forwarders: Vec<Address>,
+    /// The entry whose client is reached at another address than the entry states, and that address.
+    translated: (LogIndex, Address),
+    /// Buffer for the service's reply. All requests reuse it, so that it is allocated once.
+    reply: Reply,
+}
+
+/// The cluster and the epoch of its membership, as an answer names them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Origin {
+    cluster: ClusterId,
+    epoch: u64,
+}
+
+/// The contents of an answer to a request.
+pub(super) struct Answer<'a> {
+    /// Index of the entry that executed or refused the request; `None` if unknown.
+    index: Option<LogIndex>,
+    /// `None` for success.
+    status: Option<ReplyStatus>,
+    body: &'a [u8],
+}
+
+impl<'a> Answer<'a> {
+    /// An answer without a body. The status `None` means success.
+    pub(super) const fn empty(index: Option<LogIndex>, status: Option<ReplyStatus>) -> Self {
+        Self { index, status, body: &[] }
+    }
+
+    /// The answer with a reply that has passed [`finish_reply`].
+    pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
+        Self { index: Some(index), status: status_of(reply), body: reply.as_bytes() }
+    }
+
+    /// The answer to a copy of a write that was executed before.
+    pub(super) fn of_duplicate(remembered: &'a Remembered, counters: &mut ApplierCounters) -> Self {
+        match remembered {
+            Remembered::Reply(CachedReply { index, status, body }) => {
+                Self { index: Some(*index), status: *status, body }
+            }
+            Remembered::Gone => {
+                counters.replies_gone += 1;
+                Self::empty(None, Some(ReplyStatus::ReplyGone))
+            }
+        }
+    }
+}
+
+impl Answering {
+    /// # Panics
+    /// If a reply of `reply_max` bytes does not fit the 65 535 packets of one message.
+    pub(super) fn new(config: &ApplierConfig) -> Self {
+        let ApplierConfig { packet_max, epoch, ref settings, .. } = *config;
+        let limit = packet_max.saturating_sub(Extensions::HEADER_LEN_MAX + SEAL_LEN).saturating_mul(u16::MAX.into());
+        assert!(settings.reply_max <= limit, "reply_max exceeds the {limit} bytes of a message");
+        Self {
+            packet_max,
+            origin: Origin { cluster: settings.cluster, epoch },
+            feedback: Outbox::new(config.feedback_epoch),
+            forwarders: config.forwarders.clone(),
+            translated: (0, Address::NONE),
+            reply: Reply::new(settings.reply_max),
+        }
+    }
+
+    /// Takes the cluster's id and the maximum length of replies from settings that came into force.
+    pub(super) fn follow(&mut self, settings: &Settings) {
+        self.origin.cluster = settings.cluster;
+        self.reply.clear();
+        self.reply.set_limit(settings.reply_max);
+    }
+
+    /// The cluster and the epoch that answers name now.
+    pub(super) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    /// Epoch of the membership that answers name.
+    pub(super) fn epoch(&self) -> u64 {
+        self.origin.epoch
+    }
+
+    /// Makes answers name this epoch of the membership, unless they already name a later one.
+    pub(super) fn raise_epoch(&mut self, epoch: u64) {
+        self.origin.epoch = self.origin.epoch.max(epoch);
+    }
+
+    /// Replaces the gateways and routers that receive feedback.
+    pub(super) fn set_forwarders(&mut self, forwarders: Vec<Address>) {
+        self.forwarders = forwarders;
+    }
+
+    /// Notes that this node reaches the client of the entry at `index` at `address`, because a NAT
+    /// has translated it (protocol.md §7.16). Replaces the note for any other entry.
+    pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
+        self.translated = (index, address);
+    }
+
+    /// The address that [`translate`](Self::translate) has noted for the entry at `index`.
+    pub(super) fn translation(&self, index: LogIndex) -> Option<Address> {
+        (self.translated.0 == index).then_some(self.translated.1)
+    }
+
+    /// Empties the buffer for the service's reply, and returns it.
+    pub(super) fn new_reply(&mut self) -> &mut Reply {
+        self.reply.clear();
+        &mut self.reply
+    }
+
+    /// Answers `request` with the reply in the buffer. The entry at `index` has executed it.
+    pub(super) fn send_reply(
+        &self,
+        request: &RequestHead,
+        index: LogIndex,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        self.send(request, &Answer::of_reply(index, &self.reply), counters, send);
+    }
+
+    /// Sends an answer to the client of `request`.
+    pub(super) fn send(
+        &self,
+        request: &RequestHead,
+        answer: &Answer<'_>,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        self.send_as(self.origin, request, answer, counters, send);
+    }
+
+    /// Sends an answer that names `origin`. A job on a worker answers with the origin of its start,
+    /// as a node without workers would have.
+    ///
+    /// A sessionless client gets the format of the C implementation, which cannot express a status.
+    /// So it receives successful replies only. A DROP would tell it that its only copy was
+    /// certainly not executed (protocol.md §9).
+    pub(super) fn send_as(
+        &self,
+        Origin { cluster, epoch }: Origin,
+        request: &RequestHead,
+        answer: &Answer<'_>,
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        let extensions = match (request.session, answer.status) {
+            (None, Some(_)) => {
+                counters.replies_withheld += 1;
+                return;
+            }
+            (None, None) => request.name(),
+            (Some(_), status) => Extensions {
+                session: request.session,
+                entry_index: answer.index,
+                status,
+                epoch: Some(epoch),
+                cluster: cluster.is_complete().then_some(cluster.0),
+                key: ClientKey::of_answer(request.key),
+                ..Extensions::default()
+            },
+        };
+        write_response(request.rid, extensions, answer.body, self.packet_max, &mut |packet| {
+            send(request.client, packet)
+        })
+        .expect(FITS);
+        counters.replies_sent += 1;
+    }
+
+    /// Sends a message of the service to a client, given as its address and the number of its key.
+    pub(super) fn send_message(&self, message: &Outgoing<'_>, (to, key): (Address, u32), send: &mut Transmit<'_>) {
+        let cluster = self.origin.cluster;
+        let extensions = Extensions {
+            session: Some(Session { client: message.client, seq: message.number, first_unacked: message.first }),
+            entry_index: Some(message.index),
+            status: message.body.is_none().then_some(ReplyStatus::ReplyGone),
+            cluster: cluster.is_complete().then_some(cluster.0),
+            key: ClientKey::of_answer(key),
+            ..Extensions::default()
+        };
+        let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: 0, extensions };
+        let body = message.body.map_or(&[][..], Bytes::as_ref);
+        write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
+    }
+
+    /// Records that the group has finished a request: it was answered, or has no answer. The
+    /// gateway can then give its credit to another request (protocol.md §9).
+    pub(super) fn finished(&mut self, request: &RequestHead) {
+        if !self.forwarders.is_empty() {
+            self.feedback.answered(Feedback { rid: request.rid, client: request.client });
+        }
+    }
+
+    /// Tells all gateways and routers about the requests that were finished since the last call.
+    pub(super) fn flush_feedback(&mut self, send: &mut Transmit<'_>) {
+        if self.feedback.is_fresh() {
+            self.feedback.flush(&mut |packet| self.forwarders.iter().for_each(|to| send(*to, packet.clone())));
+        }
+    }
+
+    /// Checks that answers follow `settings`, which are in force. Returns the violated invariant.
+    pub(super) fn check(&self, settings: &Settings) -> Result<(), &'static str> {
+        if self.origin.cluster != settings.cluster {
+            return Err("answers name the cluster of the settings in force");
+        }
+        if self.reply.as_bytes().len() + self.reply.remaining() != settings.reply_max {
+            return Err("replies have the maximum length of the settings in force");
+        }
+        Ok(())
+    }
+}
+
+/// Sends a DROP, which tells the client of `request` that the request is not accepted now.
+pub(super) fn drop_request(request: &RequestHead, counters: &mut ApplierCounters, send: &mut Transmit<'_>) {
+    send(request.client, write_drop_for(request.rid, &request.name()));
+    counters.drops_sent += 1;
+}
+
+/// Replaces a reply that the service has made too long by an error message.
+#[inline]
+pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
+    if reply.overflowed() {
+        // Not the status TOO LARGE, which says that the request was not executed.
+        counters.replies_too_long += 1;
+        reply.fail(&format!("executed, but the reply is longer than the limit of {} bytes", reply.remaining()));
+    }
+}
+
+/// The status with which a reply is sent and cached; `None` for success.
+pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
+    reply.failed().then_some(ReplyStatus::ServiceError)
+}
+
+/// Replaces the reply to a read by the message of the service's panic.
+pub(super) fn fail_read(index: LogIndex, message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
+    tracing::warn!(index, message, "the service panicked in a query");
+    counters.reads_panicked += 1;
+    reply.fail(&format!("the service panicked: {message}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::wire::{Header, Packet};
+
+    use super::*;
+    use crate::id::NodeId;
+
+    fn answering() -> Answering {
+        Answering::new(&ApplierConfig::new(NodeId(1)))
+    }
+
+    #[test]
+    fn answers_follow_new_settings_and_the_latest_epoch() {
+        let mut answering = answering();
+        let settings = Settings { cluster: ClusterId::UNKNOWN.drawn(1), reply_max: 3, ..Settings::default() };
+        assert!(answering.check(&settings).is_err());
+        answering.follow(&settings);
+        assert_eq!((answering.check(&settings), answering.new_reply().remaining()), (Ok(()), 3));
+        [5, 4].into_iter().for_each(|epoch| answering.raise_epoch(epoch));
+
+        let request =
+            RequestHead { session: Some(Session { client: 1, seq: 1, first_unacked: 1 }), ..RequestHead::NONE };
+        let mut named = Vec::new();
+        answering.send_reply(&request, 7, &mut ApplierCounters::default(), &mut |_, packet| {
+            let extensions = Header::parse(&Packet::new_checked(&packet[..]).unwrap()).unwrap().extensions;
+            named.push((extensions.cluster, extensions.epoch, extensions.entry_index));
+        });
+        assert_eq!(named, [(Some(settings.cluster.0), Some(5), Some(7))]);
+    }
+
+    #[test]
+    fn feedback_goes_to_each_forwarder_once() {
+        let (mut answering, mut receivers) = (answering(), Vec::new());
+        let forwarders = [1, 2].map(|port| Address::new([10, 0, 0, 1], port));
+        answering.set_forwarders(forwarders.to_vec());
+        answering.finished(&RequestHead::NONE);
+        for _ in 0..2 {
+            answering.flush_feedback(&mut |to, _| receivers.push(to));
+        }
+        assert_eq!(receivers, forwarders);
+    }
+
+    #[test]
+    fn a_translated_address_is_for_one_entry() {
+        let (mut answering, address) = (answering(), Address::new([10, 0, 0, 1], 9));
+        answering.translate(4, address);
+        assert_eq!([3, 4, 5].map(|index| answering.translation(index)), [None, Some(address), None]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Whether the service's state can be used, and which entry an operator skips: [`Health`]
+//! (protocol.md §7.9).
+
+use super::Halt;
+use crate::id::LogIndex;
+
+/// Tracks panics of the service, failed restores, and the operator's decision to skip an entry.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    condition: Condition,
+    /// Index of the entry that the operator has excluded last; 0 if there is none.
+    skipped: LogIndex,
+    /// Whether the skipped entry loses only its timers and callbacks, and not its request.
+    spares_request: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Condition {
+    /// The service has the state after the applied index.
+    #[default]
+    Sound,
+    /// The service has panicked. All work is ignored until a reset or a snapshot replaces the state.
+    Halted(Halt),
+    /// A restore has failed after it began to replace the state. The node must stop.
+    Broken,
+}
+
+impl Health {
+    /// Whether the service has neither panicked nor failed to restore a snapshot.
+    pub(super) fn is_sound(&self) -> bool {
+        self.condition == Condition::Sound
+    }
+
+    /// Whether a restore has left the service's state unspecified.
+    pub(super) fn is_broken(&self) -> bool {
+        self.condition == Condition::Broken
+    }
+
+    /// The place at which the service has panicked, until its state is replaced.
+    pub(super) fn halt(&self) -> Option<Halt> {
+        if let Condition::Halted(halt) = self.condition { Some(halt) } else { None }
+    }
+
+    /// Records a panic of the service.
+    pub(super) fn panicked(&mut self, halt: Halt) {
+        self.condition = Condition::Halted(halt);
+    }
+
+    /// Records the result of a restore that has begun to replace the service's state.
+    pub(super) fn restored(&mut self, has_succeeded: bool) {
+        self.condition = if has_succeeded { Condition::Sound } else { Condition::Broken };
+    }
+
+    /// Excludes the timers and callbacks of the entry at `index` from execution, and its request
+    /// too unless `spares_request` is set.
+    pub(super) fn skip(&mut self, index: LogIndex, spares_request: bool) {
+        (self.skipped, self.spares_request) = (index, spares_request);
+    }
+
+    /// Whether the timers and session callbacks that come with the entry at `index` are skipped.
+    pub(super) fn skips_callbacks(&self, index: LogIndex) -> bool {
+        self.skipped == index
+    }
+
+    /// Whether the request of the entry at `index` is skipped.
+    pub(super) fn skips_request(&self, index: LogIndex) -> bool {
+        self.skipped == index && !self.spares_request
+    }
+
+    /// Checks the place of a panic against the applied index. Returns the violated invariant.
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
+        match self.halt() {
+            Some(halt) if halt.index != applied + 1 => Err("a service halts at the entry after the applied one"),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_ends_a_halt_and_keeps_the_decision_to_skip() {
+        let (mut health, halt) = (Health::default(), Halt { index: 5, is_in_timer: true });
+        health.panicked(halt);
+        assert!(health.halt() == Some(halt) && !health.is_sound() && !health.is_broken());
+        assert!(health.check(4).is_ok() && health.check(5).is_err());
+        health.skip(5, true);
+        health.restored(true);
+        assert!(health.is_sound() && health.skips_callbacks(5) && !health.skips_request(5));
+        health.skip(6, false);
+        assert!(health.skips_request(6) && !health.skips_callbacks(5));
+        health.restored(false);
+        assert!(health.is_broken() && health.halt().is_none());
+    }
+}

@@ -1,0 +1,547 @@
+//! The state that all replicas of a group have in common: [`Replicated`].
+
+use std::io::Read;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::wire::{Session, SessionTerms};
+use r2p2::{Address, Instant};
+
+use super::ApplierCounters;
+use super::answering::status_of;
+use super::failure::{Cause, Panic, RestoreError, catch};
+use super::frozen::{self, Frozen, Head, Tables};
+use super::unacknowledged::{Outgoing, Unacknowledged};
+use crate::entry::{Entry, RequestHead};
+use crate::id::LogIndex;
+use crate::service::{
+    AgreedClock, Caller, Class, ClientId, Context, Effects, Machine, Partitions, QueryContext, Reply, SessionEnd,
+    Timers, UnixTime,
+};
+use crate::session::{Admission, SessionTable, mix, mix_bytes};
+use crate::settings::Settings;
+use crate::upkeep::SessionUpdate;
+
+/// Number of messages after which one [`Work::Repeat`](super::Work::Repeat) begins with no further
+/// client.
+const REPEATED_MAX: usize = 256;
+
+/// Sends a message of the service to a client, given as its address and the number of its key.
+pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
+
+/// The service with everything else that a snapshot contains, at one index of the log.
+///
+/// It is a function of the log alone. It does not know on which node it runs, and sends no packet.
+#[derive(Debug)]
+pub(super) struct Replicated {
+    service: Box<dyn Machine>,
+    /// Version of the service in this program. It is stored to save a call for each request.
+    program: u32,
+    /// Index of the last applied entry.
+    applied: LogIndex,
+    /// The settings in force. They come from the configuration until a log entry sets them.
+    settings: Settings,
+    /// Hash of the settings; 0 until a log entry has set them.
+    settings_hash: u64,
+    sessions: SessionTable,
+    /// The pending timers, and the messages that the present entry has caused.
+    effects: Effects,
+    /// The messages that clients have not acknowledged yet.
+    unacknowledged: Unacknowledged,
+    /// The agreed time of day.
+    clock: AgreedClock,
+    /// Sum of the hashes of all replies to writes since the first entry. It shows differences
+    /// between replicas whose service has no state hash.
+    replies_hash: u64,
+    /// The service's state and the settings before the first entry. The state is `None` if the
+    /// service could not write it; only a restart of the node then returns to it.
+    initial: (Option<Vec<u8>>, Settings),
+}
+
+/// The log entry that is being applied, as timers and session callbacks see it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Turn {
+    pub(super) index: LogIndex,
+    /// Log time of the entry.
+    pub(super) time: Instant,
+    /// Whether an operator has skipped the entry. Its timers and callbacks are then dropped.
+    pub(super) is_skipped: bool,
+}
+
+/// Work for the leader that follows from the applied state: entries to order, messages to repeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Agenda {
+    /// Log time at which the next timer fires or the next session expires.
+    pub due: Instant,
+    /// The agreed time of day.
+    pub clock: AgreedClock,
+    /// Whether a client has messages to acknowledge.
+    pub has_messages: bool,
+    /// Whether a timer is pending.
+    pub has_timers: bool,
+}
+
+impl Default for Agenda {
+    fn default() -> Self {
+        Self { due: Instant::FAR_FUTURE, clock: AgreedClock::default(), has_messages: false, has_timers: false }
+    }
+}
+
+impl Replicated {
+    /// Creates the state before the first log entry.
+    pub(super) fn new(service: Box<dyn Machine>, settings: Settings) -> Self {
+        let write = || {
+            let mut state = Vec::new();
+            service.view().write(&mut state).map(|()| state)
+        };
+        Self {
+            initial: (catch(write).ok().and_then(Result::ok), settings.clone()),
+            program: service.version(),
+            service,
+            applied: 0,
+            sessions: SessionTable::new(settings.sessions),
+            settings,
+            settings_hash: 0,
+            effects: Effects::default(),
+            unacknowledged: Unacknowledged::default(),
+            clock: AgreedClock::default(),
+            replies_hash: 0,
+        }
+    }
+
+    /// Index of the last applied entry.
+    #[inline]
+    pub(super) fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    pub(super) fn service(&self) -> &dyn Machine {
+        &*self.service
+    }
+
+    pub(super) fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    pub(super) fn sessions(&self) -> &SessionTable {
+        &self.sessions
+    }
+
+    pub(super) fn timers(&self) -> &Timers {
+        &self.effects.timers
+    }
+
+    pub(super) fn unacknowledged(&self) -> &Unacknowledged {
+        &self.unacknowledged
+    }
+
+    /// The partitions that workers can borrow; `None` unless the service is a parallel one.
+    pub(super) fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        self.service.partitions()
+    }
+
+    /// The partitions of a parallel service together with the sessions, which decide whether a
+    /// request may start early.
+    pub(super) fn partitions_and_sessions(&mut self) -> (&mut dyn Partitions, &mut SessionTable) {
+        (self.service.partitions().expect("only a service with partitions has workers"), &mut self.sessions)
+    }
+
+    /// Returns the work for the leader that follows from this state.
+    pub(super) fn agenda(&mut self) -> Agenda {
+        let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
+        Agenda {
+            due: due.unwrap_or(Instant::FAR_FUTURE),
+            clock: self.clock,
+            has_messages: self.unacknowledged.is_awaiting(),
+            has_timers: !self.effects.timers.is_empty(),
+        }
+    }
+
+    /// The context in which the service executes a call for the entry at `index`, whose log time is
+    /// `now`.
+    pub(super) fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
+        // Without a log (mode `unreplicated`) the version of the program is in force.
+        let version = if self.has_log() { self.settings.service_version } else { self.program };
+        let seed = mix(&[self.settings.seed, index]);
+        QueryContext { index, now, version, seed, caller, clock: self.clock, history: self.settings.history }
+    }
+
+    /// Whether a log entry has set the settings.
+    fn has_log(&self) -> bool {
+        self.settings.service_version > 0
+    }
+
+    /// Begins the next entry: advances log time to the entry's time, which ends expired sessions.
+    ///
+    /// Returns log time, which never decreases. The first entry of a term may have time 0, and a
+    /// damaged message may name any earlier time.
+    pub(super) fn begin_entry(&mut self, index: LogIndex, time: Instant) -> Instant {
+        assert_eq!(index, self.applied + 1, "entries are applied in the order of the log");
+        self.sessions.advance(time)
+    }
+
+    /// Counts the entry that [`begin_entry`](Self::begin_entry) has begun as applied.
+    pub(super) fn end_entry(&mut self) {
+        self.applied += 1;
+    }
+
+    /// Tells the service about the sessions that have ended, and then fires the timers that are
+    /// due. All this precedes the entry itself (protocol.md §5.9, §5.11).
+    #[inline]
+    pub(super) fn call_back(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+        let until = if mutated!(TimerTooEarly) { turn.time + Duration::from_millis(5) } else { turn.time };
+        if self.sessions.has_ended() {
+            self.close_sessions(turn, counters)?;
+        }
+        if self.effects.timers.next().is_some_and(|at| at <= until) {
+            self.fire_timers(turn, until, counters)?;
+        }
+        Ok(())
+    }
+
+    fn fire_timers(&mut self, turn: Turn, until: Instant, counters: &mut ApplierCounters) -> Result<(), Panic> {
+        while let Some(id) = self.effects.timers.take_due(until) {
+            counters.timers_fired += 1;
+            if turn.is_skipped
+                && let Some(partitions) = self.service.partitions()
+            {
+                partitions.drop_timer(id, &mut self.effects.timers);
+            }
+            self.run(turn, Cause::Timer, |service, context| service.timer(id, context))?;
+        }
+        Ok(())
+    }
+
+    /// Drops the messages of the sessions that have ended, and tells the service about each.
+    pub(super) fn close_sessions(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
+        while let Some((client, reason)) = self.sessions.take_ended() {
+            self.unacknowledged.forget(client);
+            counters.sessions_ended += 1;
+            self.run(turn, Cause::SessionEnd, |service, context| {
+                service.session_closed(ClientId(client), reason, context)
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Opens the session that the entry at `index` requests, and returns its id. That may evict
+    /// another session.
+    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry) -> u64 {
+        let RequestHead { client, key, session, .. } = entry.request;
+        self.sessions.open_with_terms(index, entry.time, (client, key), SessionTerms::of(session))
+    }
+
+    /// Tells the service about the session that this entry has opened, unless it is anonymous.
+    pub(super) fn announce_session(&mut self, turn: Turn) -> Result<(), Panic> {
+        if self.sessions.is_anonymous(turn.index) {
+            return Ok(());
+        }
+        self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(turn.index), context))
+    }
+
+    /// Runs a timer or a session callback of the service, unless its entry is skipped.
+    fn run(
+        &mut self,
+        turn: Turn,
+        cause: Cause,
+        callback: impl FnOnce(&mut dyn Machine, &mut Context<'_>),
+    ) -> Result<(), Panic> {
+        if turn.is_skipped {
+            return Ok(());
+        }
+        let mut context = Context::new(self.context(turn.index, turn.time, Caller::NONE), &mut self.effects);
+        catch(|| callback(&mut *self.service, &mut context)).map_err(|message| Panic { cause, message })
+    }
+
+    /// Executes a client's update of its session: keeps the session alive, drops the acknowledged
+    /// messages, and ends it if the client asks for that. Returns whether the session was open.
+    pub(super) fn update_session(&mut self, index: LogIndex, update: &SessionUpdate) -> bool {
+        if !self.sessions.keep_alive((update.client, update.key), index, update.address) {
+            return false;
+        }
+        self.unacknowledged.acknowledge(update.client, update.acknowledged);
+        if let Some(end) = update.end {
+            self.sessions.close(update.client, if mutated!(AbandonedClosed) { SessionEnd::Closed } else { end });
+        }
+        true
+    }
+
+    /// Corrects the agreed time of day. `zero` is the time of day at log time 0.
+    pub(super) fn correct_clock(&mut self, turn: Turn, zero: UnixTime, goes_back: bool) {
+        // Mode `unreplicated` has no settings in a log. Its history begins with its process.
+        if !self.has_log() && !self.clock.is_set() {
+            self.settings.history = self.settings.history.next(turn.index, Instant::ZERO, zero);
+        }
+        self.clock.correct(turn.time, zero, goes_back);
+    }
+
+    /// Executes the entry at `index`, which sets the settings. Sessions end if they exceed the new
+    /// limits, belong to a revoked key, or belong to an earlier history.
+    pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) {
+        assert!(
+            settings.service_version <= self.program,
+            "the node core stops before a version that this program does not have"
+        );
+        if !mutated!(SettingsOfConfig) {
+            self.sessions.set_limits(settings.sessions);
+        }
+        settings.revoked.iter().for_each(|key| self.sessions.revoke(*key));
+        if settings.history.begins_at(index) && !mutated!(SessionsOutliveHistory) {
+            self.sessions.end_all();
+        }
+        self.adopt(settings);
+    }
+
+    /// Puts the settings of a log entry or a snapshot into force.
+    fn adopt(&mut self, settings: Settings) {
+        self.settings = settings;
+        self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
+    }
+
+    /// Decides whether the request of the entry at `index` is executed, and marks it in its session.
+    pub(super) fn admit(&mut self, index: LogIndex, entry: &Entry, session: Session) -> Admission {
+        self.sessions.admit(session, index, entry.time, entry.read_only, (entry.request.client, entry.request.key))
+    }
+
+    /// Lets the service begin the request of a later entry, and returns whether it has done so.
+    pub(super) fn begin(&mut self, index: LogIndex, time: Instant, entry: &Entry, body: &Bytes) -> bool {
+        let class = if entry.read_only { Class::Read } else { Class::Write };
+        let context = self.context(index, time, self.sessions.caller(&entry.request));
+        catch(|| self.service.begin(&context, class, body)).unwrap_or(false)
+    }
+
+    /// Lets the service execute a write.
+    pub(super) fn write(&mut self, context: QueryContext, body: &Bytes, reply: &mut Reply) -> Result<(), Panic> {
+        catch(|| self.service.apply(&mut Context::new(context, &mut self.effects), body, reply))
+            .map_err(|message| Panic { cause: Cause::Write, message })
+    }
+
+    /// Takes the timers and messages of a write that a worker has executed on these partitions.
+    /// `effects` has one timer for each partition: the next one of that partition.
+    pub(super) fn take_effects(&mut self, partitions: impl Iterator<Item = u64>, effects: &mut Effects) {
+        for partition in partitions.filter(|_| !mutated!(TimersOfJobsLost)) {
+            self.effects.timers.follow(partition, effects.timers.get(partition));
+        }
+        self.effects.messages.append(&mut effects.messages);
+    }
+
+    /// Caches the reply to the write at `index` for retransmissions, and adds it to the state hash.
+    pub(super) fn record_reply(&mut self, index: LogIndex, session: Option<Session>, reply: &Reply) {
+        let (status, body) = (status_of(reply), reply.as_bytes());
+        let cached = session.and_then(|of| self.sessions.record(of.client, of.seq, index, status, body));
+        let hash = cached.unwrap_or_else(|| mix(&[index, mix_bytes(body)]));
+        self.replies_hash = self.replies_hash.wrapping_add(hash);
+    }
+
+    /// Whether the present entry has caused messages to clients that are not posted yet.
+    pub(super) fn has_new_messages(&self) -> bool {
+        !self.effects.messages.is_empty()
+    }
+
+    /// Numbers the messages that the entry at `index` has caused, and keeps them until their clients
+    /// acknowledge them. Only the entry's replier passes `deliver` (protocol.md §5.10).
+    pub(super) fn post(
+        &mut self,
+        index: LogIndex,
+        counters: &mut ApplierCounters,
+        mut deliver: Option<&mut Deliver<'_>>,
+    ) {
+        for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
+            let Some(receiver) = self.sessions.owner(client) else {
+                counters.messages_without_session += 1;
+                continue;
+            };
+            let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
+            counters.messages_too_long += u64::from(body.is_none());
+            counters.messages_dropped += self.unacknowledged.push(client, index, body);
+            if let Some(deliver) = &mut deliver
+                && let Some(message) = self.unacknowledged.newest(client)
+            {
+                deliver(&message, receiver);
+                counters.messages_sent += 1;
+            }
+        }
+    }
+
+    /// Repeats unacknowledged messages: those that are due at the local time `now`, or with `all`
+    /// those of every client.
+    pub(super) fn repeat(
+        &mut self,
+        now: Instant,
+        all: bool,
+        counters: &mut ApplierCounters,
+        deliver: &mut Deliver<'_>,
+    ) {
+        self.unacknowledged.repeat(now, all, REPEATED_MAX, &mut |message| {
+            if let Some(receiver) = self.sessions.owner(message.client) {
+                deliver(message, receiver);
+                counters.messages_repeated += 1;
+            }
+        });
+    }
+
+    /// Hash of the whole state; `None` if the service has no state hash.
+    pub(super) fn state_hash(&self) -> Option<u64> {
+        self.service.state_hash().map(|service| self.hash_with(service))
+    }
+
+    /// The hash that replicas compare. If the service has no state hash, it still covers the
+    /// sessions, the timers, the messages and all replies to writes.
+    pub(super) fn checkpoint_hash(&self) -> u64 {
+        self.hash_with(self.service.state_hash().unwrap_or(0))
+    }
+
+    fn hash_with(&self, service: u64) -> u64 {
+        let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
+        let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
+        let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
+        mix(&[service, self.sessions.hash(), self.applied, self.settings_hash, pending, replies])
+    }
+
+    /// Returns a copy of the whole state, which another thread can write as a snapshot.
+    pub(super) fn freeze(&self) -> Frozen {
+        let mut tables = Tables {
+            applied: self.applied,
+            settings: self.settings.clone(),
+            sessions: self.sessions.clone(),
+            clock: self.clock,
+            timers: self.effects.timers.clone(),
+            unacknowledged: self.unacknowledged.clone(),
+            replies_hash: self.replies_hash,
+        };
+        if mutated!(SnapshotWithoutSessions) {
+            tables.sessions = SessionTable::new(*self.sessions.limits());
+        }
+        if mutated!(SnapshotWithoutTimers) {
+            (tables.clock, tables.timers, tables.unacknowledged) = Default::default();
+        }
+        Frozen::new(Head { tables, hash: self.state_hash(), program: self.program }, self.service.view())
+    }
+
+    /// Replaces the state by that of a snapshot. `head` was read from `from`, where the service's
+    /// part follows. After an error the state is unspecified.
+    pub(super) fn restore(&mut self, head: Head, from: &mut dyn Read) -> Result<(), RestoreError> {
+        frozen::read_service(from, &mut *self.service)?;
+        self.install(head.tables);
+        // Another version of the service may compute another hash for the same state.
+        match (self.state_hash(), head.hash.filter(|_| head.program == self.program)) {
+            (Some(found), Some(expected)) if found != expected => Err(RestoreError::StateHash { found, expected }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns to the state before the first entry. The error says why the service cannot.
+    pub(super) fn reset(&mut self) -> Result<(), String> {
+        let state = self.initial.0.as_ref().ok_or("it could not write that state")?;
+        catch(|| self.service.restore_from(&mut &state[..]))??;
+        self.install(Tables::empty(self.initial.1.clone()));
+        Ok(())
+    }
+
+    fn install(&mut self, tables: Tables) {
+        let Tables { applied, settings, sessions, clock, timers, unacknowledged, replies_hash } = tables;
+        (self.applied, self.sessions, self.clock) = (applied, sessions, clock);
+        (self.unacknowledged, self.replies_hash) = (unacknowledged, replies_hash);
+        self.effects = Effects { timers, messages: Vec::new() };
+        self.adopt(settings);
+    }
+
+    /// Checks the invariants that hold between two entries. Returns the first violated one.
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        self.sessions.check()?;
+        self.effects.timers.check()?;
+        self.unacknowledged.check()?;
+        if self.has_new_messages() {
+            return Err("the messages of an entry are posted with that entry");
+        }
+        if self.unacknowledged.clients().any(|client| self.sessions.owner(client).is_none()) {
+            return Err("only open sessions have unacknowledged messages");
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::entry::EntryKind;
+    use crate::service::{IntoStateMachine, Service, SnapshotView};
+
+    /// Greets each new session with a message and a timer. The timer panics.
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Greeter;
+
+    impl Service for Greeter {
+        type Request = ();
+        type Reply = ();
+        type Event = ();
+
+        fn classify((): &()) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, (): (), _: &mut Context<'_>) {}
+
+        fn query(&self, (): (), _: &QueryContext) {}
+
+        fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+            context.send(client, &());
+            context.set_timer(client.0, DUE).unwrap();
+        }
+
+        fn timer(&mut self, _: u64, _: &mut Context<'_>) {
+            panic!("too late");
+        }
+    }
+
+    const DUE: Instant = Instant::from_nanos(500);
+
+    fn new() -> Replicated {
+        Replicated::new(Greeter.into_state_machine().into(), Settings::default())
+    }
+
+    /// The state after one entry, which has opened a session.
+    fn greeted() -> Replicated {
+        let mut state = new();
+        let turn = Turn { index: 1, time: state.begin_entry(1, Instant::ZERO), is_skipped: false };
+        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() });
+        state.announce_session(turn).unwrap();
+        assert!(state.check().is_err(), "the greeting is not posted yet");
+        state.post(1, &mut ApplierCounters::default(), None);
+        state.end_entry();
+        assert_eq!(state.check(), Ok(()));
+        state
+    }
+
+    #[test]
+    fn a_snapshot_carries_the_whole_state_and_a_reset_drops_it() {
+        let (mut original, mut restored, mut bytes) = (greeted(), new(), Vec::new());
+        Box::new(original.freeze()).write(&mut bytes).unwrap();
+        let from = &mut &bytes[..];
+        restored.restore(Head::read(from, 0, 1).unwrap(), from).unwrap();
+        assert_eq!((restored.checkpoint_hash(), restored.agenda()), (original.checkpoint_hash(), original.agenda()));
+        assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
+        restored.reset().unwrap();
+        assert_eq!((restored.checkpoint_hash(), restored.agenda()), (new().checkpoint_hash(), Agenda::default()));
+    }
+
+    #[test]
+    fn a_due_timer_runs_unless_its_entry_is_skipped() {
+        for is_skipped in [false, true] {
+            let mut state = greeted();
+            let turn = Turn { index: 2, time: state.begin_entry(2, DUE), is_skipped };
+            let cause = state.call_back(turn, &mut ApplierCounters::default()).err().map(|panic| panic.cause);
+            assert_eq!((cause, state.timers().len()), ((!is_skipped).then_some(Cause::Timer), 0));
+        }
+    }
+
+    #[test]
+    fn the_messages_of_a_session_end_with_it() {
+        let mut state = greeted();
+        state.sessions.close(1, SessionEnd::Closed);
+        assert!(state.check().is_err());
+        let turn = Turn { index: 2, time: Instant::ZERO, is_skipped: false };
+        state.close_sessions(turn, &mut ApplierCounters::default()).unwrap();
+        assert_eq!((state.check(), state.unacknowledged().fill()), (Ok(()), (0, 0)));
+    }
+}

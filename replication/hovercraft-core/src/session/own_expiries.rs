@@ -1,0 +1,84 @@
+//! The sessions whose client has chosen an expiry time: [`OwnExpiries`].
+
+use std::collections::BTreeSet;
+
+use r2p2::Instant;
+
+/// Lower bounds on the ends of the sessions that have an expiry time of their own.
+///
+/// All other sessions expire in the order of their last use, in which the table keeps them anyway.
+/// A request does not update the bound of its session, so it costs nothing here. When a bound has
+/// passed, the real end replaces it. The methods get real ends from `end_of(session id)`, which
+/// returns `None` for a session that has ended.
+///
+/// The bounds depend on when a replica last looked, so they never decide anything. All sessions
+/// that have expired by some time end together, ordered by their real ends.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OwnExpiries {
+    bounds: BTreeSet<(Instant, u64)>,
+}
+
+impl OwnExpiries {
+    /// Adds a session that ends at `end` unless it is used.
+    pub(super) fn insert(&mut self, client: u64, end: Instant) {
+        self.bounds.insert((end, client));
+    }
+
+    /// Drops the bounds of ended sessions if there are more than twice as many bounds as `open`
+    /// sessions. A client chooses its bound, which might otherwise stay for years.
+    pub(super) fn prune(&mut self, open: usize, end_of: impl Fn(u64) -> Option<Instant>) {
+        if self.bounds.len() > 2 * open {
+            self.bounds.retain(|(_, client)| end_of(*client).is_some());
+        }
+    }
+
+    /// Whether a session may have expired at the log time `now`.
+    pub(super) fn may_be_due(&self, now: Instant) -> bool {
+        self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
+    }
+
+    /// Removes the sessions that have expired at `now`, and returns them in the order of their ends.
+    pub(super) fn take_expired(&mut self, now: Instant, end_of: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
+        let mut expired = Vec::new();
+        while self.may_be_due(now)
+            && let Some((_, client)) = self.bounds.pop_first()
+        {
+            match end_of(client) {
+                Some(end) if end > now => self.insert(client, end),
+                Some(end) => expired.push((end, client)),
+                None => {}
+            }
+        }
+        expired.sort_unstable();
+        expired.into_iter().map(|(_, client)| client).collect()
+    }
+
+    /// The earliest real end of any session here.
+    pub(super) fn next(&mut self, end_of: impl Fn(u64) -> Option<Instant>) -> Option<Instant> {
+        loop {
+            let &(bound, client) = self.bounds.first()?;
+            let end = end_of(client);
+            if end == Some(bound) {
+                return end;
+            }
+            self.bounds.pop_first();
+            self.bounds.extend(end.map(|end| (end, client)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn real_ends_decide_and_bounds_do_not() {
+        let (at, mut expiries) = (Instant::from_nanos, OwnExpiries::default());
+        (1..=4).for_each(|client| expiries.insert(client, at(client)));
+        // Session 1 was used again, and session 2 has ended.
+        let end_of = |client| [Some(9), None, Some(8), Some(4)][client as usize - 1].map(at);
+        assert_eq!(expiries.clone().next(end_of), Some(at(4)));
+        assert_eq!(expiries.take_expired(at(8), end_of), [4, 3]);
+        assert_eq!(expiries.next(end_of), Some(at(9)));
+    }
+}
