@@ -38,7 +38,7 @@ pub struct App<S, K> {
     checked: Option<NewCheckedLoad>,
     counter: Option<fn(&str) -> CounterRequests>,
     #[cfg(feature = "sim")]
-    simulation: Option<Box<dyn Simulation>>,
+    simulation: Option<Simulation>,
     configure: fn(&mut ClusterConfig),
     prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>,
     front_end: Option<FrontEnd>,
@@ -149,8 +149,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     ///
     /// Without this method, [`run`](Self::run) simulates the service with its
     /// [requests](Self::requests). A service that is only [part of a program](crate::Program::app)
-    /// is not simulated then: each simulation is another instance of the whole simulator for the
-    /// compiler.
+    /// is not simulated then.
     ///
     /// ```no_run
     /// # use hovercraft::App;
@@ -163,8 +162,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// ```
     #[cfg(feature = "sim")]
     #[must_use]
-    pub fn simulation(mut self, simulation: impl Simulation + 'static) -> Self {
-        self.simulation = Some(Box::new(simulation));
+    pub fn simulation(mut self, simulation: impl Into<Simulation>) -> Self {
+        self.simulation = Some(simulation.into());
         self
     }
 
@@ -178,7 +177,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         if self.simulation.is_none() {
             let new = Arc::clone(&self.new);
             let check = simulator::check::<S, K>(move || new());
-            self.simulation = Some(Box::new(match self.requests.as_ref().map(RandomRequests::draw) {
+            self.simulation = Some(Simulation::from(match self.requests.as_ref().map(RandomRequests::draw) {
                 None => check,
                 Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
             }));
@@ -220,5 +219,5 @@ pub(crate) struct ErasedApp {
     #[cfg(feature = "bench")]
     pub(crate) workloads: Vec<Box<dyn Workload>>,
     #[cfg(feature = "sim")]
-    pub(crate) simulation: Option<Box<dyn Simulation>>,
+    pub(crate) simulation: Option<Simulation>,
 }

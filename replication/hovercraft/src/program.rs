@@ -119,8 +119,8 @@ impl Program {
     /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
     #[cfg(feature = "sim")]
     #[must_use]
-    pub fn simulation(mut self, simulation: impl simulator::Simulation + 'static) -> Self {
-        self.simulations.default = Some(Box::new(simulation));
+    pub fn simulation(mut self, simulation: impl Into<simulator::Simulation>) -> Self {
+        self.simulations.default = Some(simulation.into());
         self
     }
 

@@ -1,4 +1,10 @@
-//! More ways to write a [`Service`]: on several cores, or with raw bytes.
+//! Other traits than [`Service`], for long requests, large states or an encoding of your own.
+//!
+//! | if | implement |
+//! |---|---|
+//! | some requests take 50 µs or more | [`ParallelService`], beside `Service` |
+//! | the state is large, or requests have their own encoding | [`StateMachine`] instead |
+//! | both apply | [`ParallelMachine`], beside `StateMachine` |
 
 #[doc(no_inline)]
 pub use bytes::Bytes;

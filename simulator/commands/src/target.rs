@@ -13,9 +13,9 @@ use simulator::swarm::Case;
 #[derive(Default)]
 pub struct Simulations {
     /// The simulation that `sim` runs without `--app`. With `None` it is that of the first service.
-    pub default: Option<Box<dyn Simulation>>,
+    pub default: Option<Simulation>,
     /// Names of services, each with its simulation.
-    pub of_apps: Vec<(String, Box<dyn Simulation>)>,
+    pub of_apps: Vec<(String, Simulation)>,
 }
 
 /// The simulations of this process. The parser of `--app` needs them before any command runs.
@@ -29,11 +29,11 @@ impl Simulations {
 }
 
 /// Returns the simulation of the service with this name, or with `None` the default simulation.
-fn simulation_of(app: Option<&str>) -> Option<&'static dyn Simulation> {
+fn simulation_of(app: Option<&str>) -> Option<&'static Simulation> {
     let simulations = SIMULATIONS.get()?;
-    simulations.default.as_deref().filter(|_| app.is_none()).or_else(|| {
+    simulations.default.as_ref().filter(|_| app.is_none()).or_else(|| {
         let app = app.or(catalog().default_app())?;
-        simulations.of_apps.iter().find(|(name, _)| name == app).map(|(_, simulation)| &**simulation)
+        simulations.of_apps.iter().find(|(name, _)| name == app).map(|(_, simulation)| simulation)
     })
 }
 
@@ -53,7 +53,7 @@ pub(super) struct TargetArgs {
 /// A service, with the arguments that select it.
 #[derive(Clone, Copy)]
 pub(super) struct Target<'a> {
-    pub(super) simulation: &'a dyn Simulation,
+    pub(super) simulation: &'a Simulation,
     app: Option<&'a str>,
 }
 
@@ -70,7 +70,7 @@ impl TargetArgs {
 impl<'a> Target<'a> {
     /// Returns the service with which this program tests itself.
     #[cfg(any(test, feature = "mutations"))]
-    pub(super) const fn new(simulation: &'a dyn Simulation) -> Self {
+    pub(super) const fn new(simulation: &'a Simulation) -> Self {
         Self { simulation, app: None }
     }
 

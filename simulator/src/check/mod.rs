@@ -261,24 +261,10 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self
     }
 
-    #[cfg(test)]
-    pub(crate) fn plan(&self) -> Arc<Plan> {
-        Arc::new(self.plan.clone())
-    }
-
     /// Returns the seed of the swarm.
     #[cfg(feature = "shell")]
     pub(crate) fn swarm_seed(&self) -> u64 {
         self.seed
-    }
-
-    /// Executes a run with these options. Records it if `recording` is set.
-    pub(crate) fn run_options(
-        &self,
-        options: &Options,
-        recording: Option<RecordingConfig>,
-    ) -> (Report, Option<Recording>) {
-        run_plan(options, recording, &Arc::new(self.plan.clone()))
     }
 }
 
@@ -288,38 +274,61 @@ impl<S: Subject<Kind>, Kind> fmt::Debug for Check<S, Kind> {
     }
 }
 
-/// A service that the swarm can simulate, without its type.
-///
-/// Every [`Check`] is one. The commands of `sim` work with this trait, so they are the same for
-/// every program.
-pub trait Simulation: Send + Sync {
-    /// Executes a run.
-    fn run(&self, case: &Case) -> Report;
+/// A [`Check`] without the type of its service. The commands of `sim` work with it, so they are the
+/// same for every program.
+#[derive(Clone)]
+pub struct Simulation(Arc<Plan>);
 
-    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
-    /// before its cluster exists has no recording.
-    fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>);
-
-    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
-    /// repeated until it fails again.
-    fn is_deterministic(&self) -> bool {
-        false
+impl<S: Subject<Kind>, Kind> From<Check<S, Kind>> for Simulation {
+    fn from(check: Check<S, Kind>) -> Self {
+        Self::from(&check)
     }
 }
 
-impl<S: Subject<Kind>, Kind> Simulation for Check<S, Kind> {
-    fn run(&self, case: &Case) -> Report {
+impl<S: Subject<Kind>, Kind> From<&Check<S, Kind>> for Simulation {
+    fn from(check: &Check<S, Kind>) -> Self {
+        Self(Arc::new(check.plan.clone()))
+    }
+}
+
+impl Simulation {
+    /// Executes a run.
+    pub fn run(&self, case: &Case) -> Report {
         self.run_options(&case.options(), None).0
     }
 
-    fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
-        let Texts { request, reply, .. } = self.plan.texts;
+    /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
+    /// before its cluster exists has no recording.
+    pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
+        let Texts { request, reply, .. } = self.0.texts;
         let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
         self.run_options(&case.options(), Some(recording))
     }
 
-    fn is_deterministic(&self) -> bool {
-        self.plan.is_deterministic
+    /// Returns whether equal seeds are known to give equal runs. Otherwise a run may have to be
+    /// repeated until it fails again.
+    pub fn is_deterministic(&self) -> bool {
+        self.0.is_deterministic
+    }
+
+    /// Executes a run with these options. Records it if `recording` is set.
+    pub(crate) fn run_options(
+        &self,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+    ) -> (Report, Option<Recording>) {
+        run_plan(options, recording, &self.0)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn plan(&self) -> Arc<Plan> {
+        self.0.clone()
+    }
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation").finish_non_exhaustive()
     }
 }
 

@@ -10,7 +10,7 @@ use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::checkers::{Result, Violation};
+use crate::checkers::{Result, Violation, consistent};
 
 /// An applier with workers, which gets the same work as an original without.
 ///
@@ -64,6 +64,9 @@ impl Twin {
         // Work also comes in batches.
         if self.rng.random() {
             self.advance(self.haste);
+        }
+        if checkpoint.is_some() {
+            consistent(self.expected.node, &self.applier)?;
         }
         self.expected.verdict(self.workers)
     }

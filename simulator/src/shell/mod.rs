@@ -45,7 +45,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     pub fn runs(self, count: u64) {
         if let Ok(text) = std::env::var(REPLAY) {
             let case = text.parse::<Case>().unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
-            if let Some(failure) = replay(&self, case) {
+            if let Some(failure) = replay(&self.into(), case) {
                 panic!("{failure}");
             }
             return;
@@ -58,12 +58,13 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Executes this many runs on all processors, and returns the first failed one. Its reduction
     /// takes up to a minute.
     pub fn find(&self, count: u64) -> Option<Failure> {
-        let (number, report) = first_failure(self, self.swarm_seed(), count)?;
+        let simulation = &Simulation::from(self);
+        let (number, report) = first_failure(simulation, self.swarm_seed(), count)?;
         let case = Case::of(report.seed);
         let start = Instant::now();
         let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
-        let shrunk = shrink_simulation(self, &case, &report, |progress| goes_on(progress.tried));
-        let page = write_page(self, &shrunk.case, &shrunk.report);
+        let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
+        let page = write_page(simulation, &shrunk.case, &shrunk.report);
         Some(Failure { runs: number + 1, first: report, shrunk, page })
     }
 }
@@ -120,7 +121,7 @@ fn write_log(f: &mut impl fmt::Write, report: &Report) -> fmt::Result {
 }
 
 /// Returns the failed run of a swarm with the lowest number, and its number.
-fn first_failure(simulation: &dyn Simulation, swarm: u64, count: u64) -> Option<(u64, Report)> {
+fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64, Report)> {
     let next = AtomicU64::new(0);
     // Runs from this number on need not be executed.
     let end = AtomicU64::new(count);
@@ -150,7 +151,7 @@ fn first_failure(simulation: &dyn Simulation, swarm: u64, count: u64) -> Option<
 }
 
 /// Repeats one run, prints its last events, and writes its page. Returns a message if it fails.
-fn replay(simulation: &dyn Simulation, case: Case) -> Option<String> {
+fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     let (report, recording) =
         run_again(simulation, || simulation.record(&case, DATAGRAMS_MAX), |(report, _)| report.has_failed());
     println!("{}\n\nlast events:", case.options());
@@ -171,7 +172,7 @@ fn replay(simulation: &dyn Simulation, case: Case) -> Option<String> {
 }
 
 /// Writes the page of a failed run.
-fn write_page(simulation: &dyn Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
+fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(simulation, || simulation.record(case, DATAGRAMS_MAX), fails_again);
     write(&page(&recording?, &about(case, &report)))

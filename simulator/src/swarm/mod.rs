@@ -46,7 +46,7 @@ pub use faults::Fault;
 pub use options::{GatewayDraw, Options, RouterDraw};
 pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
-pub use registers::{LongRegisters, RegistersSimulation, registers};
+pub use registers::{LongRegisters, registers};
 pub use verdict::{Report, Verdict, VerdictKind};
 
 use crate::recording::{Recording, RecordingConfig};
@@ -65,7 +65,7 @@ pub fn run_options(options: &Options) -> Report {
 /// Executes a run, and records it if `recording` is set. A run that panics before its world exists
 /// has no recording.
 pub fn run_recorded(options: &Options, recording: Option<RecordingConfig>) -> (Report, Option<Recording>) {
-    registers().0.run_options(options, recording)
+    registers().run_options(options, recording)
 }
 
 /// Returns the seed of a swarm's run with this number.

@@ -218,7 +218,7 @@ mod tests {
     fn the_log_order_proves_histories_linearizable() {
         for number in 0..10 {
             let options = Options::draw(seed_of(2, number));
-            let (plan, logs) = (registers().0.plan(), Logs::new(options.mode != Mode::Unreplicated));
+            let (plan, logs) = (registers().plan(), Logs::new(options.mode != Mode::Unreplicated));
             let mut workload = Workload::new(&options, plan.clone(), logs.clone());
             let mut world = observed_world(options.world(), &plan, &logs);
             assert_eq!(run_phases(&options, &mut world, &mut workload, &ErrorWatch::default()), None);

@@ -14,10 +14,8 @@ use rand::seq::IndexedRandom;
 use super::model::{RegisterModel, RegisterOp};
 use super::options::Options;
 use super::reminders::Reminders;
-use super::{Case, Report};
 use crate::check::plan::SimulatedClient;
-use crate::check::{Bytewise, Check, Simulation, check};
-use crate::recording::Recording;
+use crate::check::{Bytewise, Simulation, check};
 use crate::registers::{Registers, Request, decode_reply, describe_reply, describe_request};
 use crate::streams::scramble;
 
@@ -38,31 +36,12 @@ const PADDING: usize = 33_000;
 const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20_000];
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
-pub fn registers() -> RegistersSimulation {
-    RegistersSimulation(simulation_of(Parallel::default))
-}
-
-/// The simulation of [`LongRegisters`]. It has no type parameters, so that other crates do not
-/// compile the simulator again for it.
-#[derive(Debug)]
-pub struct RegistersSimulation(pub(super) Check<Parallel<LongRegisters, Bytewise>, Bytewise>);
-
-impl Simulation for RegistersSimulation {
-    fn run(&self, case: &Case) -> Report {
-        self.0.run(case)
-    }
-
-    fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
-        self.0.record(case, datagrams_max)
-    }
-
-    fn is_deterministic(&self) -> bool {
-        self.0.is_deterministic()
-    }
+pub fn registers() -> Simulation {
+    simulation_of(Parallel::<LongRegisters, Bytewise>::default)
 }
 
 /// Returns the simulation of a service that answers like [`LongRegisters`].
-pub(super) fn simulation_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) -> Check<M, Bytewise> {
+pub(super) fn simulation_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) -> Simulation {
     check(new)
         .generators(|options, _| {
             let options = options.clone();
@@ -84,6 +63,7 @@ pub(super) fn simulation_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync +
         )
         .sessionless_writes()
         .deterministic()
+        .into()
 }
 
 /// Draws a request of a client. Every request is different.

@@ -70,7 +70,7 @@ const ATTEMPTS: u32 = 8;
 /// If the failure may depend on something beside the seed, such as the order of a `HashMap`, each
 /// smaller run is repeated several times until it fails.
 pub fn shrink_simulation(
-    simulation: &dyn Simulation,
+    simulation: &Simulation,
     case: &Case,
     report: &Report,
     goes_on: impl FnMut(Progress) -> bool,
@@ -86,7 +86,7 @@ pub fn shrink_simulation(
 
 /// Repeats a run until the result is as wanted, if it may depend on something beside the seed.
 /// Returns the last result.
-pub fn run_again<T>(simulation: &dyn Simulation, run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
+pub fn run_again<T>(simulation: &Simulation, run: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     run_until(if simulation.is_deterministic() { 1 } else { ATTEMPTS }, run, is_wanted)
 }
 

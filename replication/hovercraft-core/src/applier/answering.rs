@@ -29,7 +29,8 @@ pub(super) struct Answering {
     feedback: Outbox,
     /// The gateways and routers that receive the feedback.
     forwarders: Vec<Address>,
-    /// The entry whose client is reached at another address than the entry states, and that address.
+    /// The entry whose client is reached at another address than the entry states, and that
+    /// address.
     translated: (LogIndex, Address),
     /// Buffer for the service's reply. All requests reuse it, so that it is allocated once.
     reply: Reply,

@@ -19,7 +19,8 @@ enum Condition {
     /// The service has the state after the applied index.
     #[default]
     Sound,
-    /// The service has panicked. All work is ignored until a reset or a snapshot replaces the state.
+    /// The service has panicked. All work is ignored until a reset or a snapshot replaces the
+    /// state.
     Halted(Halt),
     /// A restore has failed after it began to replace the state. The node must stop.
     Broken,

@@ -172,8 +172,8 @@ impl Applier {
     }
 
     /// Lets the service [begin](crate::StateMachine::begin) the requests at the front of
-    /// `upcoming`, unless earlier ones are still in flight. The caller then passes exactly this work
-    /// to [`handle`](Self::handle), in order.
+    /// `upcoming`, unless earlier ones are still in flight. The caller then passes exactly this
+    /// work to [`handle`](Self::handle), in order.
     ///
     /// The call is optional, and costs one comparison for a service that begins no request early.
     #[inline]
@@ -516,7 +516,8 @@ impl Applier {
         to
     }
 
-    /// Replaces all replicated state by that of a snapshot. `from` must end where the snapshot ends.
+    /// Replaces all replicated state by that of a snapshot. `from` must end where the snapshot
+    /// ends.
     ///
     /// # Errors
     /// See [`RestoreError`], which says after which errors the state is unspecified. The node must

@@ -298,7 +298,8 @@ impl Replicated {
         self.settings_hash = if self.has_log() { mix_bytes(&self.settings.emit()) } else { 0 };
     }
 
-    /// Decides whether the request of the entry at `index` is executed, and marks it in its session.
+    /// Decides whether the request of the entry at `index` is executed, and marks it in its
+    /// session.
     pub(super) fn admit(&mut self, index: LogIndex, entry: &Entry, session: Session) -> Admission {
         self.sessions.admit(session, index, entry.time, entry.read_only, (entry.request.client, entry.request.key))
     }
@@ -338,8 +339,8 @@ impl Replicated {
         !self.effects.messages.is_empty()
     }
 
-    /// Numbers the messages that the entry at `index` has caused, and keeps them until their clients
-    /// acknowledge them. Only the entry's replier passes `deliver` (protocol.md §5.10).
+    /// Numbers the messages that the entry at `index` has caused, and keeps them until their
+    /// clients acknowledge them. Only the entry's replier passes `deliver` (protocol.md §5.10).
     pub(super) fn post(
         &mut self,
         index: LogIndex,

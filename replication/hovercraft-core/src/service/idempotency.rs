@@ -26,8 +26,8 @@ pub const KEY_EXPIRY: Duration = Duration::from_secs(24 * 60 * 60);
 /// loses its oldest one.
 pub const KEYS_MAX: usize = 65_536;
 
-/// Maximum size of all remembered idempotency keys and their replies in bytes. Beyond it, the client
-/// key that uses the most bytes loses its oldest ones.
+/// Maximum size of all remembered idempotency keys and their replies in bytes. Beyond it, the
+/// client key that uses the most bytes loses its oldest ones.
 pub const KEY_BYTES_MAX: usize = 64 << 20;
 
 /// Error message for a write whose idempotency key was used with another request before.

@@ -225,7 +225,8 @@ impl SessionTable {
     }
 
     /// Opens a session that expires when it is unused for the time in `terms`, or for the cluster's
-    /// expiry time if that is shorter. A time of zero stands for that of the cluster. See [`Self::open`].
+    /// expiry time if that is shorter. A time of zero stands for that of the cluster. See
+    /// [`Self::open`].
     pub fn open_with_terms(
         &mut self,
         index: LogIndex,
@@ -612,16 +613,16 @@ impl SessionTable {
 
     /// Encodes the table. [`SessionTable::restore`] returns a table that behaves the same.
     ///
-    /// Equal tables give equal bytes, whatever their history. Numbers are in network byte order, and of
-    /// type u64 unless stated otherwise.
+    /// Equal tables give equal bytes, whatever their history. Numbers are in network byte order,
+    /// and of type u64 unless stated otherwise.
     ///
     /// 1. Head: format version u16, log time.
-    /// 2. Sessions: their number; each session, least recently used first: client id, key of its owner
-    ///    u32, address of the client (16 bytes as in an entry) and port u16, time of opening, last
-    ///    index, last time, its [`SessionTerms`], first unacknowledged seq, number of executed seqs,
-    ///    the executed seqs.
-    /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length of
-    ///    the body, the body.
+    /// 2. Sessions: their number; each session, least recently used first: client id, key of its
+    ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
+    ///    last index, last time, its [`SessionTerms`], first unacknowledged seq, number of executed
+    ///    seqs, the executed seqs.
+    /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
+    ///    of the body, the body.
     /// 4. Tail: [`SessionTable::hash`].
     #[must_use]
     pub fn snapshot(&self) -> Vec<u8> {

@@ -2,8 +2,8 @@
 
 /// An ordered list whose values keep their [`Handle`] while other values are added and removed.
 ///
-/// Handles are positions in memory that depend on the history of the list. They must never influence
-/// replicated state. The order of the values may.
+/// Handles are positions in memory that depend on the history of the list. They must never
+/// influence replicated state. The order of the values may.
 #[derive(Clone, Debug)]
 pub(crate) struct OrderedSlab<T> {
     slots: Vec<Slot<T>>,

@@ -37,7 +37,8 @@ impl OwnExpiries {
         self.bounds.first().is_some_and(|(bound, _)| *bound <= now)
     }
 
-    /// Removes the sessions that have expired at `now`, and returns them in the order of their ends.
+    /// Removes the sessions that have expired at `now`, and returns them in the order of their
+    /// ends.
     pub(super) fn take_expired(&mut self, now: Instant, end_of: impl Fn(u64) -> Option<Instant>) -> Vec<u64> {
         let mut expired = Vec::new();
         while self.may_be_due(now)

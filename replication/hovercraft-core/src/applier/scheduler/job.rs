@@ -127,8 +127,8 @@ impl Job {
         true
     }
 
-    /// Moves the timers, the messages and the reply of a write out of the job, as if the service had
-    /// executed the write just now.
+    /// Moves the timers, the messages and the reply of a write out of the job, as if the service
+    /// had executed the write just now.
     pub(in crate::applier) fn retire(&mut self, replicated: &mut Replicated, reply: &mut Reply) -> Result<(), Panic> {
         replicated.take_effects(self.task.partitions.iter(), &mut self.effects);
         std::mem::swap(reply, &mut self.reply);

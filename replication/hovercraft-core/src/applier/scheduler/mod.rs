@@ -398,7 +398,8 @@ impl Scheduler {
         false
     }
 
-    /// Returns the next action: retire the oldest slot if that is possible, or else start a request.
+    /// Returns the next action: retire the oldest slot if that is possible, or else start a
+    /// request.
     pub(super) fn next(&mut self, lender: &mut Lender<'_>) -> Option<Next> {
         let first = self.window.front()?;
         let retires = match first.state {

@@ -70,7 +70,8 @@ pub trait Loan: Any + Send {
 }
 
 /// Gives [`Parallel`] one interface to a [`ParallelService`](super::ParallelService) and a
-/// [`ParallelMachine`](super::ParallelMachine). The markers `Valuewise` and `Bytewise` implement it.
+/// [`ParallelMachine`](super::ParallelMachine). The markers `Valuewise` and `Bytewise` implement
+/// it.
 pub trait Layer<S>: Sized + 'static {
     /// Number of partitions.
     const COUNT: usize;

@@ -46,7 +46,8 @@ impl Needs {
         PartitionSet(bits)
     }
 
-    /// The partitions that a request gets. It gets at least one, which keeps the timers that it sets.
+    /// The partitions that a request gets. It gets at least one, which keeps the timers that it
+    /// sets.
     #[inline]
     pub(super) fn of_request(self, count: usize) -> PartitionSet {
         PartitionSet(self.of_callback(count).0.max(1))

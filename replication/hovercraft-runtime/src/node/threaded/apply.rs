@@ -249,7 +249,7 @@ impl ApplyThread {
             while is_quiet() && may_poll() {}
         }
         // A service with a pipeline has a process of its own, which needs the core.
-        let yields = if self.applier.service().in_flight_max() == 0 { YIELDS } else { 0 };
+        let yields = if self.applier.has_pipeline() { 0 } else { YIELDS };
         (0..yields).take_while(|_| is_quiet()).for_each(|_| std::thread::yield_now());
         select_biased! {
             recv(self.bell) -> _ => Err(TryRecvError::Empty),
@@ -293,7 +293,7 @@ impl ApplyThread {
         }
         let now = self.clock.now();
         self.recorder.executed(now, timeline);
-        let is_lazy = self.applier.service().in_flight_max() > 0 && self.batch.is_empty();
+        let is_lazy = self.applier.has_pipeline() && self.batch.is_empty();
         if now >= self.last_flush + if is_lazy { PUBLISH_AFTER } else { FLUSH_AFTER } {
             self.flush()?;
         }

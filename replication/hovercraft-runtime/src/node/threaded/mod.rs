@@ -75,7 +75,7 @@ impl Threaded {
         // A full channel, one batch that is being filled and one that is being executed.
         let (returner, returns) = return_ring(BATCHES_MAX + 2);
         let shared = Arc::new(Shared::new(applier.applied()));
-        let has_pipeline = applier.service().in_flight_max() > 0;
+        let has_pipeline = applier.has_pipeline();
         let apply =
             ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
         let thread = thread::Builder::new()
