@@ -32,16 +32,16 @@ pub struct Label {
     pub written_us: u64,
 }
 
-/// One backup.
+/// A backup in a directory: a snapshot file, and the label beside it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Backup {
-    /// Path of its snapshot.
+    /// Path of the snapshot file.
     pub path: PathBuf,
-    /// The snapshot.
+    /// Index and id of the snapshot.
     pub info: SnapshotInfo,
     /// The cluster that has taken the snapshot; unknown if another version of the program did.
     pub cluster: ClusterId,
-    /// Its label. Earlier versions of the program wrote none.
+    /// The label beside the snapshot file. Earlier versions of the program wrote none.
     pub label: Option<Label>,
 }
 
@@ -80,7 +80,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Time at which it was written, in microseconds since 1970, if it has a label.
+    /// Time at which the backup was written, in microseconds since 1970, if it has a label.
     pub fn written_us(&self) -> Option<u64> {
         self.label.as_ref().map(|label| label.written_us)
     }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use r2p2::Address;
 use socket2::{Domain, Socket, Type};
 
-/// Further attempts to bind a port that is in use, and the time before each. A killed process keeps
-/// its ports until the system has freed its memory and completed its writes.
+/// Number of further attempts to bind a port that is in use, and the pause before each. A killed
+/// process keeps its ports until the system has freed its memory and completed its writes.
 const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 
 /// Reason why no socket can be opened at a configured address.
@@ -25,7 +25,7 @@ pub enum BindError {
     PortInUse {
         /// Key of the address in the configuration.
         field: &'static str,
-        /// The address.
+        /// The address whose port is in use.
         address: Address,
     },
     /// The system rejects the address for another reason.
@@ -36,7 +36,7 @@ pub enum BindError {
     Rejected {
         /// Key of the address in the configuration.
         field: &'static str,
-        /// The address.
+        /// The address that the system rejects.
         address: Address,
         /// Error from the operating system.
         source: io::Error,

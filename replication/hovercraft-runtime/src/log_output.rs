@@ -153,7 +153,7 @@ fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) 
 /// The place to which lines are written.
 struct Output<W> {
     to: W,
-    /// Number of dropped lines that the output itself mentions.
+    /// Number of dropped lines that a notice in the output has already reported.
     mentioned: u64,
     /// Whether the last line was written only in part.
     is_torn: bool,

@@ -62,7 +62,7 @@ pub enum RoleStartError {
     DifferentAddresses {
         /// Number of the group.
         group: u32,
-        /// Its aggregator address.
+        /// The aggregator address of that group.
         address: Address,
         /// Aggregator address of the first group.
         first: Address,
@@ -226,7 +226,8 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
 }
 
-/// Starts a role. `guard` makes its guard of the keys, again whenever their file is replaced.
+/// Starts a role. `guard` derives the role's guard from the keys, and is called again whenever the
+/// key file is replaced.
 fn start<R: Role>(
     config: &ClusterConfig,
     core: R,

@@ -19,18 +19,18 @@ const CHUNKS_IN_FLIGHT_MAX: usize = 16;
 /// Silence of the node after which a backup chooses its node again.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// Time after which a backup gives up if it finds no node to copy from. The time limit of a backup
-/// has to be long enough for a large state, and is too long for that.
+/// Time after which a backup gives up if it finds no node to copy from. The caller's time limit
+/// cannot serve for this, because it has to be long enough to copy a large state.
 const SEARCH_MAX: Duration = Duration::from_secs(10);
 
 /// A snapshot that was copied, and its origin.
 #[derive(Clone, Debug)]
 pub struct Copied {
-    /// The snapshot.
+    /// Index and id of the copied snapshot.
     pub info: SnapshotInfo,
-    /// The node that has taken it.
+    /// The node that has taken the snapshot.
     pub from: NodeId,
-    /// The report of that node from the time at which it was chosen.
+    /// The status that the source node reported when it was chosen.
     pub status: StatusReport,
 }
 
@@ -77,8 +77,8 @@ impl BackupError {
 }
 
 impl Operator {
-    /// Makes `node` begin a snapshot; with `None`, all members. Returns the result of each. A node
-    /// that is removed meanwhile has none.
+    /// Makes `node` begin a snapshot; with `None`, all members. Returns one result for each asked
+    /// node, except for a node that is removed meanwhile.
     ///
     /// # Errors
     /// [`OperatorError::NoAnswer`] if no node answers within `patience`.

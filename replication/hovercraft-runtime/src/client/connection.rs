@@ -24,7 +24,7 @@ const RECEIVE_BUDGET: usize = 256;
 /// Interval at which a closing client looks whether the group has confirmed it.
 const CLOSE_STEP: Duration = Duration::from_millis(5);
 
-/// The only socket.
+/// The one socket of a client.
 const SOCKET: SocketId = SocketId(0);
 
 /// A client endpoint with its socket and its clock. Requests and replies are bytes.
@@ -36,11 +36,12 @@ pub struct Connection {
     datapath: Guarded<UdpDatapath>,
     clock: Clock,
     network_changes: NetworkChanges,
-    /// `None` if nothing is authenticated, or if the guard is not that of a client.
+    /// The client's key file. `None` if nothing is authenticated, or if the guard is not that of a
+    /// client.
     key: Option<ClientKey>,
     /// Time at which the core needs its next timeout.
     timeout: Instant,
-    /// Whether the only operation is not sent yet, so that no reply can be in the socket.
+    /// Whether the only operation in flight is not sent yet. No reply can be in the socket then.
     expects_nothing: bool,
     received: ReceiveBatch,
     transmit: TransmitBatch,
@@ -55,7 +56,8 @@ impl Connection {
         Ok(Self { key, ..Self::with_guard(options, guard)? })
     }
 
-    /// Like [`open`](Self::open), with another guard.
+    /// Opens a socket that `guard` protects instead of the guard of the client's key, and sends
+    /// nothing yet.
     pub(super) fn with_guard(options: &ClientOptions, guard: Option<Guard>) -> Result<Self, ConnectError> {
         let clock = Clock::new();
         let mut builder = UdpDatapath::builder(clock);
@@ -154,18 +156,19 @@ impl Connection {
         self.core.poll_event()
     }
 
-    /// Begins to end the session. The group knows it when the core is no longer updating.
+    /// Begins to end the session. The group has confirmed the end once the client core has no
+    /// session update in flight.
     pub fn begin_close(&mut self) {
         self.core.close(self.clock.now());
     }
 
-    /// Like [`begin_close`](Self::begin_close), but the service learns that the session has
-    /// expired.
+    /// Begins to end the session, in such a way that the service sees it expire.
     pub fn begin_abandon(&mut self) {
         self.core.abandon(self.clock.now());
     }
 
-    /// Begins to keep the session alive, or to open one. Returns the time from which that counts.
+    /// Begins to keep the session alive, or to open one. Returns the time from which the renewed
+    /// expiry counts.
     pub fn begin_renewal(&mut self) -> Instant {
         let now = self.clock.now();
         self.core.renew(now);
@@ -226,7 +229,8 @@ impl Connection {
         self.datapath.inner().descriptor(SOCKET)
     }
 
-    /// Time after which a caller that waits itself must call `poll`, although nothing has arrived.
+    /// Time after which a caller with its own event loop must call `poll`, even if nothing has
+    /// arrived.
     pub fn poll_after(&self) -> Duration {
         if self.completed.is_empty() { self.timeout.since(self.clock.now()) } else { Duration::ZERO }
     }

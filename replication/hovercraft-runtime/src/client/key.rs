@@ -10,7 +10,7 @@ use r2p2_seal::Guard;
 use super::ClientOptions;
 use crate::keys::{KeyError, KeyWatch, Keys};
 
-/// Least time between two looks at the key file and at the time of day.
+/// Minimum time between two checks of the key file and of the key's expiry.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which operations in flight may still complete under a key that was replaced.
 const DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -22,7 +22,8 @@ pub(super) struct ClientKey {
     keys: Keys,
     /// Keys of a replaced file that are not in use yet.
     next: Option<Keys>,
-    /// Time at which the next keys take effect, even if operations are still in flight.
+    /// Time at which the keys of a replaced file take effect, even if operations are still in
+    /// flight.
     drained_at: Option<Instant>,
     has_expired: bool,
     keeps_session: bool,
@@ -81,7 +82,8 @@ impl ClientKey {
         }
     }
 
-    /// Changes to the next keys, unless the session or operations in flight still need the old ones.
+    /// Switches to the keys of the replaced file, unless the session or operations in flight still
+    /// need the old ones.
     fn change(&mut self, now: Instant, core: &mut Endpoint) -> Option<Guard> {
         let owns_session = self.next.as_ref()?.client_number() == self.keys.client_number();
         if !owns_session && !self.has_expired {

@@ -15,18 +15,19 @@ use r2p2::{Address, Instant};
 use super::ClientOptions;
 use crate::network::{Names, host};
 
-/// Least time between two looks.
+/// Minimum time between two checks of host names and of the multicast interface.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct NetworkChanges {
     names: Names,
-    /// The nodes that the configuration states without a name.
+    /// Addresses of the nodes that the configuration states without a host name.
     fixed: Vec<Address>,
     attachment: Option<Attachment>,
-    /// Returns the addresses of the nodes, and that of the gateway or router.
+    /// The thread of a running look-up. It returns the addresses of the nodes, and that of the
+    /// gateway or router.
     look_up: Option<JoinHandle<(Vec<Address>, Option<Address>)>>,
-    /// Number of timeouts at the last look.
+    /// The client's count of timeouts at the last check.
     timeouts: u64,
     next: Instant,
 }
@@ -41,8 +42,8 @@ impl NetworkChanges {
         Ok(Self { names, fixed, attachment, look_up: None, timeouts: 0, next: Instant::ZERO })
     }
 
-    /// Tells the core about new addresses. Returns that of the gateway or router, if it was looked
-    /// up.
+    /// Tells the client core about new addresses of nodes. Returns the address of the gateway or
+    /// router, if it was looked up.
     pub(super) fn follow(&mut self, now: Instant, core: &mut Endpoint) -> Option<Address> {
         let has_timed_out = core.counters().timeouts != self.timeouts;
         if now >= self.next && (has_timed_out || !core.core().unreached().is_empty()) {

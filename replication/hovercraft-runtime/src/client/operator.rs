@@ -38,12 +38,13 @@ pub struct Operator {
     learnt: Vec<Address>,
 }
 
-/// The attempts to get one command accepted.
+/// State of the repeated attempts to get one command accepted.
 #[derive(Default)]
 struct Attempts {
     /// Why the last attempt has failed.
     failure: Option<OperatorError>,
-    /// The node that has refused the command in all attempts since this time.
+    /// The node that has refused the command in all recent attempts, and the time of the first of
+    /// these refusals.
     refused_since: Option<(Address, Instant)>,
     /// Whether a leader has accepted the command, or may have done so without an answer.
     may_have_begun: bool,
@@ -166,7 +167,8 @@ impl Operator {
         }
     }
 
-    /// The members for the next attempt. `None` if no node answers; `attempts` then has a failure.
+    /// Returns the membership for the next attempt of a command. Returns `None` if no node answers,
+    /// and records that failure in `attempts`.
     fn members_for(&mut self, attempts: &mut Attempts, end: Instant) -> Result<Option<MembersReport>, OperatorError> {
         let left = end.since(self.client.now());
         match self.members(left) {
@@ -182,8 +184,8 @@ impl Operator {
         }
     }
 
-    /// Sends a command once to the leader of `report`. `None` if another attempt may succeed;
-    /// `attempts` then has a failure.
+    /// Sends a command once to the leader of `report`. Returns `None` if another attempt may
+    /// succeed, and records the failure in `attempts`.
     fn attempt(
         &mut self,
         command: &AdminCommand,
@@ -349,7 +351,8 @@ impl Operator {
         self.ask_until(nodes, command, patience, |_| false)
     }
 
-    /// Like [`ask`](Self::ask). Once the answers `suffice`, the other nodes have [`GRACE`] left.
+    /// Sends a command to several nodes at once, each of which has `patience` to answer. As soon as
+    /// `suffice` accepts the answers so far, the other nodes have only [`GRACE`] left.
     fn ask_until(
         &mut self,
         nodes: &[Address],
@@ -426,7 +429,7 @@ fn reports(answers: &Answers) -> impl Iterator<Item = (Address, MembersReport)> 
     answers.iter().filter_map(|(at, answer)| Some((*at, MembersReport::decode(answer.as_ref()?)?)))
 }
 
-/// Key by which the newest report is the greatest.
+/// Returns a value by which reports sort from the oldest to the newest.
 fn order(report: &MembersReport) -> (u64, Term, bool) {
     (report.membership.epoch, report.term, report.leader.is_some())
 }
@@ -481,7 +484,7 @@ pub enum OperatorError {
     Refused {
         /// Name of the command.
         command: &'static str,
-        /// The reason.
+        /// Why the node refused the command.
         refusal: Refusal,
     },
     /// The leader has started to add the node and has not committed that.
@@ -506,7 +509,7 @@ pub enum OperatorError {
     Unready {
         /// Time for which the operator has waited.
         patience: Duration,
-        /// The reason of each member.
+        /// For each member that is not ready, the reason.
         reasons: Vec<String>,
     },
     /// The client cannot open a socket.

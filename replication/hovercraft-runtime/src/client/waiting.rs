@@ -10,7 +10,8 @@ use prost::Message as _;
 
 use super::operator::{Operator, OperatorError, PATIENCE};
 
-/// Time for which an objection to a stop must last. An election or a step of a change takes less.
+/// Time for which the stop of a node must look unsafe before the operator objects. An election or a
+/// step of a membership change takes less.
 const OBJECTION_LASTS: Duration = Duration::from_secs(1);
 
 impl Operator {

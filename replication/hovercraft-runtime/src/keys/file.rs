@@ -42,9 +42,9 @@ pub enum KeyError {
     Exposed {
         /// Path of the file.
         path: PathBuf,
-        /// Its permissions.
+        /// Permissions of the file.
         mode: u32,
-        /// User id of its owner.
+        /// User id of the file's owner.
         owner: u32,
     },
     /// Another user can change the file, or the path to it.
@@ -62,12 +62,12 @@ pub enum KeyError {
         /// Time since the expiry, in words.
         since: String,
     },
-    /// The file has other contents.
+    /// The file is not a valid key file.
     #[error("{} is not a key file of this version: {why}; create one with `hovercraft key new`", path.display())]
     Invalid {
         /// Path of the file.
         path: PathBuf,
-        /// The first problem.
+        /// The first problem found in the file.
         why: String,
     },
     /// The steps of a replacement are out of order.
@@ -81,9 +81,9 @@ pub enum KeyError {
     /// The file is for another purpose.
     #[error("the key file is for {}, but this process is {}; use {remedy}", with_article(has), with_article(is))]
     WrongKind {
-        /// Owner of the file.
+        /// The kind of process for which the file was made.
         has: &'static str,
-        /// Kind of the process.
+        /// The kind of process that tried to use the file.
         is: &'static str,
         /// The file to use instead.
         remedy: &'static str,
@@ -127,7 +127,7 @@ impl Owner {
     }
 }
 
-/// A secret with its number. The first of several is in use, and all are accepted.
+/// A secret with its number. If a file has several, the first is in use, and all are accepted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Numbered {

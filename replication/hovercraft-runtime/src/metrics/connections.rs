@@ -14,7 +14,7 @@ use super::http::{Answer, REQUEST_MAX, Request};
 use crate::keys::{KeyWatch, Keys};
 use crate::local_user::is_own_connection;
 
-/// Maximum number of open connections. For one more, the oldest is closed.
+/// Maximum number of open connections. A further connection makes the server close the oldest.
 pub(super) const CONNECTIONS_MAX: usize = 64;
 /// Time after which a connection is closed, whatever its state.
 const LIFETIME: Duration = Duration::from_secs(10);
@@ -29,16 +29,17 @@ pub(super) const STOP: Token = Token(1);
 pub(super) struct Connections {
     poll: Poll,
     listener: TcpListener,
-    /// Token that clients have to know.
+    /// The bearer token that clients have to send for the metrics.
     bearer: Option<String>,
     /// Notices a replaced key file, from which another token is derived.
     watch: Option<KeyWatch>,
-    /// Whether this user needs no token. At other addresses a local proxy may speak for anyone.
+    /// Whether the server listens on loopback, where processes of this user need no token. At other
+    /// addresses a local proxy may forward the requests of any user.
     is_on_loopback: bool,
     clock: Clock,
     open: BTreeMap<Token, Connection>,
     last_token: Token,
-    /// When to accept connections again.
+    /// Time at which the server accepts connections again, after the system has refused one.
     accept_at: Option<Instant>,
     /// Number of connections closed because there were too many.
     closed_full: u64,
@@ -55,7 +56,8 @@ struct Connection {
 }
 
 impl Connections {
-    /// With `keys`, only clients that know their token get the metrics.
+    /// Creates a server on `listener`. With `keys`, only clients that know the token derived from
+    /// them get the metrics.
     pub(super) fn new(poll: Poll, mut listener: TcpListener, keys: Option<(KeyWatch, Keys)>) -> io::Result<Self> {
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Self {
@@ -163,7 +165,8 @@ impl Connections {
 }
 
 impl Connection {
-    /// Returns whether the whole answer was sent.
+    /// Reads and writes as far as possible without waiting. Returns whether the whole answer was
+    /// sent.
     fn advance(&mut self, bearer: Option<&str>, answer: impl FnOnce(Request) -> Answer) -> io::Result<bool> {
         let mut rest = match self.answer.take() {
             Some(rest) => rest,

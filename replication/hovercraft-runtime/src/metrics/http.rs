@@ -16,7 +16,7 @@ pub(super) enum Request {
     Metrics,
     /// `GET /livez`: whether the process responds.
     Live,
-    /// `GET /readyz`: whether it takes its full part in the group.
+    /// `GET /readyz`: whether the process takes its full part in the group.
     Ready,
     /// `/metrics` without the token that this address demands.
     Unauthorized,
@@ -57,8 +57,8 @@ impl Request {
     }
 }
 
-/// Whether a field may be that of a web page. A page reads the answer if the name of its own host
-/// resolves to this machine (DNS rebinding).
+/// Whether a header field suggests that a web page has sent the request. A page can read the answer
+/// if the name of its own host resolves to this machine (DNS rebinding).
 fn is_of_web_page(field: &httparse::Header<'_>) -> bool {
     let value = str::from_utf8(field.value).unwrap_or_default();
     let host = value.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(value, |(host, _)| host);

@@ -170,12 +170,13 @@ struct Reporter {
     subject: Subject,
     options: ClientOptions,
     clock: Clock,
-    /// The last report, or why there was none, and when it came.
+    /// The time of the last status request, with the report or the reason why there was none.
     last: Option<(Instant, Result<Report, String>)>,
 }
 
 impl Reporter {
-    /// `closed_full` is the number of connections closed because there were too many.
+    /// Returns the answer to an HTTP request. `closed_full` is the number of connections closed
+    /// because there were too many.
     fn answer(&mut self, request: Request, closed_full: u64) -> Answer {
         match request {
             Request::Metrics | Request::Live | Request::Ready => {}

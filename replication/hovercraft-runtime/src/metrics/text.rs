@@ -69,7 +69,7 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 struct Families {
     /// Labels of all samples.
     common: String,
-    /// By the name of the metric: the rest of each line.
+    /// For each metric, the text of its sample lines after the name.
     samples: BTreeMap<&'static str, Vec<String>>,
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, de};
 
 use super::resolver;
 
-/// Maximum number of addresses that are used of one name.
+/// Maximum number of addresses that are used for one host name.
 const ADDRESSES_MAX: usize = 16;
 /// The prefix 100::/64, to which nothing is ever delivered (RFC 6666).
 const DISCARD: u128 = 0x100 << 112;
@@ -24,8 +24,9 @@ pub fn look_up(text: &str) -> Result<Address, String> {
     Ok(look_up_all(text)?[0])
 }
 
-/// Returns at least one address. The order does not depend on that of the name server: addresses
-/// that others can reach come first, then those of IPv4, then those of this machine.
+/// Returns all addresses of `text`, a host and a port, and at least one. The order does not depend
+/// on that of the name server: addresses that others can reach come first, then those of IPv4, then
+/// those of this machine.
 pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
@@ -39,7 +40,7 @@ pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if all.is_empty() { Err(format!("`{text}` has no address")) } else { Ok(all) }
 }
 
-/// Whether this machine has an address.
+/// Whether `ip` is an address of this machine.
 pub(crate) fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
@@ -74,17 +75,19 @@ pub(crate) fn present(text: &str) -> Result<Address, String> {
     look_up(text).or_else(|_| placeholder(text))
 }
 
-/// For serde: an address or a name, which need not exist yet.
+/// Deserializes an address, or a host name with a port. A name without an address gets its
+/// placeholder.
 pub(crate) fn one<'de, D: Deserializer<'de>>(from: D) -> Result<Address, D::Error> {
     present(&String::deserialize(from)?).map_err(de::Error::custom)
 }
 
-/// For serde: the same for a key that may be missing.
+/// Deserializes an optional field that has an address, or a host name with a port. A name without
+/// an address gets its placeholder.
 pub(crate) fn optional<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     one(from).map(Some)
 }
 
-/// For serde: an address or a name of this machine. Without a port, it has port 0.
+/// Deserializes an address or a host name of this machine. Without a port, the result has port 0.
 pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Address>, D::Error> {
     let text = String::deserialize(from)?;
     text.parse::<IpAddr>()
@@ -94,7 +97,7 @@ pub(crate) fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Addres
         .map_err(de::Error::custom)
 }
 
-/// For serde: a list of addresses and existing names.
+/// Deserializes a list of addresses and host names. Each name must have an address.
 pub(crate) fn list<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Address>, D::Error> {
     let all = Vec::<String>::deserialize(from)?;
     all.iter().map(|text| look_up(text)).collect::<Result<_, _>>().map_err(de::Error::custom)

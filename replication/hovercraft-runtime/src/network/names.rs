@@ -29,7 +29,8 @@ pub(crate) struct NodeNames {
     pub(crate) peers: String,
 }
 
-/// The present addresses of the names. Those that cannot be looked up are missing.
+/// The present addresses of the host names in a configuration. Names that cannot be looked up are
+/// missing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Found {
     pub(crate) nodes: BTreeMap<NodeId, Vec<Addresses>>,
@@ -67,7 +68,8 @@ impl Names {
         HostName::parse(host::split(name).ok()?.0.as_bytes())
     }
 
-    /// Adds the names of those members for which the file has none, except that of `me`.
+    /// Returns these names, and those that `membership` has for members without a name in the file,
+    /// except for `me`.
     pub(crate) fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
         let missing = membership.names.iter().filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
         let learnt = missing.filter_map(|(id, name)| {
@@ -97,7 +99,8 @@ impl Names {
         nodes.chain(&self.aggregator).chain(&self.gateway).chain(&self.router)
     }
 
-    /// Begins to look up all names at the same time, so that a slow one uses up no time of others.
+    /// Begins to look up all names at the same time, so that a slow name does not use up the time
+    /// limit of the others.
     pub(crate) fn prepare(&self) {
         super::resolver::prepare(self.all());
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 
-/// Handle of the thread. Dropping it ends the thread and waits for that, so that its sockets are
-/// closed.
+/// Handle of a thread that calls a function at regular intervals. Dropping it ends the thread and
+/// waits for that, so that the thread's sockets are closed.
 #[derive(Debug)]
 pub(crate) struct Periodic {
     stop: Option<Sender<()>>,
@@ -15,7 +15,7 @@ pub(crate) struct Periodic {
 }
 
 impl Periodic {
-    /// Time between two looks.
+    /// Time between two calls of the thread's function.
     pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
 
     pub(crate) fn spawn(name: String, mut look: impl FnMut() + Send + 'static) -> io::Result<Self> {
@@ -29,7 +29,8 @@ impl Periodic {
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Never waits for the thread, because a name server can keep it for seconds.
+    /// Makes dropping this handle return without waiting for the thread, which a name server can
+    /// block for seconds.
     pub(crate) fn detached(mut self) -> Self {
         self.thread = None;
         self

@@ -69,7 +69,7 @@ struct LookUps {
     clock: Clock,
     patience: Duration,
     ask: fn(&str) -> Answer,
-    /// `None` while the thread of a name works.
+    /// The answer for each name; `None` while its thread is still looking it up.
     answers: BTreeMap<String, Option<Answer>>,
     sender: Sender<(String, Answer)>,
     receiver: Receiver<(String, Answer)>,

@@ -11,7 +11,7 @@ use super::host;
 use super::periodic::Periodic;
 use crate::bind::{BindError, bind};
 
-/// Number of intervals between two look-ups of the name.
+/// Number of periodic checks between two look-ups of the role's host name.
 const LOOK_UP_EVERY: u32 = 4;
 
 /// The configured addresses of a role.
@@ -40,7 +40,8 @@ impl RoleAddress {
         if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
     }
 
-    /// Keeps telling a role its location, unless its socket is bound to the advertised address.
+    /// Starts a thread that tells a running role its present addresses, unless the role's socket is
+    /// bound to the advertised address.
     pub(crate) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);

@@ -37,7 +37,8 @@ pub(super) struct ArchiveThread {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Sends jobs to the archive thread. The threads that execute requests have one too.
+/// A sender of jobs to the archive thread. The network thread and the thread that executes requests
+/// each have one.
 #[derive(Clone)]
 pub(super) struct ArchiveHandle {
     jobs: Sender<Job>,
@@ -57,7 +58,7 @@ enum Job {
 
 #[derive(Default)]
 struct Shared {
-    /// The node stops, so the current job is cancelled.
+    /// Set when the node stops. It cancels the current job.
     stop: AtomicBool,
     failed: AtomicBool,
     error: Mutex<Option<StorageError>>,
@@ -187,7 +188,7 @@ impl ArchiveHandle {
         Ok(true)
     }
 
-    /// Whether the node stops.
+    /// Whether the node is stopping, so that jobs are cancelled.
     pub(super) fn is_stopping(&self) -> bool {
         self.shared.stop.load(Ordering::Relaxed)
     }
@@ -261,8 +262,9 @@ fn run_jobs(mut archive: Box<dyn Archive>, jobs: &Receiver<Job>, handle: &Archiv
     archive.abandon()
 }
 
-/// Runs `job` on a thread that ends with it. A thread cannot raise its priority again, and a killed
-/// process keeps its ports and connections until its last thread has run.
+/// Runs `job` with a low priority, on a new thread that ends with the job. The archive thread
+/// cannot do this itself: a thread cannot raise its priority again, and a killed process keeps its
+/// ports and connections until its last thread has run.
 fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
     let mut job = Some(job);
     let mut run = || job.take().expect("the job runs once")();

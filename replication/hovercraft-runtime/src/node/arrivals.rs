@@ -12,10 +12,10 @@ use r2p2_udp::datapath::{Datapath as _, SocketId};
 
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
 
-/// Interval between two looks at the counters.
+/// Interval between two checks of the sockets' counters.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Datagrams at the addresses that a node shares with others.
+/// Watches whether datagrams arrive at the two addresses that a node shares with the other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     next: Instant,
@@ -23,7 +23,7 @@ pub(super) struct Arrivals {
     messages: Shared,
 }
 
-/// Numbers of datagrams that have arrived at an address, and at other addresses instead.
+/// Numbers of datagrams that have arrived at one shared address, and by other ways instead.
 #[derive(Debug, Default)]
 struct Shared {
     here: u64,
@@ -32,7 +32,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Returns whether to report that nothing arrives here although datagrams arrive elsewhere.
+    /// Takes the present counts. Returns whether to warn that datagrams persistently arrive by
+    /// other ways, but not at this address.
     fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
         let is_silent = here == self.here && elsewhere > self.elsewhere;
         (self.here, self.elsewhere) = (here, elsewhere);

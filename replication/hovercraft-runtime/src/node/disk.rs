@@ -32,11 +32,13 @@ const REST_AFTER: Duration = Duration::from_millis(20);
 pub(super) struct Disk<S> {
     /// The store, while this thread may write to it directly.
     store: Option<S>,
-    /// Number of the last batch handed over, and of the last one reported as safe to the node core.
+    /// Number of the last batch that the node core has handed over.
     pushed: u64,
+    /// Number of the last batch that was reported to the node core as safe.
     reported: u64,
-    /// Number of the last batch written by this thread, and how many batches it has written.
+    /// Number of the last batch that the network thread has written itself.
     written: u64,
+    /// Count of the batches that the network thread has written itself.
     at_once: u64,
     shared: Arc<Shared<S>>,
     node: NodeId,
@@ -187,7 +189,7 @@ struct Waiting<S> {
     /// The store, while it can write without blocking and neither thread uses it. The network
     /// thread may take it while no batch waits, and the disk thread while some do.
     store: Option<S>,
-    /// The network thread adds no further batches.
+    /// Whether the network thread has added its last batch.
     is_closed: bool,
 }
 

@@ -33,7 +33,7 @@ pub enum StartError {
     Join {
         /// Key of the group in the configuration.
         field: &'static str,
-        /// The reason.
+        /// Why the node cannot join the multicast group.
         error: JoinError,
     },
     /// The node cannot send to a multicast group.
@@ -41,7 +41,7 @@ pub enum StartError {
     Sender {
         /// Key of the group in the configuration.
         field: &'static str,
-        /// The reason.
+        /// Why the node cannot send to the multicast group.
         error: SenderError,
     },
     /// The service cannot acquire its resources.

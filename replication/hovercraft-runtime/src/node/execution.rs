@@ -25,7 +25,7 @@ pub(super) trait Execution: Send {
     /// to send are added to `answers`.
     fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError>;
 
-    /// Notes that the network thread has sent these replies.
+    /// Notes that the network thread has sent the replies that [`Execution::advance`] added.
     fn answered(&mut self, now: Instant);
 
     /// Highest log index up to which every entry has been executed and its reply sent. Only a read
@@ -36,7 +36,8 @@ pub(super) trait Execution: Send {
     /// [`Execution::applied`] was before this call.
     fn agenda(&self) -> Agenda;
 
-    /// Returns a new hash of the state, once.
+    /// Takes the newest hash of the replicated state, if the applier has computed one since the
+    /// last call.
     fn take_checkpoint(&mut self) -> Option<Checkpoint>;
 
     /// The entry on which the service has panicked, until its state is restored.
@@ -52,13 +53,14 @@ pub(super) trait Execution: Send {
     /// Notes that the network thread no longer blocks.
     fn resume(&self);
 
-    /// Requests a report.
+    /// Asks the applier for its part of a status report, which [`Execution::take_report`] returns.
     fn request_report(&mut self);
 
     /// Returns the requested report once it is available.
     fn take_report(&mut self) -> Option<Report>;
 
-    /// Counters of the queue. Those of the applier are part of the report.
+    /// Returns the counters of the queue in front of the applier. Those of the applier itself are
+    /// part of its report.
     fn counters(&self) -> Vec<(String, u64)>;
 
     /// Stops the execution. Queued work is discarded.

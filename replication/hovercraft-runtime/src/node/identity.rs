@@ -48,7 +48,8 @@ const ATTEMPT: Duration = Duration::from_millis(300);
 /// Identity of a starting node, and its storage.
 pub(super) struct Startup {
     pub(super) member: MemberId,
-    /// Drawn at random for each store, or for each process without a store.
+    /// Number that tells this copy of the node's state from any other. It is drawn at random for
+    /// each store, or for each process without a store.
     pub(super) boot_id: u64,
     /// The membership with which the node's log begins.
     pub(super) membership: Membership,
@@ -57,7 +58,7 @@ pub(super) struct Startup {
     /// Set if the storage is an old copy, and the group has no leader that could add the node.
     pub(super) old_copy: Option<OldCopy>,
     pub(super) storage: Option<DiskStorage>,
-    /// Only a replicated node in memory mode has them.
+    /// The node's boot markers. Only a replicated node in memory mode has them.
     pub(super) markers: Option<BootMarkers>,
 }
 
@@ -206,7 +207,8 @@ fn names(nodes: &[(NodeId, Address)]) -> String {
     nodes.iter().map(|(node, at)| format!("{node} at {at}")).collect::<Vec<_>>().join(", ")
 }
 
-/// Why the group has to add the node. `last` is its highest incarnation with a boot marker.
+/// Explains for messages why the group has to add the node. `last` is the node's highest
+/// incarnation with a boot marker.
 fn reason(config: &ClusterConfig, node: NodeId, last: Option<Incarnation>) -> String {
     match last {
         None => format!("node {node} has to join group {}", config.group),

@@ -19,8 +19,9 @@ use crate::telemetry::Recorder;
 /// Time after which execution pauses so that the thread can serve the network. A single operation
 /// may take longer.
 const TURN_MIN: Duration = Duration::from_micros(50);
-/// If work was left over, execution gets as much time as the network has had since, up to this
-/// limit. Otherwise a node that catches up would receive entries faster than it executes them.
+/// Upper bound on one turn of execution. If work was left over, the next turn lasts as long as the
+/// network has had the thread since. Otherwise a node that catches up would receive entries faster
+/// than it executes them.
 const TURN_MAX: Duration = Duration::from_millis(2);
 
 /// Executes requests between two turns of the network loop.
@@ -32,16 +33,16 @@ pub(super) struct Inline {
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
-    /// When execution has paused, if work was left over.
+    /// Time at which execution has paused, if work was left over.
     paused_at: Option<Instant>,
     recorder: Recorder,
     is_report_requested: bool,
     workers: Workers,
-    /// Whether only new work or the end of a job can cause progress.
+    /// Whether execution can make no progress until new work arrives or a worker finishes a job.
     is_waiting: bool,
 }
 
-/// The applier, or the channel through which it returns.
+/// The applier, or while it is being restored, the channel through which it comes back.
 enum Slot {
     Ready(Box<Applier>),
     /// The archive thread has the applier and restores it from a snapshot. The network thread must

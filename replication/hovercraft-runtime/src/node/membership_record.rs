@@ -9,8 +9,8 @@ use hovercraft_core::membership::Membership;
 
 use super::boot_marker::BootMarkers;
 
-/// The network thread's side of the thread that writes the file. Dropping it writes what is pending
-/// and ends the thread.
+/// The network thread's side of the thread that records the membership in a file. Dropping it
+/// writes a pending membership and ends the thread.
 pub(super) struct MembershipRecord {
     pending: Arc<(Mutex<Pending>, Condvar)>,
     /// The thread, until it has been joined.
@@ -19,7 +19,8 @@ pub(super) struct MembershipRecord {
 
 #[derive(Default)]
 struct Pending {
-    /// Only the newest membership matters, so it replaces one that is not written yet.
+    /// The membership that is not written yet. A newer one replaces it, because only the newest
+    /// matters.
     membership: Option<Membership>,
     is_closed: bool,
 }

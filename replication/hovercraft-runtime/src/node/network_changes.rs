@@ -16,10 +16,11 @@ use super::sockets::Sockets;
 use crate::config::{ClusterConfig, NodeEntry};
 use crate::network::{Found, Names, Periodic};
 
-/// Number of intervals between two look-ups while no member is missed.
+/// Number of periodic checks between two look-ups of names, while the node hears from all members.
 const LOOK_UP_EVERY: u32 = 8;
 
-/// Values that the threads exchange. No thread holds the lock during a system call.
+/// Values that the network thread exchanges with the threads for names and interfaces. No thread
+/// holds the lock during a system call.
 #[derive(Debug, Default)]
 struct Shared {
     peers: Vec<Address>,

@@ -16,10 +16,11 @@ use hovercraft_core::storage::{StorageError, io_error};
 
 use crate::storage::{Safety, create_directory, data_in, sync_directory};
 
-/// Name of the mark in the node's data directory. A hidden file is no data.
+/// Name of the mark in the node's data directory. The file is hidden, so that it does not count as
+/// data of the node.
 const MARK: &str = ".old-copy";
 
-/// The mark of a running node.
+/// Keeps the mark in the data directory of a running node equal to what the node core knows.
 pub(super) struct Mark {
     /// The node's data directory; `None` if it has none.
     directory: Option<PathBuf>,
@@ -27,7 +28,7 @@ pub(super) struct Mark {
 }
 
 impl Mark {
-    /// The mark of a node that starts, which is set if `old_copy` is.
+    /// Takes over the mark in `directory`, which exists if `old_copy` is set.
     pub(super) fn new(directory: Option<PathBuf>, old_copy: Option<OldCopy>) -> Self {
         Self { directory, is_set: old_copy.is_some() }
     }

@@ -7,7 +7,8 @@ use std::thread;
 const TIME_SLICE: u64 = 100_000;
 /// Time slice of a worker. Any thread with a shorter one may interrupt it.
 const BACKGROUND_TIME_SLICE: u64 = 10_000_000;
-/// With this niceness a worker still gets a quarter of a core that it shares with a busy thread.
+/// Niceness of a worker. With it, the worker still gets a quarter of a core that it shares with a
+/// busy thread.
 const BACKGROUND_NICENESS: i32 = 5;
 
 /// Makes the scheduler run the calling thread soon after it wakes.

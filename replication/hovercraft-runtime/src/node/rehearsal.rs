@@ -37,7 +37,8 @@ impl TrialService {
 /// The state that the service of a starting node has to load.
 #[derive(Debug, Default)]
 pub struct StoredState {
-    /// The node continues from the snapshot with the highest index.
+    /// The node's snapshots, if it is durable. The node continues from the one with the highest
+    /// index.
     snapshots: Option<FileArchive>,
     /// Version of the service that the log after the snapshot needs.
     version: u32,
@@ -117,7 +118,8 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     Ok(StoredState { snapshots: Some(snapshots), version: core.service_version() })
 }
 
-/// Leaves other errors to [`check_writable`], which names the file.
+/// Passes on an error only if it says that another user can change the data. [`check_writable`]
+/// reports all other errors, because it can name the file.
 fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
     if matches!(error, StorageError::Untrusted(_)) { Err(error) } else { Ok(()) }
 }

@@ -29,12 +29,12 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     role: Role,
-    /// Number of roles so far, from 1.
+    /// Serial number of the present role. The first role has 1.
     number: u64,
     has_ended: bool,
     /// Tasks that wait for a change, by the reader that they poll.
     wakers: BTreeMap<u64, Waker>,
-    /// Number of readers so far.
+    /// Number of [`RoleChanges`] created so far, which gives each its id.
     readers: u64,
 }
 
@@ -51,18 +51,19 @@ impl Shared {
     }
 }
 
-/// The end of the network thread. Dropping it ends all [`RoleChanges`].
+/// The side on which the network thread publishes the node's role. Dropping it ends all
+/// [`RoleChanges`].
 #[derive(Debug)]
 pub(super) struct Publisher {
     shared: Arc<Shared>,
     published: Role,
 }
 
-/// The end of the process that runs the node.
+/// The side on which the program that runs a node reads the node's role and readiness.
 #[derive(Clone, Debug)]
 pub(super) struct RoleWatch(Arc<Shared>);
 
-/// Creates both ends, for a node that begins as a follower.
+/// Creates the publishing and the reading side, for a node that begins as a follower.
 pub(super) fn channel(clock: Clock) -> (Publisher, RoleWatch) {
     let role = Role::Follower;
     let state = State { role, number: 1, has_ended: false, wakers: BTreeMap::new(), readers: 0 };
@@ -142,7 +143,7 @@ impl RoleWatch {
 pub struct RoleChanges {
     shared: Arc<Shared>,
     reader: u64,
-    /// Number of the last role that was returned.
+    /// Serial number of the last role that this reader has returned.
     seen: u64,
 }
 

@@ -117,8 +117,8 @@ impl Pulse {
         self.role_watch.caught_up()
     }
 
-    /// Whether the thread has finished a turn since the last call. Wakes it, so that an idle node
-    /// does so before the next call.
+    /// Whether the network thread has finished a turn since the last call. Also wakes that thread,
+    /// so that even an idle node finishes a turn before the next call.
     pub fn has_beaten(&mut self) -> bool {
         let before = std::mem::replace(&mut self.turns, self.role_watch.turns());
         self.stopper.waker.wake();

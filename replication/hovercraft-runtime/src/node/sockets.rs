@@ -59,7 +59,8 @@ pub(super) fn guards(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> 
     Ok([guard()?, guard()?])
 }
 
-/// Opens all sockets of a node. Returns them, and those that have to follow their interface.
+/// Opens all sockets of a node. Also returns the multicast attachments, which have to be renewed
+/// when their interface changes.
 pub(super) fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
@@ -151,8 +152,9 @@ impl Sockets {
         self.datapath.inner().udp()
     }
 
-    /// Tells the guard where others reach this node: at `advertised`, and with a wildcard at all
-    /// `ips`.
+    /// Tells the guard at which addresses other processes reach this node: at `advertised`, and at
+    /// all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
+    /// such sockets.
     pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
         // A NAT drops answers from another address than the one to which its client has sent.
         let is_wildcard = self.udp().local_address(REQUESTS).ip().is_unspecified();
@@ -192,7 +194,8 @@ impl Sockets {
         }
     }
 
-    /// See [`UdpDatapath::defer`].
+    /// Sets whether datagrams at `socket` may wait without waking the thread. See
+    /// [`UdpDatapath::defer`].
     pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
         match self.datapath.inner_mut() {
             Network::Plain(udp) => udp.defer(socket, deferred),

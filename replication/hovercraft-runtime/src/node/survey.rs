@@ -28,8 +28,8 @@ const FIELDS_LEN: usize = 15;
 const ACCOUNT_MAX: u64 = 1 << 16;
 /// Time to establish a connection, and then time to read from it.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for which a signed account is valid. Accounts are compared twice, so an old copy alone has
-/// no effect. The clocks of the machines may differ by as much.
+/// Time for which a signed account is valid, and so the largest tolerated difference between the
+/// clocks of two machines. Accounts are compared twice, so a replayed old one alone has no effect.
 const SIGNED_FOR: Duration = Duration::from_secs(60);
 /// Time for which members must be unreachable before `--new` starts a cluster without them. A node
 /// that begins to run is unreachable for a moment.
@@ -40,7 +40,7 @@ const UNREACHABLE_FOR: Duration = Duration::from_secs(2);
 pub(super) struct Account {
     pub(super) group: GroupId,
     pub(super) node: NodeId,
-    /// Random number of the process.
+    /// Random number that tells this process from earlier ones of the same node.
     pub(super) process: u64,
     /// Whether an operator has permitted this node to start an empty cluster (`--new`).
     pub(super) new: bool,
@@ -83,7 +83,7 @@ impl Account {
         (is_new && secrets.iter().any(|secret| is_equal(&expected(secret), tag))).then(|| Self::parse(account))?
     }
 
-    /// Parses what follows [`MAGIC`].
+    /// Parses an account from the bytes that follow [`MAGIC`].
     fn parse(mut bytes: &[u8]) -> Option<Self> {
         if bytes.len() < FIELDS_LEN {
             return None;
@@ -198,7 +198,7 @@ impl Survey {
     }
 }
 
-/// Connects to a member and reads who it is.
+/// Connects to a member, and reads whether it runs or waits without state.
 fn ask(source: IpAddr, to: Address, secrets: &[Secret]) -> Answer {
     let Ok(mut stream) = connect(source, to) else { return Answer::None };
     let (mut magic, mut bytes) = ([0; MAGIC.len()], Vec::new());
@@ -211,7 +211,8 @@ fn ask(source: IpAddr, to: Address, secrets: &[Secret]) -> Answer {
     account.map_or(Answer::None, Answer::Waiting)
 }
 
-/// Members accept only connections from the address of a member, so the source is explicit.
+/// Opens a TCP connection from `source`. The source is explicit, because members accept only
+/// connections from the address of a member.
 fn connect(source: IpAddr, to: Address) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(to.into()), Type::STREAM, Some(Protocol::TCP))?;
     // The system chooses if this node has no such address, as behind NAT or with the other family.
@@ -248,10 +249,11 @@ impl Evidence {
         survey.starter().filter(|_| is_settled)
     }
 
-    /// The latest result that two successive surveys have found, which is the one to tell an operator.
+    /// Returns the latest result that two successive surveys have found. Error messages report it.
     ///
-    /// A waiting node that exits while it is asked closes the connection without an answer, so one
-    /// survey counts it as running. Nodes that were started together also give up together.
+    /// A single survey can mislead. A waiting node that exits while it is asked closes the
+    /// connection without an answer, so that survey counts it as running. This is common, because
+    /// nodes that were started together also give up together.
     pub(super) fn confirmed(&self) -> Option<&Survey> {
         self.confirmed.as_ref()
     }

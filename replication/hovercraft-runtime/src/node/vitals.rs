@@ -12,7 +12,7 @@ use r2p2_udp::wall_time;
 
 use crate::metrics::{ProcessCounters, ProcessGauges, SpaceGauges, of_part};
 
-/// Interval between two looks at the free space.
+/// Interval between two measurements of the free disk space.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the available and the total bytes of the file system that contains `path`.
@@ -30,18 +30,19 @@ pub fn disk_space(path: &Path) -> io::Result<(u64, u64)> {
     Ok((found.f_bavail.saturating_mul(found.f_frsize as _), found.f_blocks.saturating_mul(found.f_frsize as _)))
 }
 
-/// Source of these values. A thread of its own asks for the free space, because a failing disk may
-/// block that call.
+/// Measures processor time, memory and free disk space for status reports. A separate thread asks
+/// for the free space, because a failing disk may block that call.
 pub(super) struct Vitals {
-    /// Has the newest value, unless that was taken.
+    /// Delivers the newest measurement of the disk space, once.
     spaces: Receiver<SpaceGauges>,
     space: Option<SpaceGauges>,
-    /// Dropping it ends the thread.
+    /// The channel whose closing ends the thread.
     _stop: Sender<()>,
 }
 
 impl Vitals {
-    /// `directory` has the data of a durable node.
+    /// Starts to measure the free space of `directory`, the data directory of a durable node.
+    /// Without one, starts no thread.
     pub(super) fn spawn(directory: Option<PathBuf>) -> io::Result<Self> {
         let look = |directory: &Path| {
             disk_space(directory).ok().map(|(available_bytes, size_bytes)| SpaceGauges { available_bytes, size_bytes })

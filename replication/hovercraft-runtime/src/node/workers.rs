@@ -23,7 +23,8 @@ pub(super) fn default_count(cores: usize) -> usize {
     cores.saturating_sub(2).max(2).min(cores)
 }
 
-/// Returns a function for a thread that polls. It yields the core, and says whether to go on.
+/// Returns the function that a polling thread calls between two attempts. The function yields the
+/// core, and returns whether the thread should go on polling.
 pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
     let mut end = None;
     move || {
@@ -36,9 +37,11 @@ pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
     }
 }
 
-/// A pool that starts a thread when all others have a job. So short requests never start one.
+/// The pool of worker threads. It starts a thread only when all existing ones have a job, so short
+/// requests never start one.
 ///
-/// If reads on views occupy all workers, one more thread starts. A write must not wait behind them.
+/// If reads on views occupy all workers, one more thread starts, because a write must not wait
+/// behind them.
 pub(super) struct Workers {
     node: NodeId,
     on_panic: OnPanic,
@@ -51,9 +54,9 @@ pub(super) struct Workers {
     wake: Arc<dyn Fn() + Send + Sync>,
     /// Number of jobs that the applier has not taken back.
     outstanding: usize,
-    /// Number of reads on views among them.
+    /// Number of outstanding jobs that are reads on views.
     views: usize,
-    /// Reads on views that wait for one of those to end.
+    /// Reads on views that wait until an outstanding read on a view ends.
     parked: VecDeque<Box<Job>>,
     #[expect(clippy::vec_box, reason = "a job stays in one box from its start to its retirement")]
     finished: Vec<Box<Job>>,
@@ -100,8 +103,8 @@ impl Workers {
         None
     }
 
-    /// Takes a step with the scheduled work, or completes jobs. After false, the caller may sleep
-    /// until the pool wakes it.
+    /// Takes a step with the scheduled work, or completes jobs. Returns false if neither was
+    /// possible; the caller may then sleep until the pool wakes it.
     pub(super) fn advance(
         &mut self,
         applier: &mut Applier,

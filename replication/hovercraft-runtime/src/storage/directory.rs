@@ -58,7 +58,8 @@ const OF_VOLUMES: [&str; 8] = [
 /// Prefix of directories with data that a node no longer uses.
 pub(crate) const OLD_COPY: &str = "old-copy-of-incarnation-";
 
-/// Whether a file says nothing about the use of its directory.
+/// Whether a file of this name may exist on an empty volume, so that it does not show that its
+/// directory is in use.
 pub(crate) fn is_of_volume(name: &str) -> bool {
     name.starts_with('.') || name.starts_with(OLD_COPY) || OF_VOLUMES.contains(&name)
 }

@@ -102,7 +102,8 @@ pub struct DiskStorage {
     batch: u64,
     /// Number of the first batch that is not known to be safe.
     safe: u64,
-    /// Like `safe`, but as far as the journal or a register states it.
+    /// Number of the first batch that neither the journal nor a register states to be safe. It lags
+    /// behind `safe`.
     known_safe: u64,
     has_failed: bool,
     hard_state: HardState,
@@ -120,7 +121,7 @@ pub struct DiskStorage {
 #[derive(Debug)]
 struct SealedSegment {
     number: u64,
-    /// Highest log index in it.
+    /// Highest log index in the segment.
     highest: LogIndex,
 }
 

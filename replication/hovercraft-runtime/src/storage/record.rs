@@ -58,7 +58,7 @@ const CHECKED_OFFSET: usize = 12;
 pub(super) struct SegmentHeader {
     /// Number of the segment.
     pub(super) number: u64,
-    /// Number of its first batch.
+    /// Number of the segment's first batch.
     pub(super) first: u64,
     /// Whether the log starts anew in this segment, so that earlier records are obsolete.
     pub(super) resets_log: bool,

@@ -89,7 +89,8 @@ impl Segment {
         resume().map_err(|error| io_error(&error))
     }
 
-    /// Returns a segment that continues at `end`, where everything before is safe.
+    /// Returns a segment that continues at the offset `end`. All bytes before that offset must be
+    /// safe.
     fn at(file: File, salt: u64, end: u64, safety: Safety) -> io::Result<Self> {
         Ok(Self {
             grown: file.metadata()?.len(),

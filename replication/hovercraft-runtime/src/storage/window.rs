@@ -104,7 +104,7 @@ fn overwrites_in_place(file: &File) -> io::Result<bool> {
 /// a window in time.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    /// End of the file at `since`.
+    /// Offset at which the file ended at the time `since`.
     at: u64,
     since: Option<Instant>,
     is_fast: bool,

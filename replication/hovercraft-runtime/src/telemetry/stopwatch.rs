@@ -11,7 +11,8 @@ use r2p2::Instant;
 
 use super::trace::is_sampled;
 
-/// Maximum number of remembered ends of the log. Further entries get the time of the last one.
+/// Maximum number of remembered times at which the log has grown. Entries beyond them get the last
+/// remembered time.
 const ENDS_MAX: usize = 4096;
 
 /// The times of an operation that is ready to be executed.
@@ -21,7 +22,7 @@ pub(crate) struct Timeline {
     pub(super) ordered: Instant,
     pub(super) committed: Instant,
     pub(super) cluster: u64,
-    /// Index of its entry; 0 for a direct read.
+    /// Log index of the operation's entry; 0 for a direct read.
     pub(super) index: LogIndex,
     pub(super) is_replier: bool,
     pub(super) is_traced: bool,
@@ -32,8 +33,8 @@ pub(crate) struct Timeline {
 /// Notes times on the network thread.
 #[derive(Debug)]
 pub(crate) struct Stopwatch {
-    /// Last index of the log after each growth, and its time, for entries that wait for their
-    /// execution.
+    /// For each growth of the log whose entries wait for their execution: the last index after it,
+    /// and its time.
     ends: VecDeque<(LogIndex, Instant)>,
     trace_one_in: u64,
 }
@@ -79,8 +80,8 @@ impl Stopwatch {
         }
     }
 
-    /// Time at which an entry came into the log, unless that was in this turn. Forgets earlier
-    /// entries.
+    /// Returns the time at which an entry came into the log, or `None` if that was in this turn.
+    /// Forgets the times of earlier entries.
     #[inline]
     fn ordered(&mut self, index: LogIndex) -> Option<Instant> {
         while self.ends.front()?.0 < index {

@@ -29,7 +29,8 @@ pub(super) fn is_sampled(index: LogIndex, one_in: u64) -> bool {
     one_in != 0 && scrambled(index) <= u64::MAX / one_in
 }
 
-/// Fibonacci hashing. Plain indexes would always sample the same step of a periodic workload.
+/// Spreads an index over 64 bits by Fibonacci hashing. Plain indexes would always sample the same
+/// step of a periodic workload.
 fn scrambled(index: LogIndex) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -85,12 +86,14 @@ impl Trace {
 #[derive(Debug)]
 pub(crate) struct ClientTracer {
     one_in: u64,
-    /// With direct reads, the reads in flight. Their answers name the entry of another operation.
+    /// The reads in flight, if the client uses direct reads. The answer to such a read names the
+    /// entry of another operation.
     direct_reads: Option<BTreeSet<Ticket>>,
 }
 
 impl ClientTracer {
-    /// `None` if nothing is traced.
+    /// Creates the tracer of a client that traces one in `one_in` operations. `None` if it traces
+    /// none.
     pub(crate) fn new(one_in: u64, direct_reads: bool) -> Option<Self> {
         (one_in != 0).then(|| Self { one_in, direct_reads: direct_reads.then(BTreeSet::new) })
     }

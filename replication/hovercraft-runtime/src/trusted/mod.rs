@@ -144,7 +144,7 @@ fn check_mode(path: &Path, found: &Metadata) -> Result<(), Untrusted> {
     Ok(())
 }
 
-/// A path for messages, in which `.` would say too little.
+/// Returns a path in the form for messages, in which `.` would say too little.
 fn shown(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

@@ -42,7 +42,7 @@ fn is_own_group(path: &Path, found: &Metadata) -> bool {
 /// `users` and `groups` are the texts of `/etc/passwd` and `/etc/group`. Returns `None` if they do
 /// not have the group.
 pub(super) fn is_private(gid: u32, users: &str, groups: &str, is_trusted: impl Fn(u32) -> bool) -> Option<bool> {
-    /// Each line as its name, its id and its fourth field.
+    /// Returns name, id and fourth field of each line of `/etc/passwd` or `/etc/group`.
     fn rows(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {
         text.lines().filter_map(|line| {
             let mut fields = line.split(':');

@@ -21,8 +21,8 @@ use crate::telemetry::Recorder;
 
 /// Maximum time that replies wait to be sent in one batch, unless a single operation takes longer.
 const FLUSH_AFTER: Duration = Duration::from_micros(50);
-/// The same for the applied index alone, if the service has a pipeline. Each flush wakes the
-/// network thread.
+/// Maximum time that a new applied index waits to be published while no reply is pending, if the
+/// service has a pipeline. Each flush wakes the network thread.
 const PUBLISH_AFTER: Duration = Duration::from_millis(5);
 /// Number of times that the thread yields before it sleeps. Under load, that saves most wake-ups.
 const YIELDS: usize = 6;
@@ -30,7 +30,7 @@ const YIELDS: usize = 6;
 /// A message from the network thread to the apply thread.
 pub(super) enum Item {
     Work(Vec<Job>),
-    /// Request for a report.
+    /// Asks the apply thread for its part of a status report.
     Report,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Shared {
     pub(super) agenda: SharedAgenda,
     /// The newest hash of the state. The network thread only tries this lock, so it never waits.
     pub(super) checkpoint: Mutex<Option<Checkpoint>>,
-    /// The entry on which the service has panicked, until its state is restored; else 0. A further,
-    /// lowest bit says whether that was in a timer.
+    /// Index of the entry on which the service has panicked, shifted left by one bit; 0 if there is
+    /// none, or the state was restored since. The lowest bit says whether the panic was in a timer.
     pub(super) halted: AtomicU64,
     /// Whether the network thread sleeps.
     pub(super) network: WakeFlag,
@@ -65,10 +65,10 @@ impl Shared {
     }
 }
 
-/// The applier's agenda, published before the applied index.
+/// The applier's agenda, which the apply thread publishes before the applied index.
 ///
-/// A reader may see parts of two agendas. The next one follows, and until then the leader orders at
-/// most one needless entry.
+/// A reader may see parts of two agendas. It soon reads a consistent one, and until then the leader
+/// orders at most one needless entry.
 #[derive(Debug)]
 pub(super) struct SharedAgenda {
     due: AtomicU64,
@@ -241,7 +241,8 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Waits for the next item. Returns `Empty` if a job may have ended instead.
+    /// Waits for the next item from the network thread. Returns `Empty` if it was woken because a
+    /// worker may have finished a job.
     fn wait(&self, items: &Receiver<Item>) -> Result<Item, TryRecvError> {
         let is_quiet = || self.bell.is_empty() && items.is_empty();
         if !self.applier.is_idle() {
@@ -257,7 +258,8 @@ impl ApplyThread {
         }
     }
 
-    /// Takes a step with the scheduled work. Returns whether there was one.
+    /// Takes one step with the work that is scheduled for workers. Returns whether any step was
+    /// possible.
     fn advance_workers(&mut self) -> Result<bool, NodeError> {
         if self.applier.is_idle() || !self.workers.advance(&mut self.applier, &mut self.batch, &mut self.recorder)? {
             return Ok(false);

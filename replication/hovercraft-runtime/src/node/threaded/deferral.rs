@@ -12,10 +12,11 @@ use hovercraft_core::entry::EntryKind;
 use hovercraft_core::id::NodeId;
 use r2p2::Instant;
 
-/// Time after a handover at which the next one is due.
+/// Maximum time between two handovers of deferred entries to the apply thread.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// Number of entries, and bytes of writes, that end the wait.
+/// Number of deferred entries at which they are handed over at once.
 const ENTRIES_MAX: usize = 32;
+/// Size of the deferred writes at which they are handed over at once, in bytes.
 const BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -26,7 +27,7 @@ pub(super) struct Deferral {
 }
 
 impl Deferral {
-    /// Begins a wait at a handover.
+    /// Begins to defer entries, after a handover to the apply thread at `now`.
     pub(super) fn new(now: Instant) -> Self {
         Self { until: now + INTERVAL, entries: 0, bytes: 0 }
     }

@@ -37,7 +37,8 @@ pub(super) struct Threaded {
     /// Whether the channel was full at the last attempt. The apply thread wakes the network thread
     /// when it has made progress.
     is_full: bool,
-    /// `None` for a service without a pipeline.
+    /// Decides how long entries that other nodes answer wait for a handover. `None` for a service
+    /// without a pipeline.
     deferral: Option<Deferral>,
     clock: Clock,
     report: ReportRequest,
@@ -50,7 +51,7 @@ pub(super) struct Threaded {
     thread: Option<JoinHandle<Result<(), NodeError>>>,
 }
 
-/// Progress of the request for a report.
+/// Progress of the request for the applier's part of a status report.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReportRequest {
     None,

@@ -66,7 +66,7 @@ pub(super) struct Counters {
 /// All connections of this node. See the [module](self).
 pub(super) struct Connections<'a> {
     hello: Hello,
-    /// Secrets of the cluster; none without a key.
+    /// Secrets with which members prove their membership. Empty if the configuration is insecure.
     secrets: Vec<Secret>,
     /// Address to which other members connect.
     address: Address,
@@ -153,8 +153,8 @@ impl<'a> Connections<'a> {
         })
     }
 
-    /// Returns why other members cannot connect to this node, if so. It still watches the members
-    /// to which it can connect.
+    /// Returns why other members cannot connect to this node, if they cannot. The node then still
+    /// watches the members to which it can connect.
     pub(super) fn listen_error(&self) -> Option<String> {
         self.listener.as_ref().err().map(ToString::to_string)
     }

@@ -28,7 +28,7 @@ pub(super) struct Exchange {
     received: Vec<u8>,
 }
 
-/// Result of received bytes.
+/// The next step after bytes of the peer have arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The peer has not sent everything yet. Send these bytes, if there are any.
@@ -39,7 +39,8 @@ pub(super) enum Step {
 }
 
 impl Exchange {
-    /// Returns the first bytes to send. `secrets` are empty without a key.
+    /// Begins the exchange, and returns the first bytes to send. `secrets` is empty if the
+    /// configuration is insecure.
     pub(super) fn begin(&mut self, hello: &Hello, secrets: &[Secret], random: &[u8; 32]) -> &[u8] {
         self.sent = hello.emit().to_vec();
         if !secrets.is_empty() {
@@ -48,8 +49,8 @@ impl Exchange {
         &self.sent
     }
 
-    /// Takes bytes of the peer. `to` is the configured address of the side that has accepted the
-    /// connection, and `opened` says whether this is the other side.
+    /// Takes bytes that the peer has sent. `to` is the configured address of the side that has
+    /// accepted the connection. `opened` is true on the side that has opened it.
     pub(super) fn take(&mut self, bytes: &[u8], secrets: &[Secret], to: Address, opened: bool) -> Step {
         self.received.extend_from_slice(bytes);
         let (hello_len, tag_len) = if secrets.is_empty() { (HELLO_LEN, 0) } else { (HELLO_LEN + NONCE_LEN, TAG_LEN) };
@@ -91,7 +92,7 @@ impl Hello {
         bytes
     }
 
-    /// Returns `None` if the bytes are not such a message.
+    /// Parses the message. Returns `None` if the bytes are not a `Hello`.
     pub(super) fn parse(bytes: &[u8; HELLO_LEN]) -> Option<Self> {
         let [a, b, c, d, e, f, g, h, member @ .., _, _, _, _, _, _, _, _] = *bytes;
         let boot_id = bytes.last_chunk().copied().map(u64::from_be_bytes)?;
