@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use hovercraft::Class;
-use hovercraft_runtime::handoff::JobQueue;
+use hovercraft_runtime::node::handoff::JobQueue;
 use measure::chart::{self, Labels, Line};
 use measure::process::own_thread_time;
 use measure::statistics::median;

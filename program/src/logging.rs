@@ -9,7 +9,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use hovercraft_runtime::log_output;
-use hovercraft_runtime::telemetry::TRACE_TARGET;
+use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
 use crate::naming::own;
 

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 use std::{env, fmt};
 
-use hovercraft_runtime::telemetry::TRACE_TARGET;
+use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 use hyper::{Request, Uri};
 use hyper_util::rt::TokioIo;
 use serde_json::{Map, Value, json};

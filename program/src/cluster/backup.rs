@@ -6,10 +6,10 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::Archive as _;
-use hovercraft_runtime::archive::FileArchive;
-use hovercraft_runtime::backups::{Backup, latest};
 use hovercraft_runtime::client::{BackupError, Copied};
 use hovercraft_runtime::storage::Safety;
+use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::backups::{Backup, latest};
 use r2p2_udp::wall_time;
 use serde_json::json;
 

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
-use hovercraft_runtime::archive::FileArchive;
-use hovercraft_runtime::backups::{Backup, latest};
 use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
+use hovercraft_runtime::storage::archive::FileArchive;
+use hovercraft_runtime::storage::backups::{Backup, latest};
 use serde_json::json;
 
 use super::contact::parse_node;

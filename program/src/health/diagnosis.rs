@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::telemetry::{STAGES, TOTAL, stage_name};
+use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
 use super::finding::Severity::{Critical, Warning};

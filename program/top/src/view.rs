@@ -4,7 +4,7 @@ use hovercraft_core::node::Histogram;
 use hovercraft_program::health::{Activity, Severity};
 use hovercraft_program::output::{grouped, short_bytes, short_time};
 use hovercraft_program::status::{REPLIES, counts_drops};
-use hovercraft_runtime::telemetry::{STAGES, TOTAL, stage_name};
+use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 use ratatui::Frame;
 use ratatui::layout::Constraint::{Fill, Length};
 use ratatui::layout::{Layout, Rect};

@@ -13,13 +13,13 @@ use r2p2::Address;
 use r2p2_seal::{GuardConfig, SocketRole};
 use r2p2_udp::{Clock, SocketOptions};
 
-use crate::bind::BindError;
 use crate::config::{ClusterConfig, ConfigError, FanOut};
-use crate::entropy;
 use crate::keys::{KeyError, KeyWatch, Keys};
 use crate::log_output;
 use crate::metrics::{MetricsError, MetricsServer, Subject, of_part};
+use crate::network::bind::BindError;
 use crate::network::{Periodic, RoleAddress};
+use crate::system::entropy;
 
 /// Reason why a network role cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]

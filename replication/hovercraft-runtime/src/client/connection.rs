@@ -15,8 +15,8 @@ use r2p2_udp::{Clock, Guarded, SetupError, SocketOptions, UdpDatapath, Waker};
 use super::key::ClientKey;
 use super::network_changes::NetworkChanges;
 use super::{ClientOptions, ConnectError};
-use crate::entropy;
-use crate::telemetry::ClientTracer;
+use crate::metrics::telemetry::ClientTracer;
+use crate::system::entropy;
 
 /// Maximum number of datagrams read from the socket before they are processed.
 const RECEIVE_BUDGET: usize = 256;

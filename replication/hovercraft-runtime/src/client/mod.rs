@@ -155,7 +155,8 @@ impl ClientOptions {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        let socket = crate::bind::open(Address::new(ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
+        let socket =
+            crate::network::bind::open(Address::new(ip, 0)).map_err(|source| SenderError::Bind { ip, source })?;
         self.group.configure_sender(&socket, self.ttl)?;
         Ok(socket)
     }
@@ -204,7 +205,7 @@ impl ClientOptions {
             request_max: self.request_max,
             reply_max: self.reply_max,
             digest_key: self.digest_key,
-            nonce_seed: (self.keys != KeySource::Insecure).then(crate::entropy::draw),
+            nonce_seed: (self.keys != KeySource::Insecure).then(crate::system::entropy::draw),
             ..ClientConfig::default()
         };
         let seal_len = if self.keys == KeySource::Insecure { 0 } else { r2p2::wire::SEAL_LEN };

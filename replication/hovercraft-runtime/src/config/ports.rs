@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use r2p2::Address;
 
 use super::node_entry::{NODES_MAX, NodeEntry};
-use crate::entropy;
+use crate::system::entropy;
 
 /// Ports and multicast addresses of a group on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,8 +11,8 @@ use r2p2_seal::{Secret, is_equal};
 
 use super::Keys;
 use super::file::to_hex;
-use crate::archive::{SNAPSHOT_SUFFIX, file_name};
-use crate::backups::label_path;
+use crate::storage::archive::{SNAPSHOT_SUFFIX, file_name};
+use crate::storage::backups::label_path;
 use crate::trusted;
 
 /// Ending of the name of a signature, after the name of the signed file.

@@ -8,7 +8,7 @@ use r2p2_udp::wall_time;
 
 use super::file::{Hex, KeyError, KeyFile, Numbered, NumberedGates, Owner};
 use super::{ClientKeys, Keys, gateway_secrets};
-use crate::entropy;
+use crate::system::entropy;
 
 /// Creates the key file of a cluster. An existing file is never replaced.
 ///

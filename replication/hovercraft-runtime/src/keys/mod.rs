@@ -28,7 +28,8 @@ use r2p2::{Address, DigestKey};
 use r2p2_seal::{Accepted, Aggregation, Gates, GuardConfig, Key, KeyName, Purpose, Secret, SocketRole, Source};
 use r2p2_udp::wall_time;
 
-use crate::{entropy, trusted};
+use crate::system::entropy;
+use crate::trusted;
 use expiry::Expiry;
 use file::{Hex, KeyFile, Numbered, Owner};
 

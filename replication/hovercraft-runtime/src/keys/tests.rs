@@ -159,8 +159,8 @@ fn a_removed_node_cannot_sign_backups() {
     let directory = directory();
     let path = directory.join("key");
     create_cluster(&path).unwrap();
-    let snapshot = hovercraft_core::snapshot::SnapshotInfo { id: 1, index: 1, term: 1, len: 5 };
-    fs::write(directory.join(crate::archive::file_name(&snapshot)), "state").unwrap();
+    let snapshot = SnapshotInfo { id: 1, index: 1, term: 1, len: 5 };
+    fs::write(directory.join(crate::storage::archive::file_name(&snapshot)), "state").unwrap();
     Keys::read(&path).unwrap().sign_backup(&directory, &snapshot).unwrap();
     for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
         rotate(&path, step).unwrap();

@@ -2,12 +2,18 @@
 
 r2p2::counters! {
     /// Counters of a node's network thread.
-    pub(crate) struct RuntimeCounters;
+    pub(crate) struct LoopCounters;
 
     /// Iterations of the network thread.
     iterations,
     /// Times that the network thread waited for datagrams or a timeout.
     sleeps,
+}
+
+r2p2::counters! {
+    /// Counters of the requests that operators send to a node.
+    pub(crate) struct AdminCounters;
+
     /// Admin requests answered.
     admin_requests_answered,
     /// Admin requests dropped because too many were waiting.

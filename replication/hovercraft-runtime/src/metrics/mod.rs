@@ -23,6 +23,7 @@ mod connections;
 mod counters;
 mod http;
 mod reference;
+pub mod telemetry;
 mod text;
 
 use std::io;
@@ -43,8 +44,8 @@ use crate::client::{self, ClientOptions};
 use crate::keys::{KeyError, KeyWatch};
 
 pub(crate) use counters::{
-    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, ProcessCounters, ProcessGauges, QueueCounters,
-    QueueGauges, RuntimeCounters, SpaceGauges, WatchCounters,
+    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, ProcessCounters,
+    ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
 };
 
 /// Time within which the process has to report its status.

@@ -20,11 +20,11 @@ use r2p2_udp::SocketCounters;
 use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
-use crate::telemetry::OperationCounters;
+use crate::metrics::telemetry::OperationCounters;
 
 use super::counters::{
-    ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, NodeGauges, PeerGauges, ProcessCounters, ProcessGauges,
-    QueueCounters, QueueGauges, RuntimeCounters, SpaceGauges, WatchCounters,
+    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, NodeGauges, PeerGauges,
+    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
 };
 
 /// Type of a metric.
@@ -94,7 +94,7 @@ pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
     all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
-    all.add("runtime", Kind::Counter, None, RuntimeCounters::describe());
+    all.add("runtime", Kind::Counter, None, LoopCounters::describe().chain(AdminCounters::describe()));
     all.add("log", Kind::Counter, None, LogCounters::describe());
     all.add("runtime", Kind::Counter, None, shell::ShellCounters::describe());
     all.add("socket", Kind::Counter, Some("socket"), SocketCounters::describe());

@@ -1,5 +1,6 @@
-//! The network around a process: host names, and interfaces that change.
+//! The network around a process: its addresses, host names, and interfaces that change.
 
+pub(crate) mod bind;
 pub(crate) mod host;
 mod names;
 mod periodic;

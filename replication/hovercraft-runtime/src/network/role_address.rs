@@ -9,7 +9,7 @@ use r2p2::Address;
 
 use super::host;
 use super::periodic::Periodic;
-use crate::bind::{BindError, bind};
+use crate::network::bind::{BindError, bind};
 
 /// Number of periodic checks between two look-ups of the role's host name.
 const LOOK_UP_EVERY: u32 = 4;

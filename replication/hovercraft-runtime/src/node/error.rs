@@ -9,12 +9,12 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::SetupError;
 
-use super::boot_marker::BootMarkerError;
-use crate::bind::BindError;
+use super::startup::BootMarkerError;
 use crate::client::{ConnectError, OperatorError};
 use crate::config::ConfigError;
 use crate::keys::KeyError;
 use crate::metrics::MetricsError;
+use crate::network::bind::BindError;
 
 /// Reason why a node cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]

@@ -17,15 +17,30 @@ use crate::metrics::MetricsServer;
 /// threads.
 #[derive(Debug)]
 pub struct RunningNode {
-    pub(super) node: NodeId,
-    pub(super) stopper: Stopper,
-    pub(super) role_watch: RoleWatch,
+    node: NodeId,
+    stopper: Stopper,
+    role_watch: RoleWatch,
     /// The network thread, until it has been joined.
-    pub(super) thread: Option<JoinHandle<Result<(), NodeError>>>,
-    pub(super) metrics: Option<MetricsServer>,
+    thread: Option<JoinHandle<Result<(), NodeError>>>,
+    metrics: Option<MetricsServer>,
 }
 
 impl RunningNode {
+    /// Takes charge of a node whose network thread is `thread`.
+    pub(super) fn new(
+        node: NodeId,
+        stopper: Stopper,
+        role_watch: RoleWatch,
+        thread: JoinHandle<Result<(), NodeError>>,
+    ) -> Self {
+        Self { node, stopper, role_watch, thread: Some(thread), metrics: None }
+    }
+
+    /// Keeps the server of the node's metrics running as long as this handle exists.
+    pub(super) fn keep(&mut self, metrics: MetricsServer) {
+        self.metrics = Some(metrics);
+    }
+
     /// Id of the node.
     pub fn id(&self) -> NodeId {
         self.node
@@ -129,11 +144,21 @@ impl Pulse {
 /// Handle that stops a node from any thread. Repeated calls have no further effect.
 #[derive(Clone)]
 pub struct Stopper {
-    pub(super) stop: Arc<AtomicBool>,
-    pub(super) waker: Waker,
+    stop: Arc<AtomicBool>,
+    waker: Waker,
 }
 
 impl Stopper {
+    /// Creates the handle for the network thread that `waker` wakes.
+    pub(super) fn new(waker: Waker) -> Self {
+        Self { stop: Arc::default(), waker }
+    }
+
+    /// Whether the node was asked to stop.
+    pub(super) fn is_requested(&self) -> bool {
+        self.stop.load(Ordering::Acquire)
+    }
+
     /// Asks the node to stop, and returns at once.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Release);

@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn missing_directories_are_created_once() {
-        let root = std::env::temp_dir().join(format!("hovercraft-directories-{:016x}", crate::entropy::draw()));
+        let root = std::env::temp_dir().join(format!("hovercraft-directories-{:016x}", crate::system::entropy::draw()));
         let path = root.join("a/b");
         for _ in 0..2 {
             create_directory(&path, Safety::Synced).unwrap();

@@ -31,6 +31,8 @@
 //!
 //! Stores of other versions are refused.
 
+pub mod archive;
+pub mod backups;
 mod codec;
 mod directory;
 mod identity;
@@ -52,7 +54,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
-use crate::entropy;
+use crate::system::entropy;
 pub(crate) use codec::checksum;
 pub(crate) use directory::{
     OLD_COPY, check_trusted, create_directory, is_of_volume, names_in as data_in, parent, sync_directory,

@@ -18,7 +18,7 @@ use super::replay::Replay;
 use super::segment::{self, Segment};
 use super::terms::Terms;
 use super::{DiskStorage, FIRST_SEGMENT, Safety, SealedSegment};
-use crate::entropy;
+use crate::system::entropy;
 
 /// The state in which the last process has left the journal.
 struct JournalEnd {

@@ -120,7 +120,7 @@ pub(super) struct ScratchCopy(PathBuf);
 
 impl Default for ScratchCopy {
     fn default() -> Self {
-        Self(std::env::temp_dir().join(format!("hovercraft-registers-{:016x}", crate::entropy::draw())))
+        Self(std::env::temp_dir().join(format!("hovercraft-registers-{:016x}", crate::system::entropy::draw())))
     }
 }
 

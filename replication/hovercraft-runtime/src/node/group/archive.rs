@@ -1,0 +1,384 @@
+//! The archive thread: it writes snapshots, reads them for other nodes and stores received ones
+//! (protocol.md §7.4).
+//!
+//! It does one job at a time. The node core limits the number of waiting jobs, because it has only
+//! a limited number of chunks in flight.
+//!
+//! Only taking a snapshot has a low priority. On a busy machine such a thread may wait for seconds,
+//! and a node that receives a snapshot would fall behind again meanwhile.
+
+use std::io::{self, Read, Write};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+
+use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use hovercraft_core::applier::{Applier, Frozen, RestoreError};
+use hovercraft_core::id::NodeId;
+use hovercraft_core::service::SnapshotView;
+use hovercraft_core::snapshot::{
+    Archive, ArchiveEvent, ArchiveWork, Opened, Received, SnapshotInfo, SnapshotWanted, carry_out, keep,
+};
+use hovercraft_core::storage::StorageError;
+use r2p2_udp::Waker;
+
+use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
+use crate::node::NodeError;
+
+/// Niceness of the thread that takes a snapshot; see `nice(2)`.
+const NICE: libc::c_int = 10;
+
+/// The network thread's side of the archive thread.
+pub(super) struct ArchiveThread {
+    handle: ArchiveHandle,
+    events: Receiver<ArchiveEvent>,
+    node: NodeId,
+    /// The thread, until it has been joined.
+    thread: Option<JoinHandle<()>>,
+}
+
+/// A sender of jobs to the archive thread. The network thread and the thread that executes requests
+/// each have one.
+#[derive(Clone)]
+pub(super) struct ArchiveHandle {
+    jobs: Sender<Job>,
+    to_network: Sender<ArchiveEvent>,
+    waker: Waker,
+    shared: Arc<Shared>,
+}
+
+enum Job {
+    Work(ArchiveWork),
+    Take(SnapshotWanted, Box<Frozen>),
+    /// Opens a snapshot and passes it to a function that reads it.
+    Open(SnapshotInfo, Box<dyn FnOnce(Opened) + Send>),
+    /// Ends the thread.
+    End,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// Set when the node stops. It cancels the current job.
+    stop: AtomicBool,
+    failed: AtomicBool,
+    error: Mutex<Option<StorageError>>,
+    pushed: AtomicU64,
+    done: AtomicU64,
+    taken: AtomicU64,
+    installed: AtomicU64,
+    read: AtomicU64,
+    received: AtomicU64,
+    refused: AtomicU64,
+}
+
+impl ArchiveThread {
+    pub(super) fn spawn(archive: Box<dyn Archive>, waker: Waker, node: NodeId) -> io::Result<Self> {
+        let (jobs, to_do) = unbounded();
+        let (to_network, events) = unbounded();
+        let handle = ArchiveHandle { jobs, to_network, waker, shared: Arc::new(Shared::default()) };
+        let thread_handle = handle.clone();
+        let work = move || {
+            let guard = FailureGuard { handle: &thread_handle };
+            let result = run_jobs(archive, &to_do, &thread_handle);
+            if let Err(error) = result {
+                *thread_handle.shared.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            }
+            drop(guard);
+        };
+        let thread = thread::Builder::new().name(format!("{node}-archive")).spawn(work)?;
+        Ok(Self { handle, events, node, thread: Some(thread) })
+    }
+
+    /// Returns a handle for the code that executes requests.
+    pub(super) fn handle(&self) -> ArchiveHandle {
+        self.handle.clone()
+    }
+
+    /// Queues work of the node core.
+    pub(super) fn push(&self, work: ArchiveWork) {
+        self.handle.push(Job::Work(work));
+    }
+
+    /// Returns the next event.
+    ///
+    /// # Errors
+    /// The archive thread has failed.
+    pub(super) fn next_event(&mut self) -> Result<Option<ArchiveEvent>, StorageError> {
+        if self.handle.shared.failed.load(Ordering::Acquire) {
+            let error = self.handle.shared.error.lock().unwrap_or_else(PoisonError::into_inner).take();
+            return Err(error.unwrap_or_else(|| {
+                StorageError::Io("the archive thread panicked; its message is on standard error".to_owned())
+            }));
+        }
+        Ok(self.events.try_recv().ok())
+    }
+
+    /// Cancels the current job and all waiting ones, and waits for the thread.
+    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+        self.handle.shared.stop.store(true, Ordering::Relaxed);
+        self.handle.push(Job::End);
+        let Some(thread) = self.thread.take() else { return Ok(()) };
+        thread.join().map_err(|_| NodeError::Panicked { node: self.node, thread: "archive" })
+    }
+
+    pub(super) fn counters(&self) -> Vec<(String, u64)> {
+        let shared = &self.handle.shared;
+        let value = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let counters = ArchiveCounters {
+            snapshots_taken: value(&shared.taken),
+            snapshots_installed: value(&shared.installed),
+            snapshot_chunks_read: value(&shared.read),
+            snapshot_chunks_received: value(&shared.received),
+            snapshot_chunks_refused: value(&shared.refused),
+        };
+        let gauges = ArchiveGauges { jobs_waiting: value(&shared.pushed).saturating_sub(value(&shared.done)) };
+        of_part("archive", counters.iter().chain(gauges.iter())).collect()
+    }
+}
+
+impl Drop for ArchiveThread {
+    /// Joins the thread if [`ArchiveThread::finish`] was not called, because the network thread
+    /// panicked or never started.
+    fn drop(&mut self) {
+        let _ = self.finish();
+    }
+}
+
+impl ArchiveHandle {
+    /// Stores a snapshot of the frozen state.
+    pub(super) fn take(&self, wanted: SnapshotWanted, frozen: Frozen) {
+        self.push(Job::Take(wanted, Box::new(frozen)));
+    }
+
+    /// Opens a snapshot. The channel stays empty if the archive fails or the node stops; the
+    /// network thread notices both.
+    pub(super) fn open(&self, info: SnapshotInfo) -> Receiver<Opened> {
+        let (give, opened) = bounded(1);
+        self.push(Job::Open(info, Box::new(move |opened| _ = give.send(opened))));
+        opened
+    }
+
+    /// Restores an applier from a snapshot on the archive thread and returns it through the
+    /// channel. The channel stays empty if the archive fails or the node stops.
+    pub(super) fn install(&self, info: SnapshotInfo, mut applier: Applier) -> Receiver<Result<Applier, RestoreError>> {
+        let (give, installed) = bounded(1);
+        let handle = self.clone();
+        let restore = move |opened| {
+            let restored = handle.restore(opened, &mut applier);
+            if let Some(result) = restored.map(|there| there.then_some(applier)).transpose() {
+                _ = give.send(result);
+                handle.waker.wake();
+            }
+        };
+        self.push(Job::Open(info, Box::new(restore)));
+        installed
+    }
+
+    /// Restores an applier from a snapshot and reports that to the node core. Returns false if the
+    /// node stops meanwhile; the applier must not be used any more.
+    pub(super) fn restore(&self, opened: Opened, applier: &mut Applier) -> Result<bool, RestoreError> {
+        let mut state = Interrupted { inner: opened.state, shared: &self.shared };
+        let restored = applier.restore(&mut state);
+        if self.is_stopping() {
+            return Ok(false);
+        }
+        restored?;
+        self.shared.installed.fetch_add(1, Ordering::Relaxed);
+        self.report(ArchiveEvent::Installed(opened.info));
+        Ok(true)
+    }
+
+    /// Whether the node is stopping, so that jobs are cancelled.
+    pub(super) fn is_stopping(&self) -> bool {
+        self.shared.stop.load(Ordering::Relaxed)
+    }
+
+    fn push(&self, job: Job) {
+        self.shared.pushed.fetch_add(1, Ordering::Relaxed);
+        // The send fails only if the thread has ended, which `next_event` reports.
+        _ = self.jobs.send(job);
+    }
+
+    fn report(&self, event: ArchiveEvent) {
+        _ = self.to_network.send(event);
+        self.waker.wake();
+    }
+}
+
+/// Reports a failure when the thread ends with an error or a panic.
+struct FailureGuard<'a> {
+    handle: &'a ArchiveHandle,
+}
+
+impl Drop for FailureGuard<'_> {
+    fn drop(&mut self) {
+        let shared = &self.handle.shared;
+        let error = shared.error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        if error || thread::panicking() {
+            shared.failed.store(true, Ordering::Release);
+            self.handle.waker.wake();
+        }
+    }
+}
+
+fn run_jobs(mut archive: Box<dyn Archive>, jobs: &Receiver<Job>, handle: &ArchiveHandle) -> Result<(), StorageError> {
+    while let Ok(job) = jobs.recv() {
+        if handle.is_stopping() {
+            break;
+        }
+        let event = match job {
+            Job::Work(work) => carry_out(&mut *archive, work),
+            Job::Take(wanted, frozen) => {
+                let view = Interruptible { view: frozen, shared: Arc::clone(&handle.shared) };
+                with_low_priority(|| keep(&mut *archive, &wanted, Box::new(view))).map(Some)
+            }
+            Job::Open(info, give) => {
+                let missing = || StorageError::Damaged(format!("the snapshot of entry {} is missing", info.index));
+                archive.open(info.id).and_then(|opened| opened.ok_or_else(missing)).map(|opened| {
+                    give(opened);
+                    None
+                })
+            }
+            Job::End => break,
+        };
+        if handle.is_stopping() {
+            break;
+        }
+        let shared = &handle.shared;
+        shared.done.fetch_add(1, Ordering::Relaxed);
+        if let Some(event) = event? {
+            let counter = match &event {
+                ArchiveEvent::Taken(_) => Some(&shared.taken),
+                ArchiveEvent::Read { .. } => Some(&shared.read),
+                ArchiveEvent::Received { received: Received::Refused(_), .. } => Some(&shared.refused),
+                ArchiveEvent::Received { .. } => Some(&shared.received),
+                _ => None,
+            };
+            counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed));
+            handle.report(event);
+        }
+    }
+    // A partly received snapshot is useless after the node has stopped.
+    archive.abandon()
+}
+
+/// Runs `job` with a low priority, on a new thread that ends with the job. The archive thread
+/// cannot do this itself: a thread cannot raise its priority again, and a killed process keeps its
+/// ports and connections until its last thread has run.
+fn with_low_priority<T: Send>(job: impl FnOnce() -> T + Send) -> T {
+    let mut job = Some(job);
+    let mut run = || job.take().expect("the job runs once")();
+    let done = thread::scope(|scope| {
+        let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
+            lower_priority();
+            run()
+        });
+        Some(thread.ok()?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    });
+    // The system may have no further thread.
+    done.unwrap_or_else(run)
+}
+
+/// Lowers the priority of the calling thread, so that the threads that serve requests run first.
+fn lower_priority() {
+    // SAFETY: the call accesses no memory. On Linux each thread has its own niceness, and 0 is the
+    // calling thread.
+    if unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, NICE) } != 0 {
+        tracing::debug!(error = %io::Error::last_os_error(), "cannot lower the priority of a snapshot");
+    }
+}
+
+/// A view of the state whose writing is cancelled when the node stops.
+struct Interruptible {
+    view: Box<dyn SnapshotView>,
+    shared: Arc<Shared>,
+}
+
+impl SnapshotView for Interruptible {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        self.view.write(&mut Interrupted { inner: to, shared: &self.shared })
+    }
+}
+
+/// A reader or writer that fails once the node stops.
+struct Interrupted<'a, T> {
+    inner: T,
+    shared: &'a Shared,
+}
+
+impl<T> Interrupted<'_, T> {
+    fn check(&self) -> io::Result<()> {
+        if self.shared.stop.load(Ordering::Relaxed) { Err(io::Error::other("the node is stopping")) } else { Ok(()) }
+    }
+}
+
+impl<T: Read> Read for Interrupted<'_, T> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.check()?;
+        self.inner.read(to)
+    }
+}
+
+impl<T: Write> Write for Interrupted<'_, T> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.check()?;
+        self.inner.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use std::net::{Ipv4Addr, UdpSocket};
+
+    use bytes::Bytes;
+    use r2p2_udp::{Clock, SocketOptions, UdpDatapath};
+
+    use super::*;
+    use hovercraft_core::applier::ApplierConfig;
+    use hovercraft_core::service::{Class, Context, QueryContext, Reply, StateMachine};
+    use hovercraft_core::snapshot::MemoryArchive;
+
+    struct EmptyService;
+
+    impl StateMachine for EmptyService {
+        fn classify(_: &[u8]) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+
+        fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+        fn snapshot(&self) -> Vec<u8> {
+            Vec::new()
+        }
+
+        fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+            Ok(())
+        }
+    }
+
+    /// Reading the snapshot fails in both cases. Only the first failure is an error of the
+    /// snapshot.
+    #[test]
+    fn a_restore_cancelled_by_a_stopping_node_is_not_an_error() {
+        let mut builder = UdpDatapath::builder(Clock::new());
+        builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+        let datapath = builder.build().unwrap();
+        let mut archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), datapath.waker(), NodeId(1)).unwrap();
+        let handle = archive.handle();
+        let mut applier = Applier::new(EmptyService, ApplierConfig::new(NodeId(1)));
+        let info = SnapshotInfo { id: 1, index: 9, term: 1, len: 100 };
+        let opened = || Opened { info, meta: Bytes::new(), state: Box::new(io::empty()) };
+        let broken = handle.restore(opened(), &mut applier);
+        assert!(matches!(broken, Err(RestoreError::Snapshot(_))), "{broken:?}");
+
+        archive.finish().unwrap();
+        assert!(matches!(handle.restore(opened(), &mut applier), Ok(false)));
+        assert_eq!(handle.shared.installed.load(Ordering::Relaxed), 0);
+    }
+}

@@ -1,0 +1,44 @@
+//! The addresses to which a node sends a message for all other members of its group.
+
+use hovercraft_core::id::MemberId;
+use hovercraft_core::membership::Membership;
+use r2p2::Address;
+
+use crate::config::{ClusterConfig, FanOut};
+
+/// The multicast address of the group, or without multicast the other members and the aggregator.
+pub(super) struct Destinations {
+    fan_out: FanOut,
+    /// With unicast, the last one is that of the aggregator, if the group has one.
+    addresses: Vec<Address>,
+    aggregator: Option<Address>,
+}
+
+impl Destinations {
+    /// With unicast, there are no destinations before [`Destinations::set_members`].
+    pub(super) fn new(config: &ClusterConfig) -> Self {
+        let addresses = Vec::from_iter((config.fan_out == FanOut::Auto).then_some(config.peer_group));
+        Self { fan_out: config.fan_out, addresses, aggregator: config.aggregator() }
+    }
+
+    /// The addresses that each need one copy of a message.
+    pub(super) fn addresses(&self) -> &[Address] {
+        &self.addresses
+    }
+
+    /// Updates the destinations after the aggregator has moved.
+    pub(super) fn set_aggregator(&mut self, aggregator: Option<Address>) {
+        if let (FanOut::Unicast, Some(last), Some(aggregator)) = (self.fan_out, self.addresses.last_mut(), aggregator) {
+            *last = aggregator;
+        }
+        self.aggregator = aggregator;
+    }
+
+    /// Updates the destinations after a change of the membership.
+    pub(super) fn set_members(&mut self, me: MemberId, members: &Membership) {
+        if self.fan_out == FanOut::Unicast {
+            let others = members.members.iter().filter(|(id, _)| **id != me);
+            self.addresses = others.map(|(_, member)| member.addresses.peers).chain(self.aggregator).collect();
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! Execution of requests on the network thread.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crossbeam_channel::{Receiver, TryRecvError};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt, RestoreError, Route, Work};
+use hovercraft_core::id::{LogIndex, NodeId};
+use r2p2::Instant;
+use r2p2_udp::{Clock, TransmitBatch, Waker};
+
+use super::workers::Workers;
+use super::{Backlog, Execution, Job, OnPanic, Report};
+use crate::metrics::telemetry::Recorder;
+use crate::node::NodeError;
+use crate::node::group::archive::ArchiveHandle;
+use crate::node::process::REQUESTS;
+
+/// Time after which execution pauses so that the thread can serve the network. A single operation
+/// may take longer.
+const TURN_MIN: Duration = Duration::from_micros(50);
+/// Upper bound on one turn of execution. If work was left over, the next turn lasts as long as the
+/// network has had the thread since. Otherwise a node that catches up would receive entries faster
+/// than it executes them.
+const TURN_MAX: Duration = Duration::from_millis(2);
+
+/// Executes requests between two turns of the network loop.
+pub(in crate::node::group) struct Inline {
+    applier: Slot,
+    applied: LogIndex,
+    agenda: Agenda,
+    archive: ArchiveHandle,
+    clock: Clock,
+    on_panic: OnPanic,
+    backlog: Backlog,
+    /// Time at which execution has paused, if work was left over.
+    paused_at: Option<Instant>,
+    recorder: Recorder,
+    is_report_requested: bool,
+    workers: Workers,
+    /// Whether execution can make no progress until new work arrives or a worker finishes a job.
+    is_waiting: bool,
+}
+
+/// The applier, or while it is being restored, the channel through which it comes back.
+enum Slot {
+    Ready(Box<Applier>),
+    /// The archive thread has the applier and restores it from a snapshot. The network thread must
+    /// not wait for that.
+    Restoring(Receiver<Result<Applier, RestoreError>>),
+}
+
+impl Inline {
+    pub(in crate::node::group) fn new(
+        applier: Applier,
+        archive: ArchiveHandle,
+        clock: Clock,
+        waker: Waker,
+        (node, on_panic): (NodeId, OnPanic),
+        recorder: Recorder,
+    ) -> Self {
+        Self {
+            workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
+            is_waiting: true,
+            applied: applier.applied(),
+            agenda: Agenda::default(),
+            applier: Slot::Ready(Box::new(applier)),
+            archive,
+            clock,
+            on_panic,
+            backlog: Backlog::default(),
+            paused_at: None,
+            recorder,
+            is_report_requested: false,
+        }
+    }
+
+    /// Takes the applier back if the archive thread has restored it.
+    fn take_restored(&mut self) -> Result<(), NodeError> {
+        if let Slot::Restoring(restored) = &self.applier {
+            match restored.try_recv() {
+                Ok(applier) => {
+                    let mut applier = applier?;
+                    self.applied = applier.applied();
+                    self.agenda = applier.agenda();
+                    self.applier = Slot::Ready(Box::new(applier));
+                }
+                // If the archive has failed, the applier never returns. The archive thread reports
+                // that error.
+                Err(TryRecvError::Empty | TryRecvError::Disconnected) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Execution for Inline {
+    fn push(&mut self, job: Job) {
+        self.backlog.push(job);
+        self.is_waiting = false;
+    }
+
+    fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError> {
+        self.take_restored()?;
+        if let Slot::Ready(applier) = &mut self.applier {
+            self.is_waiting &= !self.workers.collect(applier, answers, &mut self.recorder);
+        }
+        if self.is_waiting {
+            return Ok(());
+        }
+        let mut now = self.clock.now();
+        let end = now + self.paused_at.map_or(TURN_MIN, |at| now.since(at).clamp(TURN_MIN, TURN_MAX));
+        while now < end
+            && let Slot::Ready(applier) = &mut self.applier
+        {
+            let route = applier.route(self.backlog.iter());
+            if route == Route::Wait {
+                self.is_waiting = applier.is_idle() || !self.workers.advance(applier, answers, &mut self.recorder)?;
+                self.applied = applier.applied();
+                if self.is_waiting {
+                    break;
+                }
+                now = self.clock.now();
+                continue;
+            }
+            let job = self.backlog.pop().expect("only work has another route");
+            let Some((work, timeline)) = self.workers.accept(applier, route, job) else { continue };
+            let timeline = timeline.filter(|_| applier.halted().is_none());
+            match work {
+                Work::Snapshot(_) if applier.halted().is_some() => {}
+                Work::Snapshot(wanted) => self.archive.take(wanted, applier.freeze()),
+                Work::Install(info) => {
+                    let placeholder = Slot::Restoring(crossbeam_channel::never());
+                    if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
+                        self.applier = Slot::Restoring(self.archive.install(info, *applier));
+                    }
+                }
+                work => {
+                    applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
+                    if let Err(panic) = applier.handle(work, &mut |to, packet| answers.push(REQUESTS, to, packet)) {
+                        self.on_panic.handle(panic)?;
+                    }
+                    self.applied = applier.applied();
+                }
+            }
+            now = self.clock.now();
+            self.recorder.executed(now, timeline);
+        }
+        self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
+        if let Slot::Ready(applier) = &mut self.applier {
+            applier.flush_feedback(&mut |to, packet| answers.push(REQUESTS, to, packet));
+            self.agenda = applier.agenda();
+            self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
+        }
+        Ok(())
+    }
+
+    fn answered(&mut self, now: Instant) {
+        self.recorder.answered(now);
+    }
+
+    fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    fn agenda(&self) -> Agenda {
+        self.agenda
+    }
+
+    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+        let Slot::Ready(applier) = &mut self.applier else { return None };
+        applier.take_checkpoint()
+    }
+
+    fn halted(&self) -> Option<Halt> {
+        match &self.applier {
+            Slot::Ready(applier) => applier.halt(),
+            Slot::Restoring(_) => None,
+        }
+    }
+
+    fn has_work(&self) -> bool {
+        matches!(self.applier, Slot::Ready(_)) && !self.is_waiting
+    }
+
+    fn may_sleep(&self) -> bool {
+        true
+    }
+
+    fn resume(&self) {}
+
+    fn request_report(&mut self) {
+        self.is_report_requested = true;
+    }
+
+    fn take_report(&mut self) -> Option<Report> {
+        match &self.applier {
+            Slot::Ready(applier) => {
+                std::mem::take(&mut self.is_report_requested).then(|| Report::of(applier, &self.recorder))
+            }
+            Slot::Restoring(_) => None,
+        }
+    }
+
+    fn counters(&self) -> Vec<(String, u64)> {
+        self.backlog.counters()
+    }
+
+    fn finish(&mut self) -> Result<(), NodeError> {
+        Ok(())
+    }
+}

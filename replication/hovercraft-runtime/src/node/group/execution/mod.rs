@@ -1,0 +1,206 @@
+//! Interface between the network thread and the code that executes requests, either on the same
+//! thread or on another one.
+
+mod inline;
+mod threaded;
+mod workers;
+
+use std::collections::VecDeque;
+
+use hovercraft_core::applier::{Agenda, Applier, ApplyPanic, Checkpoint, Halt, Work};
+use hovercraft_core::id::LogIndex;
+use hovercraft_core::node::Histogram;
+use r2p2::Instant;
+use r2p2_udp::TransmitBatch;
+
+pub(super) use inline::Inline;
+pub(super) use threaded::Threaded;
+pub(super) use workers::default_count as default_workers;
+
+use crate::metrics::telemetry::{Recorder, Timeline};
+use crate::metrics::{QueueCounters, QueueGauges, of_part};
+use crate::node::NodeError;
+
+/// A piece of work, with its times if it is an operation that this node measures.
+pub(super) type Job = (Work, Option<Timeline>);
+
+/// Executes committed entries and other work of the node core.
+pub(super) trait Execution: Send {
+    /// Queues work. It is executed in the order in which it was queued.
+    fn push(&mut self, job: Job);
+
+    /// Executes queued work, or hands it to the apply thread. Replies that the network thread has
+    /// to send are added to `answers`.
+    fn advance(&mut self, answers: &mut TransmitBatch) -> Result<(), NodeError>;
+
+    /// Notes that the network thread has sent the replies that [`Execution::advance`] added.
+    fn answered(&mut self, now: Instant);
+
+    /// Highest log index up to which every entry has been executed and its reply sent. Only a read
+    /// on a view may still run.
+    fn applied(&self) -> LogIndex;
+
+    /// Work for the leader that follows from the applied state. It is at least as new as
+    /// [`Execution::applied`] was before this call.
+    fn agenda(&self) -> Agenda;
+
+    /// Takes the newest hash of the replicated state, if the applier has computed one since the
+    /// last call.
+    fn take_checkpoint(&mut self) -> Option<Checkpoint>;
+
+    /// The entry on which the service has panicked, until its state is restored.
+    fn halted(&self) -> Option<Halt>;
+
+    /// Whether another call of [`Execution::advance`] would make progress now.
+    fn has_work(&self) -> bool;
+
+    /// Returns whether the network thread may block. If so, the thread must call
+    /// [`Execution::resume`] after it has blocked.
+    fn may_sleep(&self) -> bool;
+
+    /// Notes that the network thread no longer blocks.
+    fn resume(&self);
+
+    /// Asks the applier for its part of a status report, which [`Execution::take_report`] returns.
+    fn request_report(&mut self);
+
+    /// Returns the requested report once it is available.
+    fn take_report(&mut self) -> Option<Report>;
+
+    /// Returns the counters of the queue in front of the applier. Those of the applier itself are
+    /// part of its report.
+    fn counters(&self) -> Vec<(String, u64)>;
+
+    /// Stops the execution. Queued work is discarded.
+    fn finish(&mut self) -> Result<(), NodeError>;
+}
+
+/// The applier's part of a status report.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Report {
+    pub(super) applied: LogIndex,
+    /// Hash of the replicated state at `applied`.
+    pub(super) state_hash: Option<u64>,
+    pub(super) counters: Vec<(String, u64)>,
+    pub(super) histograms: Vec<Histogram>,
+}
+
+impl Report {
+    pub(super) fn of(applier: &Applier, recorder: &Recorder) -> Self {
+        let counters = of_part("applier", applier.counters().iter());
+        let counters = counters.chain(of_part("operation", recorder.counters.iter())).collect();
+        Self {
+            applied: applier.applied(),
+            state_hash: applier.state_hash(),
+            counters,
+            histograms: recorder.histograms(),
+        }
+    }
+}
+
+/// The node's reaction when the service panics on an entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum OnPanic {
+    /// The node stops.
+    Stop,
+    /// The node executes nothing more, until the group skips the entry.
+    Halt,
+}
+
+impl OnPanic {
+    /// Reports a panic. Returns an error if the node must stop.
+    pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), NodeError> {
+        if self == Self::Stop {
+            return Err(panic.into());
+        }
+        tracing::error!("{panic}");
+        Ok(())
+    }
+}
+
+/// Maximum length of the queue at which replies to retransmissions and reads without a log entry
+/// are still added. Beyond it, the client has to send the request again.
+const QUEUE_FOR_ANSWERS_MAX: usize = 16_384;
+
+/// Queue of work for an applier.
+///
+/// The node core limits the number of entries: it hands out committed entries only, and the log
+/// keeps them until they are applied. Work without a log entry is limited here.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    work: VecDeque<Job>,
+    len_max: usize,
+    replies_dropped: u64,
+}
+
+impl Backlog {
+    pub(super) fn push(&mut self, job: Job) {
+        let is_optional = matches!(job.0, Work::Answer { .. } | Work::Query { .. } | Work::Repeat { .. });
+        if is_optional && self.work.len() >= QUEUE_FOR_ANSWERS_MAX {
+            self.replies_dropped += 1;
+            return;
+        }
+        self.work.push_back(job);
+        self.len_max = self.len_max.max(self.work.len());
+    }
+
+    pub(super) fn pop(&mut self) -> Option<Job> {
+        self.work.pop_front()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Work> {
+        self.work.iter().map(|(work, _)| work)
+    }
+
+    /// Returns work to the front of the queue, in its original order.
+    pub(super) fn put_back(&mut self, work: &mut Vec<Job>) {
+        for work in work.drain(..).rev() {
+            self.work.push_front(work);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.work.is_empty()
+    }
+
+    pub(super) fn counters(&self) -> Vec<(String, u64)> {
+        let counters = QueueCounters { replies_dropped: self.replies_dropped };
+        let gauges = QueueGauges { queue_length: self.work.len() as u64, queue_length_peak: self.len_max as u64 };
+        of_part("applier", counters.iter().chain(gauges.iter())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use r2p2::{Address, Digest};
+
+    use super::*;
+    use hovercraft_core::entry::RequestHead;
+
+    #[test]
+    fn replies_to_retransmissions_are_limited_and_entries_are_not() {
+        let request = RequestHead {
+            client: Address::v4(Ipv4Addr::LOCALHOST, 1),
+            rid: 1,
+            session: None,
+            identity: Digest(1),
+            body_len: 0,
+            ..RequestHead::NONE
+        };
+        let mut backlog = Backlog::default();
+        for _ in 0..=QUEUE_FOR_ANSWERS_MAX {
+            backlog.push((Work::Answer { request }, None));
+        }
+        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX, 1));
+        let committed = hovercraft_core::applier::Committed {
+            index: 1,
+            entry: hovercraft_core::entry::Entry::term_start(),
+            body: bytes::Bytes::new(),
+            replayed: false,
+        };
+        backlog.push((Work::Apply(committed), None));
+        assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX + 1, 1));
+    }
+}

@@ -1,0 +1,215 @@
+//! Execution of requests on a second thread, the apply thread.
+
+mod apply;
+mod deferral;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+
+use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use hovercraft_core::applier::{Agenda, Applier, Checkpoint, Halt};
+use hovercraft_core::id::{LogIndex, NodeId};
+use r2p2::Instant;
+use r2p2_udp::{Clock, TransmitBatch, Waker};
+
+use self::apply::{ApplyThread, Item, Shared};
+use self::deferral::Deferral;
+use super::{Backlog, Execution, Job, OnPanic, Report};
+use crate::metrics::telemetry::Recorder;
+use crate::node::error::NodeError;
+use crate::node::group::archive::ArchiveHandle;
+use crate::node::handoff::{Returns, return_ring};
+use crate::node::process::Answers;
+
+/// Maximum number of work items in one batch.
+const BATCH_MAX: usize = 64;
+/// Maximum number of batches in the channel to the apply thread. Further work waits on the network
+/// thread.
+const BATCHES_MAX: usize = 64;
+
+/// The network thread's side of the apply thread.
+pub(in crate::node::group) struct Threaded {
+    backlog: Backlog,
+    /// Whether the channel was full at the last attempt. The apply thread wakes the network thread
+    /// when it has made progress.
+    is_full: bool,
+    /// Decides how long entries that other nodes answer wait for a handover. `None` for a service
+    /// without a pipeline.
+    deferral: Option<Deferral>,
+    clock: Clock,
+    report: ReportRequest,
+    to_apply: Option<Sender<Item>>,
+    reports: Receiver<Report>,
+    returns: Returns<Vec<Job>>,
+    shared: Arc<Shared>,
+    node: NodeId,
+    /// The thread, until it has been joined.
+    thread: Option<JoinHandle<Result<(), NodeError>>>,
+}
+
+/// Progress of the request for the applier's part of a status report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportRequest {
+    None,
+    /// The request has to be sent to the apply thread.
+    Pending,
+    Sent,
+}
+
+impl Threaded {
+    pub(in crate::node::group) fn spawn(
+        applier: Applier,
+        archive: ArchiveHandle,
+        answers: Answers,
+        clock: Clock,
+        waker: Waker,
+        (node, on_panic): (NodeId, OnPanic),
+        recorder: Recorder,
+    ) -> io::Result<Self> {
+        let (to_apply, work) = bounded(BATCHES_MAX);
+        // The network thread requests a report only after it has taken the last one.
+        let (to_network, reports) = bounded(1);
+        // A full channel, one batch that is being filled and one that is being executed.
+        let (returner, returns) = return_ring(BATCHES_MAX + 2);
+        let shared = Arc::new(Shared::new(applier.applied()));
+        let has_pipeline = applier.has_pipeline();
+        let apply =
+            ApplyThread::new(applier, archive, answers, clock, waker, (Arc::clone(&shared), node, on_panic), recorder);
+        let thread = thread::Builder::new()
+            .name(format!("{node}-apply"))
+            .spawn(move || apply.run(&work, &to_network, returner))?;
+        Ok(Self {
+            backlog: Backlog::default(),
+            is_full: false,
+            deferral: has_pipeline.then(|| Deferral::new(clock.now())),
+            clock,
+            report: ReportRequest::None,
+            to_apply: Some(to_apply),
+            reports,
+            returns,
+            shared,
+            node,
+            thread: Some(thread),
+        })
+    }
+
+    /// Sends an item to the apply thread, or returns it if the channel is full.
+    fn send(&mut self, item: Item) -> Result<(), Item> {
+        // If the receiver is gone, the thread has ended, which `advance` reports.
+        let Some(to_apply) = &self.to_apply else { return Err(item) };
+        to_apply.try_send(item).map_err(|error| match error {
+            TrySendError::Full(item) | TrySendError::Disconnected(item) => item,
+        })
+    }
+
+    /// Makes the apply thread stop after its current operation, and waits for it.
+    fn stop(&mut self) -> Result<(), NodeError> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        self.to_apply = None;
+        self.join()
+    }
+
+    fn join(&mut self) -> Result<(), NodeError> {
+        let Some(thread) = self.thread.take() else { return Ok(()) };
+        thread.join().unwrap_or(Err(NodeError::Panicked { node: self.node, thread: "apply" }))
+    }
+}
+
+impl Execution for Threaded {
+    fn push(&mut self, job: Job) {
+        if let Some(deferral) = &mut self.deferral {
+            deferral.add(&job.0, self.node);
+        }
+        self.backlog.push(job);
+    }
+
+    fn advance(&mut self, _: &mut TransmitBatch) -> Result<(), NodeError> {
+        if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
+            self.report = ReportRequest::Sent;
+        }
+        self.is_full = false;
+        while self.has_work() {
+            let mut batch = self.returns.take().unwrap_or_default();
+            batch.extend(std::iter::from_fn(|| self.backlog.pop()).take(BATCH_MAX));
+            if let Err(item) = self.send(Item::Work(batch)) {
+                if let Item::Work(mut batch) = item {
+                    self.backlog.put_back(&mut batch);
+                }
+                self.is_full = true;
+                break;
+            }
+            if let Some(deferral) = self.deferral.as_mut().filter(|_| self.backlog.is_empty()) {
+                *deferral = Deferral::new(self.clock.now());
+            }
+        }
+        if self.shared.ended.load(Ordering::Acquire) {
+            return self.join();
+        }
+        Ok(())
+    }
+
+    fn answered(&mut self, _: Instant) {}
+
+    fn applied(&self) -> LogIndex {
+        self.shared.applied.read()
+    }
+
+    fn agenda(&self) -> Agenda {
+        self.shared.agenda.read()
+    }
+
+    fn take_checkpoint(&mut self) -> Option<Checkpoint> {
+        self.shared.checkpoint.try_lock().ok()?.take()
+    }
+
+    fn halted(&self) -> Option<Halt> {
+        let word = self.shared.halted.load(Ordering::Acquire);
+        (word > 0).then_some(Halt { index: word >> 1, is_in_timer: word & 1 == 1 })
+    }
+
+    fn has_work(&self) -> bool {
+        !self.is_full
+            && !self.backlog.is_empty()
+            && !self.deferral.as_ref().is_some_and(|it| it.holds(self.clock.now()))
+    }
+
+    fn may_sleep(&self) -> bool {
+        self.shared.network.prepare_sleep()
+    }
+
+    fn resume(&self) {
+        self.shared.network.awake();
+    }
+
+    fn request_report(&mut self) {
+        if self.report == ReportRequest::None {
+            self.report = ReportRequest::Pending;
+        }
+    }
+
+    fn take_report(&mut self) -> Option<Report> {
+        let report = self.reports.try_recv().ok()?;
+        self.report = ReportRequest::None;
+        Some(report)
+    }
+
+    fn counters(&self) -> Vec<(String, u64)> {
+        self.backlog.counters()
+    }
+
+    fn finish(&mut self) -> Result<(), NodeError> {
+        self.stop()
+    }
+}
+
+impl Drop for Threaded {
+    /// Joins the thread if [`Threaded::finish`] was not called, because the network thread panicked
+    /// or never started.
+    fn drop(&mut self) {
+        let _ = self.stop();
+    }
+}

@@ -1,0 +1,182 @@
+use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::{Condvar, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::{Address, Digest, Instant};
+use r2p2_udp::datapath::Datapath;
+use r2p2_udp::{SocketOptions, UdpDatapath};
+
+use super::*;
+use crate::config::{ClusterConfig, LocalPorts};
+use crate::node::group::archive::ArchiveThread;
+use crate::node::process::Sockets;
+use hovercraft_core::StateMachine;
+use hovercraft_core::applier::{ApplierConfig, Committed, Work};
+use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::service::{Class, Context, QueryContext, Reply};
+use hovercraft_core::snapshot::MemoryArchive;
+
+/// Limit after which a test fails instead of hanging. No test comes close to it.
+const GUARD: Duration = Duration::from_secs(60);
+
+#[test]
+fn a_full_channel_blocks_the_network_thread_and_preserves_the_order() {
+    let gate = Arc::new(Gate::default());
+    let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
+    let mut none = TransmitBatch::new();
+    // Each call sends one batch. Together they exceed the capacity of the channel.
+    let total = 3 * BATCHES_MAX as u64;
+    for index in 1..=total {
+        execution.push((Work::Apply(committed(index)), None));
+        execution.advance(&mut none).unwrap();
+    }
+    assert!(execution.is_full && !execution.backlog.is_empty());
+    assert!(!execution.has_work(), "the network thread can only wait until the apply thread has made room");
+    assert_eq!(execution.applied(), 0);
+    gate.open();
+    let (clock, mut last) = (sockets.clock(), 0);
+    let end = clock.now() + GUARD;
+    while execution.applied() < total {
+        execution.advance(&mut none).unwrap();
+        if !execution.has_work() && execution.may_sleep() {
+            sockets.wait(Some(end)).unwrap();
+            execution.resume();
+        }
+        assert!(last <= execution.applied());
+        last = execution.applied();
+        assert!(clock.now() < end, "no progress beyond entry {last}");
+    }
+    assert!(execution.backlog.is_empty());
+    assert!(none.is_empty(), "the apply thread sends the replies itself");
+    execution.finish().unwrap();
+    assert_eq!(*gate.seen.lock().unwrap(), (1..=total).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_report_follows_the_work_queued_before_it() {
+    let gate = Arc::new(Gate::default());
+    let (mut sockets, mut execution) = spawn(Arc::clone(&gate));
+    let mut none = TransmitBatch::new();
+    for index in 1..=10 {
+        execution.push((Work::Apply(committed(index)), None));
+    }
+    execution.advance(&mut none).unwrap();
+    execution.request_report();
+    execution.request_report();
+    execution.advance(&mut none).unwrap();
+    assert!(execution.take_report().is_none(), "the report has to wait for the work behind the gate");
+    gate.open();
+    let end = sockets.clock().now() + GUARD;
+    let report = loop {
+        if let Some(report) = execution.take_report() {
+            break report;
+        }
+        if execution.may_sleep() {
+            sockets.wait(Some(end)).unwrap();
+            execution.resume();
+        }
+        assert!(sockets.clock().now() < end, "hangs");
+    };
+    assert_eq!(report.applied, 10);
+    assert!(execution.take_report().is_none(), "two requests before the report lead to a single report");
+}
+
+#[test]
+fn a_panic_outside_the_service_stops_the_node() {
+    let gate = Arc::new(Gate::default());
+    gate.open();
+    let (mut sockets, mut execution) = spawn(gate);
+    let mut none = TransmitBatch::new();
+    // The applier panics because the first entry is missing.
+    execution.push((Work::Apply(committed(2)), None));
+    let end = sockets.clock().now() + GUARD;
+    let error = loop {
+        if let Err(error) = execution.advance(&mut none) {
+            break error;
+        }
+        if execution.may_sleep() {
+            sockets.wait(Some(end)).unwrap();
+            execution.resume();
+        }
+        assert!(sockets.clock().now() < end, "hangs");
+    };
+    assert!(matches!(error, NodeError::Panicked { node: NodeId(1), thread: "apply" }), "{error}");
+}
+
+fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
+    let clock = Clock::new();
+    let mut builder = UdpDatapath::builder(clock);
+    builder.socket(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), SocketOptions::default());
+    let sockets = Sockets::plain(builder.build().unwrap());
+    let config = ClusterConfig::local(1, &LocalPorts::default());
+    let answers = sockets.answers(&config, &config.nodes[0], None);
+    let applier = Applier::new(Gated { gate }, ApplierConfig::new(NodeId(1)));
+    let archive = ArchiveThread::spawn(Box::new(MemoryArchive::new()), sockets.waker(), NodeId(1)).unwrap();
+    let execution = Threaded::spawn(
+        applier,
+        archive.handle(),
+        answers,
+        clock,
+        sockets.waker(),
+        (NodeId(1), OnPanic::Stop),
+        Recorder::new(NodeId(1), clock, 100),
+    )
+    .unwrap();
+    (sockets, execution)
+}
+
+fn committed(index: LogIndex) -> Committed {
+    let request = RequestHead {
+        client: Address::v4(Ipv4Addr::LOCALHOST, 9),
+        rid: 1,
+        session: None,
+        identity: Digest(index.into()),
+        body_len: 1,
+        ..RequestHead::NONE
+    };
+    let kind = EntryKind::Request;
+    let entry = Entry { kind, read_only: false, replier: NodeId(2), request, time: Instant::ZERO };
+    Committed { index, entry, body: Bytes::from_static(b"x"), replayed: false }
+}
+
+/// Blocks operations until it is opened, and records them.
+#[derive(Default)]
+struct Gate {
+    open: Mutex<bool>,
+    opened: Condvar,
+    seen: Mutex<Vec<u64>>,
+}
+
+impl Gate {
+    fn open(&self) {
+        *self.open.lock().unwrap() = true;
+        self.opened.notify_all();
+    }
+}
+
+struct Gated {
+    gate: Arc<Gate>,
+}
+
+impl StateMachine for Gated {
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+        let open = self.gate.open.lock().unwrap();
+        drop(self.gate.opened.wait_timeout_while(open, GUARD, |open| !*open).unwrap());
+        self.gate.seen.lock().unwrap().push(context.index());
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+    fn snapshot(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+        Ok(())
+    }
+}

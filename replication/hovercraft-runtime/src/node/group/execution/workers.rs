@@ -1,0 +1,215 @@
+//! The threads that execute long requests. The applier decides which ones (protocol.md §5.12).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use hovercraft_core::applier::{Applier, Job, Route, Step, Ticket, Work, poll_time};
+use hovercraft_core::id::NodeId;
+use r2p2_udp::{Clock, TransmitBatch};
+
+use super::OnPanic;
+use crate::metrics::telemetry::{Recorder, Timeline};
+use crate::node::NodeError;
+use crate::node::handoff::JobQueue;
+use crate::node::priority::run_in_background;
+use crate::node::process::REQUESTS;
+
+/// Default for the maximum number of workers on a machine with so many cores.
+///
+/// A single core gets one too, because the kernel interrupts it for short requests. From four cores
+/// on, two are left to the network thread and the apply thread.
+pub(in crate::node::group) fn default_count(cores: usize) -> usize {
+    cores.saturating_sub(2).max(2).min(cores)
+}
+
+/// Returns the function that a polling thread calls between two attempts. The function yields the
+/// core, and returns whether the thread should go on polling.
+pub(super) fn polling(clock: Clock, workers: usize) -> impl FnMut() -> bool {
+    let mut end = None;
+    move || {
+        let now = clock.now();
+        let goes_on = now < *end.get_or_insert(now + poll_time(workers));
+        if goes_on {
+            thread::yield_now();
+        }
+        goes_on
+    }
+}
+
+/// The pool of worker threads. It starts a thread only when all existing ones have a job, so short
+/// requests never start one.
+///
+/// If reads on views occupy all workers, one more thread starts, because a write must not wait
+/// behind them.
+pub(super) struct Workers {
+    node: NodeId,
+    on_panic: OnPanic,
+    clock: Clock,
+    count_max: usize,
+    can_spawn: bool,
+    threads: Vec<JoinHandle<()>>,
+    queue: Arc<JobQueue<Box<Job>>>,
+    /// Wakes the thread that owns the applier.
+    wake: Arc<dyn Fn() + Send + Sync>,
+    /// Number of jobs that the applier has not taken back.
+    outstanding: usize,
+    /// Number of outstanding jobs that are reads on views.
+    views: usize,
+    /// Reads on views that wait until an outstanding read on a view ends.
+    parked: VecDeque<Box<Job>>,
+    #[expect(clippy::vec_box, reason = "a job stays in one box from its start to its retirement")]
+    finished: Vec<Box<Job>>,
+    /// Times of the scheduled operations that are not executed yet.
+    timelines: BTreeMap<Ticket, Timeline>,
+}
+
+impl Workers {
+    pub(super) fn new(
+        (node, on_panic): (NodeId, OnPanic),
+        clock: Clock,
+        count_max: usize,
+        wake: Arc<dyn Fn() + Send + Sync>,
+    ) -> Self {
+        let (threads, queue, parked, finished, timelines) = Default::default();
+        Self {
+            node,
+            on_panic,
+            clock,
+            count_max,
+            can_spawn: true,
+            threads,
+            queue,
+            wake,
+            outstanding: 0,
+            views: 0,
+            parked,
+            finished,
+            timelines,
+        }
+    }
+
+    /// Schedules work if its route says so. Otherwise the caller gets it back, and executes it.
+    #[inline]
+    pub(super) fn accept(
+        &mut self,
+        applier: &mut Applier,
+        route: Route,
+        (work, timeline): (Work, Option<Timeline>),
+    ) -> Option<(Work, Option<Timeline>)> {
+        let Route::Schedule(plan) = route else { return Some((work, timeline)) };
+        let ticket = applier.schedule(work, plan);
+        self.timelines.extend(timeline.map(|timeline| (ticket, timeline)));
+        None
+    }
+
+    /// Takes a step with the scheduled work, or completes jobs. Returns false if neither was
+    /// possible; the caller may then sleep until the pool wakes it.
+    pub(super) fn advance(
+        &mut self,
+        applier: &mut Applier,
+        answers: &mut TransmitBatch,
+        recorder: &mut Recorder,
+    ) -> Result<bool, NodeError> {
+        match applier.step(&mut |to, packet| answers.push(REQUESTS, to, packet)) {
+            Ok(Some(Step::Dispatch(job))) => self.dispatch(job),
+            Ok(Some(Step::Executed(ticket, _))) => self.record(ticket, recorder),
+            Ok(Some(Step::Retired)) => {}
+            Ok(None) => return Ok(self.collect(applier, answers, recorder)),
+            Err(panic) => {
+                self.timelines.clear();
+                self.on_panic.handle(panic)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Completes the jobs that have run. Returns whether there were any.
+    pub(super) fn collect(
+        &mut self,
+        applier: &mut Applier,
+        answers: &mut TransmitBatch,
+        recorder: &mut Recorder,
+    ) -> bool {
+        if self.outstanding == 0 {
+            return false;
+        }
+        self.queue.collect(&mut self.finished);
+        let count = self.finished.len();
+        while let Some(job) = self.finished.pop() {
+            self.record(job.ticket(), recorder);
+            self.outstanding -= 1;
+            if job.is_on_view() {
+                self.views -= 1;
+                if let Some(next) = self.parked.pop_front() {
+                    self.dispatch(next);
+                }
+            }
+            applier.complete(job, &mut |to, packet| answers.push(REQUESTS, to, packet));
+        }
+        count > 0
+    }
+
+    fn record(&mut self, ticket: Ticket, recorder: &mut Recorder) {
+        if let Some(timeline) = self.timelines.remove(&ticket) {
+            recorder.executed(self.clock.now(), Some(timeline));
+        }
+    }
+
+    fn dispatch(&mut self, mut job: Box<Job>) {
+        if job.is_on_view() && self.views >= self.count_max {
+            return self.parked.push_back(job);
+        }
+        self.views += usize::from(job.is_on_view());
+        self.outstanding += 1;
+        if self.can_spawn && self.threads.len() < self.outstanding.min(self.count_max.max(self.views + 1)) {
+            self.spawn();
+        }
+        if self.threads.is_empty() {
+            job.run();
+            self.finished.push(job);
+        } else {
+            self.queue.push(job);
+        }
+    }
+
+    fn spawn(&mut self) {
+        let (queue, wake) = (Arc::clone(&self.queue), Arc::clone(&self.wake));
+        let (clock, count_max) = (self.clock, self.count_max);
+        let work = move || {
+            run_in_background();
+            while let Some(mut job) = queue.take(polling(clock, count_max)) {
+                job.run();
+                if queue.finish(job) {
+                    wake();
+                }
+            }
+        };
+        match thread::Builder::new().name(format!("{}-worker", self.node)).spawn(work) {
+            Ok(thread) => self.threads.push(thread),
+            Err(error) => {
+                self.can_spawn = false;
+                tracing::warn!(
+                    node = %self.node, %error, workers = self.threads.len(),
+                    "cannot start another worker, so long requests may delay others; raise the limit of threads"
+                );
+            }
+        }
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.queue.close();
+        // A job catches the panics of the service.
+        self.threads.drain(..).for_each(|thread| _ = thread.join());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_machine_gets_workers() {
+        assert_eq!([1, 2, 4, 8, 64].map(super::default_count), [1, 2, 2, 6, 62]);
+    }
+}

@@ -1,0 +1,389 @@
+//! All that a node has once for each replication group: the node core, the applier with the
+//! service, the snapshots, and what the node records about its membership.
+//!
+//! A [`Group`] has no socket, no key and no journal. It borrows the [`Process`] for those.
+
+mod archive;
+mod destinations;
+mod execution;
+mod membership_record;
+mod status_requests;
+
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::config::{Mode, NodeConfig};
+use hovercraft_core::id::MemberId;
+use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport};
+use hovercraft_core::service::{Machine, UnixTime};
+use hovercraft_core::snapshot::Archive;
+use hovercraft_core::storage::Stored;
+use prost::Message as _;
+use r2p2::Instant;
+use r2p2::server::Via;
+use r2p2_udp::datapath::ReceiveBatch;
+
+use archive::ArchiveThread;
+use destinations::Destinations;
+use execution::{Execution, Inline, OnPanic, Threaded, default_workers};
+use membership_record::MembershipRecord;
+use status_requests::StatusRequests;
+
+use super::error::{NodeError, StartError};
+use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
+use super::role_watch::Publisher;
+use super::startup::{OldCopyMark, Startup};
+use crate::config::{ClusterConfig, Durability, Threads};
+use crate::metrics::telemetry::{Recorder, Stopwatch};
+use crate::system::entropy;
+
+/// Maximum age of the time of day when a request arrives. An unreplicated node may have no
+/// timeouts.
+const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
+
+/// This node's replica of one group.
+pub(super) struct Group {
+    node: Node,
+    execution: Box<dyn Execution>,
+    archive: ArchiveThread,
+    /// Keeps the membership beside the boot marker of a memory-mode node.
+    record: Option<MembershipRecord>,
+    old_copy: OldCopyMark,
+    /// Tells the program that runs the node about its role and its progress.
+    publisher: Publisher,
+    destinations: Destinations,
+    status_requests: StatusRequests,
+    stopwatch: Stopwatch,
+    /// Name of the service, for status reports.
+    service: String,
+    durability: Durability,
+    /// Time that a stopping leader waits for another node to take over.
+    resignation: Duration,
+    /// Time at which the node core needs its next timeout.
+    timeout: Instant,
+    /// Time at which the node core needs the time of day, if no timeout comes before.
+    time_of_day_due: Instant,
+}
+
+impl Group {
+    /// Creates the node core and the applier from what the node has `stored`, and starts their
+    /// threads. `archive` has the snapshots.
+    pub(super) fn start(
+        config: &ClusterConfig,
+        startup: Startup,
+        (stored, archive): (Stored, Box<dyn Archive>),
+        (name, mut service): (&str, Box<dyn Machine>),
+        publisher: Publisher,
+        endpoint: &mut Endpoint,
+    ) -> Result<Self, StartError> {
+        let Startup { member, boot_id, membership, cluster, old_copy, markers } = startup;
+        let (id, clock) = (member.node(), endpoint.clock());
+        // The node core and the applier send feedback to gateways independently, so each has its
+        // own epoch.
+        let feedback_epoch = entropy::draw();
+        let cluster_seed = entropy::draw();
+        // Without a log, nothing else names the cluster.
+        let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
+        let mut node_config = NodeConfig {
+            old_copy,
+            service_version: service.version(),
+            has_partitions: service.partitions().is_some(),
+            cluster_seed,
+            feedback_epoch,
+            digest_key: endpoint.digest_key(),
+            ..config.node_config(member, boot_id, membership)
+        };
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let workers = config.workers.unwrap_or(default_workers(cores));
+        let mut applier_config =
+            ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(id) };
+        (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
+        let resignation = node_config.timing.election_min();
+        let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored)?;
+        for entry in &config.nodes {
+            node.handle_address(entry.node(), &[entry.addresses()]);
+        }
+        node.set_host_name(config.names.host_of(id));
+
+        let archive = ArchiveThread::spawn(archive, endpoint.waker(), id).map_err(StartError::Thread)?;
+        let record = markers.map(|markers| MembershipRecord::spawn(markers, id));
+        let record = record.transpose().map_err(StartError::Thread)?;
+        let directory = (config.durability != Durability::Memory).then(|| config.node_dir(id)).transpose()?;
+        // Without a group, there is no leader that could decide to skip an entry.
+        let on_panic = (id, if config.mode == Mode::Unreplicated { OnPanic::Stop } else { OnPanic::Halt });
+        let recorder = Recorder::new(id, clock, config.telemetry.slow_operation_ms);
+        let (applier, waker) = (Applier::new(service, applier_config), endpoint.waker());
+        let has_apply_thread = match config.threads {
+            Threads::Auto => cores >= 4,
+            Threads::One => false,
+            Threads::Two => true,
+        };
+        let execution: Box<dyn Execution> = if has_apply_thread {
+            let answers = endpoint.take_answers(config);
+            let threaded = Threaded::spawn(applier, archive.handle(), answers, clock, waker, on_panic, recorder);
+            Box::new(threaded.map_err(StartError::Thread)?)
+        } else {
+            Box::new(Inline::new(applier, archive.handle(), clock, waker, on_panic, recorder))
+        };
+        Ok(Self {
+            node,
+            execution,
+            archive,
+            record,
+            old_copy: OldCopyMark::new(directory, old_copy),
+            publisher,
+            destinations: Destinations::new(config),
+            status_requests: StatusRequests::new(),
+            stopwatch: Stopwatch::new(config.telemetry.trace_one_in),
+            service: name.to_owned(),
+            durability: config.durability,
+            resignation,
+            timeout: Instant::ZERO,
+            time_of_day_due: Instant::ZERO,
+        })
+    }
+
+    /// The identity of this node in the group.
+    pub(super) fn me(&self) -> MemberId {
+        self.node.me()
+    }
+
+    /// Whether this node leads the group, as far as it knows.
+    pub(super) fn is_leader(&self) -> bool {
+        self.node.consensus().is_leader()
+    }
+
+    /// Tells the node core that the next datagrams of clients may have waited in their sockets.
+    pub(super) fn note_delayed(&mut self, now: Instant) {
+        self.node.note_delayed(now);
+    }
+
+    /// Hands datagrams to the node core, and then the members whose processes have `ended`. The
+    /// datagrams of clients come first, so that the core does not treat a received body as missing.
+    pub(super) fn deliver(
+        &mut self,
+        now: Instant,
+        from_clients: &ReceiveBatch,
+        from_peers: &ReceiveBatch,
+        ended: Vec<(MemberId, u64)>,
+    ) {
+        if now >= self.timeout.min(self.time_of_day_due) {
+            self.node.set_time_of_day(now, uptime(), time_of_day());
+            self.time_of_day_due = now + TIME_OF_DAY_EVERY;
+        }
+        for received in from_clients.iter() {
+            let via = if received.socket == REQUESTS { Via::Unicast } else { Via::Group };
+            self.node.handle_client_packet(now, via, received.from, received.bytes);
+        }
+        for received in from_peers.iter() {
+            self.node.handle_peer_packet(now, received.from, received.bytes);
+        }
+        self.old_copy.follow(&self.node);
+        for (member, boot_id) in ended {
+            self.node.handle_peer_gone(now, member, boot_id);
+        }
+    }
+
+    /// Tells the node core about timeouts and the progress of other threads, carries out its
+    /// decisions, and then executes committed work.
+    pub(super) fn advance(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+        if process.is_network_check_due(now) {
+            self.follow_network(now, process);
+        }
+        if now >= self.timeout {
+            self.node.handle_timeout(now);
+        }
+        self.report_applied(now);
+        self.report_persisted(now, process);
+        self.report_archived(now);
+        self.settle(now, process)?;
+        self.execution.advance(process.answers())?;
+        process.transmit()
+    }
+
+    /// Tells the node core what [`Group::advance`] has executed, answers status requests, and
+    /// publishes the role. `now` is a time after that execution.
+    pub(super) fn end_turn(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+        self.execution.answered(now);
+        self.node.handle_halted(self.execution.halted());
+        if self.status_requests.are_due(now, self.execution.take_report()) {
+            let status = self.status(now, process).encode_to_vec();
+            for request in self.status_requests.drain() {
+                self.node.answer_admin(&request, &status);
+            }
+        }
+        process.report_silent_addresses(now, self.node.counters().bodies_fetched);
+        self.report_applied(now);
+        self.settle(now, process)?;
+        if self.node.probe_paths(now) {
+            self.settle(now, process)?;
+        }
+        self.publisher.publish(self.node.role(), self.node.ready_until());
+        Ok(())
+    }
+
+    /// Returns whether the network thread may block. If so, the thread must call [`Group::resume`]
+    /// after it has blocked.
+    pub(super) fn may_sleep(&self) -> bool {
+        !self.execution.has_work() && self.execution.may_sleep()
+    }
+
+    /// Notes that the network thread no longer blocks.
+    pub(super) fn resume(&self) {
+        self.execution.resume();
+    }
+
+    /// Latest time at which the group needs its next turn.
+    pub(super) fn deadline(&self) -> Instant {
+        self.timeout.min(self.status_requests.deadline())
+    }
+
+    /// Whether requests for all nodes need not wake this node, because an Append will follow them.
+    pub(super) fn can_bodies_wait(&mut self, now: Instant) -> bool {
+        self.node.can_bodies_wait(now)
+    }
+
+    /// Begins to transfer leadership, because the node stops. Returns the time until which the node
+    /// should wait for a successor.
+    pub(super) fn resign(&mut self, now: Instant, process: &mut Process) -> Instant {
+        let until = if self.node.resign(now) { now + self.resignation } else { now };
+        // Sends the remaining messages. A socket error does not matter, because the node stops
+        // anyway.
+        _ = self.settle(now, process);
+        until
+    }
+
+    /// Ends the archive thread and the apply thread. Queued work is discarded.
+    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+        self.archive.finish().and(self.execution.finish())
+    }
+
+    /// Carries out all pending outputs of the node core. Work for the applier is only queued.
+    fn settle(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+        loop {
+            match self.node.poll_output(now) {
+                Output::Peers { to: Destination::Group, packet } => {
+                    process.send_to_peers(self.destinations.addresses(), packet);
+                }
+                Output::Peers { to: Destination::Peer { at, .. } | Destination::Aggregator { at }, packet } => {
+                    process.send_to_peer(at, packet);
+                }
+                Output::Members(members) => {
+                    self.destinations.set_members(self.node.me(), &members);
+                    process.set_members(&members);
+                    if let Some(record) = &self.record {
+                        record.set(members);
+                    }
+                }
+                Output::Client { to, packet } => process.answers().push(REQUESTS, to, packet),
+                Output::Apply(work) => {
+                    let timeline = self.stopwatch.time(now, &self.node, &work);
+                    self.execution.push((work, timeline));
+                }
+                Output::Archive(work) => self.archive.push(work),
+                Output::Admin(request) => {
+                    if self.node.serve_admin(now, &request).is_none() {
+                        self.status_requests.count_answered_by_core();
+                    } else if self.status_requests.push(now, request) {
+                        self.execution.request_report();
+                    }
+                }
+                Output::Persist(batch) => {
+                    process.persist(batch);
+                    // The batch may be safe already. Then the node can acknowledge it in the same
+                    // turn.
+                    self.report_persisted(now, process);
+                }
+                Output::Stop(reason) => return Err(reason.into()),
+                Output::Timeout(at, _) => {
+                    self.timeout = at;
+                    self.stopwatch.note_log(now, self.node.consensus().log().last());
+                    return process.transmit();
+                }
+            }
+        }
+    }
+
+    /// Tells the node core about changed addresses and routes.
+    fn follow_network(&mut self, now: Instant, process: &mut Process) {
+        let misses_a_member = self.node.misses_a_member(now);
+        for change in process.take_network_changes(now, (self.node.me(), self.node.membership()), misses_a_member) {
+            match change {
+                NetworkChange::PacketLimit { packet_max, seal_len } => self.node.set_packet_limit(packet_max, seal_len),
+                NetworkChange::Node { id, addresses } => self.node.handle_address(id, &addresses),
+                NetworkChange::Roles { aggregator, forwarders } => {
+                    self.node.handle_role_addresses(aggregator, forwarders);
+                    self.destinations.set_aggregator(aggregator);
+                }
+            }
+        }
+    }
+
+    /// Reports the applied index and the agenda to the node core. The index is read first, so that
+    /// the agenda is not older.
+    fn report_applied(&mut self, now: Instant) {
+        let applied = self.execution.applied();
+        self.node.handle_agenda(self.execution.agenda());
+        self.node.handle_applied(now, applied);
+        if let Some(checkpoint) = self.execution.take_checkpoint() {
+            self.node.handle_checkpoint(now, checkpoint);
+        }
+    }
+
+    /// Reports the progress of the journal to the node core.
+    fn report_persisted(&mut self, now: Instant, process: &mut Process) {
+        match process.take_persisted() {
+            Ok(Some(number)) => self.node.handle_persisted(now, number),
+            Ok(None) => {}
+            Err(error) => self.node.handle_storage_error(error),
+        }
+    }
+
+    /// Reports the finished jobs of the archive thread to the node core.
+    fn report_archived(&mut self, now: Instant) {
+        loop {
+            match self.archive.next_event() {
+                Ok(Some(event)) => self.node.handle_archive(now, event),
+                Ok(None) => return,
+                Err(error) => return self.node.handle_storage_error(error),
+            }
+        }
+    }
+
+    /// Returns the status of the node core, the applier and the process.
+    fn status(&mut self, now: Instant, process: &mut Process) -> StatusReport {
+        let (mut status, report) = (self.node.status(now), self.status_requests.report());
+        status.durability = self.durability.name().to_owned();
+        status.service.clone_from(&self.service);
+        if let Some(hash) = report.state_hash {
+            // The hash is that of the state at this index, which may be lower than the current one.
+            status.applied = report.applied;
+            status.state_hash = Some(hash);
+        }
+        let mut counters = report.counters.clone();
+        counters.extend(self.execution.counters());
+        counters.extend(self.archive.counters());
+        counters.extend(self.status_requests.counters());
+        counters.extend(process.counters(now));
+        status.counters.extend(counters.into_iter().map(|(name, value)| CounterValue { name, value }));
+        status.histograms.clone_from(&report.histograms);
+        status.histograms.extend(process.sync_durations());
+        status
+    }
+}
+
+/// The time of day of this machine. The members agree on one before services see it.
+#[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
+fn time_of_day() -> UnixTime {
+    SystemTime::now().into()
+}
+
+/// Time since this machine has started. Unlike the node's monotonic clock it includes suspensions,
+/// so a laptop that wakes up sees no jump of the time of day.
+fn uptime() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call only writes to `time`. It cannot fail, because every Linux has this clock.
+    unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+}

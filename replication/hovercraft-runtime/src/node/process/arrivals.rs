@@ -1,0 +1,88 @@
+//! Notices an address at which nothing arrives although it should.
+//!
+//! A wrong interface, a firewall or a switch can keep datagrams from one address of a node, and the
+//! protocol still works: other nodes send what is missing. That costs time for every request, and
+//! no counter says why.
+
+use std::time::Duration;
+
+use r2p2::{Instant, Recurring};
+use r2p2_udp::datapath::{Datapath as _, SocketId};
+
+use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS, Sockets};
+
+/// Interval between two checks of the sockets' counters.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Watches whether datagrams arrive at the two addresses that a node shares with the other nodes.
+#[derive(Debug, Default)]
+pub(super) struct Arrivals {
+    next: Instant,
+    requests: Shared,
+    messages: Shared,
+}
+
+/// Numbers of datagrams that have arrived at one shared address, and by other ways instead.
+#[derive(Debug, Default)]
+struct Shared {
+    here: u64,
+    elsewhere: u64,
+    silence: Recurring,
+}
+
+impl Shared {
+    /// Takes the present counts. Returns whether to warn that datagrams persistently arrive by
+    /// other ways, but not at this address.
+    fn is_silent(&mut self, now: Instant, here: u64, elsewhere: u64) -> bool {
+        let is_silent = here == self.here && elsewhere > self.elsewhere;
+        (self.here, self.elsewhere) = (here, elsewhere);
+        is_silent && self.silence.occurs(now)
+    }
+}
+
+impl Arrivals {
+    /// Logs the addresses at which persistently nothing arrives. Call it often; it looks at the
+    /// counters once per [`INTERVAL`].
+    pub(super) fn report(&mut self, now: Instant, sockets: &Sockets, bodies_fetched: u64) {
+        if now < self.next {
+            return;
+        }
+        self.next = now + INTERVAL;
+        let received = |socket: SocketId| sockets.udp().counters(socket).received_datagrams;
+        let address = |socket| sockets.udp().local_address(socket);
+        // Without multicast, clients on other machines send everything to `requests` (protocol.md
+        // §7.16).
+        let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };
+        if address(GROUP_REQUESTS).port() != 0 && self.requests.is_silent(now, requests, bodies_fetched) {
+            tracing::warn!(
+                address = %address(GROUP_REQUESTS),
+                "requests of clients reach other nodes, but not this one, which fetches each of them; check firewalls, and \
+                 with multicast `interface` and the switches (IGMP snooping)"
+            );
+        }
+        if sockets.has(PEER_GROUP) && self.messages.is_silent(now, received(PEER_GROUP), received(PEERS)) {
+            tracing::warn!(
+                address = %address(PEER_GROUP),
+                "multicast from other nodes does not reach this one; check `interface`, firewalls and switches (IGMP \
+                 snooping), or set fan_out = \"unicast\""
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_is_silent_if_datagrams_arrive_only_elsewhere() {
+        let at = |second| Instant::ZERO + Duration::from_secs(second);
+        let reported = |here: fn(u64) -> u64, elsewhere: fn(u64) -> u64| {
+            let mut address = Shared::default();
+            (1..20).filter(|second| address.is_silent(at(*second), here(*second), elsewhere(*second))).count()
+        };
+        assert_eq!(reported(|_| 0, |second| second), 1);
+        assert_eq!(reported(|second| second, |second| second), 0);
+        assert_eq!(reported(|_| 5, |_| 7), 0, "nothing arrives anywhere");
+    }
+}

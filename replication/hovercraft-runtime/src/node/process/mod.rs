@@ -1,0 +1,308 @@
+//! All that a node has once for each process, however many groups the process hosts: keys, sockets,
+//! addresses, the journal, and the threads that serve them.
+//!
+//! Nothing here calls a group or its core. A group borrows the [`Process`] to send and to persist.
+
+mod arrivals;
+mod disk;
+mod network_changes;
+mod sockets;
+mod vitals;
+mod watch;
+
+use bytes::Bytes;
+use fan_out::Attachment;
+use hovercraft_core::id::{GroupId, MemberId};
+use hovercraft_core::membership::Membership;
+use hovercraft_core::node::Histogram;
+use hovercraft_core::storage::{Persist, StorageError};
+use r2p2::{Address, DigestKey, Instant};
+use r2p2_seal::{GuardConfig, Secret};
+use r2p2_udp::datapath::{Datapath, ReceiveBatch, TransmitBatch};
+use r2p2_udp::{Clock, Waker};
+
+pub(super) use network_changes::NetworkChange;
+pub(super) use sockets::{Answers, REQUESTS, Sockets, guards, open as open_sockets};
+pub use vitals::disk_space;
+
+use arrivals::Arrivals;
+use disk::Disk;
+use network_changes::NetworkChanges;
+use sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS};
+use vitals::Vitals;
+use watch::Watch;
+
+use super::error::{NodeError, StartError};
+use crate::config::{ClusterConfig, NodeEntry};
+use crate::keys::Keys;
+use crate::log_output;
+use crate::metrics::{LoopCounters, of_part};
+use crate::storage::DiskStorage;
+
+/// Maximum number of datagrams read from one client socket before the other sockets have their
+/// turn. It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports
+/// them as missing (protocol.md §5.5).
+const CLIENT_BUDGET: usize = 512;
+/// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
+const PEER_BUDGET: usize = 256;
+
+/// The keys and the open sockets of a process that is starting. It has changed no data yet, so a
+/// start that fails here can be repeated under the same identity.
+pub(super) struct Endpoint {
+    entry: NodeEntry,
+    /// `None` if the configuration is insecure.
+    keys: Option<Keys>,
+    sockets: Sockets,
+    /// The multicast sockets, which have to follow their interface.
+    attached: Vec<Attachment>,
+    /// The guard for the answers that an apply thread sends, until that thread takes it.
+    answers_guard: Option<GuardConfig>,
+}
+
+impl Endpoint {
+    /// Loads the keys, and opens the sockets at the addresses of `entry`.
+    pub(super) fn open(config: &ClusterConfig, entry: NodeEntry) -> Result<Self, StartError> {
+        let clock = Clock::new();
+        let keys = config.key_source().load()?;
+        if keys.is_none() {
+            tracing::warn!(
+                node = %entry.node(),
+                "insecure = true: nothing is authenticated or encrypted, so every process that can reach this node can \
+                 read and change everything"
+            );
+        }
+        let [guard, answers_guard] = match &keys {
+            Some(keys) => guards(config, &entry, keys)?.map(Some),
+            None => [None, None],
+        };
+        let (sockets, attached) = open_sockets(config, &entry, clock, guard)?;
+        Ok(Self { entry, keys, sockets, attached, answers_guard })
+    }
+
+    /// The clock of the process. All its threads measure time from the same start.
+    pub(super) fn clock(&self) -> Clock {
+        self.sockets.clock()
+    }
+
+    /// Returns a handle with which another thread ends a wait of the network thread.
+    pub(super) fn waker(&self) -> Waker {
+        self.sockets.waker()
+    }
+
+    /// The secrets with which members prove their membership on TCP connections.
+    pub(super) fn secrets(&self) -> Vec<Secret> {
+        self.keys.as_ref().map(Keys::connections).unwrap_or_default()
+    }
+
+    /// The key of the digests that identify requests.
+    pub(super) fn digest_key(&self) -> DigestKey {
+        self.keys.as_ref().map(Keys::digest_key).unwrap_or_default()
+    }
+
+    /// Returns the sender with which the one apply thread answers clients.
+    pub(super) fn take_answers(&mut self, config: &ClusterConfig) -> Answers {
+        self.sockets.answers(config, &self.entry, self.answers_guard.take())
+    }
+}
+
+/// The sockets in which [`Process::receive`] may have left datagrams, because of its budget.
+#[derive(Clone, Copy)]
+pub(super) struct Unread {
+    pub(super) from_clients: bool,
+    pub(super) from_peers: bool,
+}
+
+/// The sockets, the journal and the helper threads of a running process.
+pub(super) struct Process {
+    /// Declared before the sockets, because its thread uses their wake-up descriptor until it is
+    /// dropped.
+    watch: Watch,
+    sockets: Sockets,
+    /// Writes the journal of a durable node.
+    disk: Option<Disk<DiskStorage>>,
+    network_changes: NetworkChanges,
+    vitals: Vitals,
+    arrivals: Arrivals,
+    clock: Clock,
+    from_clients: ReceiveBatch,
+    from_peers: ReceiveBatch,
+    to_peers: TransmitBatch,
+    to_clients: TransmitBatch,
+    counters: LoopCounters,
+}
+
+impl Process {
+    /// Starts the threads of the process. It introduces itself to other members as `me` with
+    /// `boot_id`. Only a durable node has a `journal`.
+    pub(super) fn start(
+        endpoint: Endpoint,
+        config: &ClusterConfig,
+        (me, boot_id): (MemberId, u64),
+        journal: Option<DiskStorage>,
+    ) -> Result<Self, StartError> {
+        let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
+        let Endpoint { entry, sockets, attached, .. } = endpoint;
+        let directory = journal.is_some().then(|| config.node_dir(node)).transpose()?;
+        let network_changes = NetworkChanges::spawn(config, entry, attached).map_err(StartError::Thread)?;
+        let disk = journal.map(|journal| Disk::spawn(journal, sockets.waker(), node, config.realtime));
+        let disk = disk.transpose().map_err(StartError::Thread)?;
+        let vitals = Vitals::spawn(directory).map_err(StartError::Thread)?;
+        let (identity, local) = ((GroupId(config.group), me, boot_id), entry.local(entry.peers));
+        let watch = Watch::spawn(identity, (secrets, entry.peers), local, clock, sockets.waker(), config.realtime);
+        Ok(Self {
+            watch: watch.map_err(StartError::Thread)?,
+            sockets,
+            disk,
+            network_changes,
+            vitals,
+            arrivals: Arrivals::default(),
+            clock,
+            from_clients: ReceiveBatch::new(),
+            from_peers: ReceiveBatch::new(),
+            to_peers: TransmitBatch::new(),
+            to_clients: TransmitBatch::new(),
+            counters: LoopCounters::default(),
+        })
+    }
+
+    /// Reads the clock of the process.
+    pub(super) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Returns the members whose processes have ended since the last call, with their boot ids.
+    pub(super) fn ended_peers(&self) -> Vec<(MemberId, u64)> {
+        self.watch.ended().collect()
+    }
+
+    /// Begins a turn by reading datagrams. Reads the sockets of peers first, so that every body
+    /// that arrived before an Append is read with it.
+    ///
+    /// Reads only sockets that the last wait reported as readable, or all of them with
+    /// `everything`. With `expects_appends`, a message of a peer also causes a look for bodies.
+    pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, NodeError> {
+        self.counters.iterations += 1;
+        let sockets = &mut self.sockets;
+        let [peers, peer_group, group_requests, requests] = [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS]
+            .map(|socket| sockets.has(socket) && (everything || sockets.udp().readable(socket)));
+        let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
+            Ok::<_, NodeError>(is_read && sockets.receive(socket, budget, batch).map_err(NodeError::Sockets)? >= budget)
+        };
+        self.from_peers.clear();
+        let from_peers = has_more(peers, PEERS, PEER_BUDGET, &mut self.from_peers)?
+            | has_more(peer_group, PEER_GROUP, PEER_BUDGET, &mut self.from_peers)?;
+        self.from_clients.clear();
+        // An Append may refer to a body that has arrived only after the wait.
+        let group_requests = group_requests || expects_appends && !self.from_peers.is_empty();
+        let from_clients = has_more(group_requests, GROUP_REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?
+            | has_more(requests, REQUESTS, CLIENT_BUDGET, &mut self.from_clients)?;
+        Ok(Unread { from_clients, from_peers })
+    }
+
+    /// The datagrams of clients that the last [`Process::receive`] has read.
+    pub(super) fn client_datagrams(&self) -> &ReceiveBatch {
+        &self.from_clients
+    }
+
+    /// The datagrams of other nodes that the last [`Process::receive`] has read.
+    pub(super) fn peer_datagrams(&self) -> &ReceiveBatch {
+        &self.from_peers
+    }
+
+    /// Queues a datagram for a node or the aggregator, until [`Process::transmit`].
+    pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes) {
+        self.to_peers.push(PEERS, to, packet);
+    }
+
+    /// Queues one copy of a datagram for each address, until [`Process::transmit`].
+    pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes) {
+        self.to_peers.push_many(PEERS, to, packet);
+    }
+
+    /// The queue of datagrams for clients. They leave through the socket [`REQUESTS`].
+    pub(super) fn answers(&mut self) -> &mut TransmitBatch {
+        &mut self.to_clients
+    }
+
+    /// Sends the queued datagrams, those for other nodes first.
+    pub(super) fn transmit(&mut self) -> Result<(), NodeError> {
+        for batch in [&mut self.to_peers, &mut self.to_clients] {
+            if !batch.is_empty() {
+                self.sockets.transmit(batch).map_err(NodeError::Sockets)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Blocks until a datagram arrives, another thread wakes this one, or `deadline` has come.
+    /// Without a deadline, only finds out which sockets are readable.
+    ///
+    /// With `can_bodies_wait`, requests for all nodes do not end the wait.
+    pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), NodeError> {
+        self.counters.sleeps += u64::from(deadline.is_some());
+        self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
+        self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map(drop).map_err(NodeError::Sockets)
+    }
+
+    /// Hands a batch to the journal, if the node has one.
+    pub(super) fn persist(&mut self, batch: Persist) {
+        if let Some(disk) = &mut self.disk {
+            disk.push(batch);
+        }
+    }
+
+    /// Returns the number of the last safe batch of the journal, if it has changed since the last
+    /// call.
+    pub(super) fn take_persisted(&mut self) -> Result<Option<u64>, StorageError> {
+        self.disk.as_mut().map_or(Ok(None), Disk::progress)
+    }
+
+    /// Sets the members whose processes this one watches, and which share its multicast addresses.
+    pub(super) fn set_members(&mut self, members: &Membership) {
+        self.watch.set_members(members);
+        self.sockets.set_members(members.members.len());
+    }
+
+    /// Whether it is time to call [`Process::take_network_changes`].
+    pub(super) fn is_network_check_due(&self, now: Instant) -> bool {
+        self.network_changes.is_due(now)
+    }
+
+    /// Returns the changes of host names and routes since the last call, and goes on to follow
+    /// those of `members`. While the node `misses_a_member`, names are looked up more often.
+    pub(super) fn take_network_changes(
+        &mut self,
+        now: Instant,
+        (me, members): (MemberId, &Membership),
+        misses_a_member: bool,
+    ) -> Vec<NetworkChange> {
+        self.network_changes.take(now, (me, members), misses_a_member, &mut self.sockets)
+    }
+
+    /// Warns about addresses at which nothing arrives. `bodies_fetched` is the number of requests
+    /// that the node had to fetch from other nodes so far.
+    pub(super) fn report_silent_addresses(&mut self, now: Instant, bodies_fetched: u64) {
+        self.arrivals.report(now, &self.sockets, bodies_fetched);
+    }
+
+    /// Returns the names and values of the counters of the process, for a status report.
+    pub(super) fn counters(&mut self, now: Instant) -> Vec<(String, u64)> {
+        let mut counters: Vec<_> = of_part("runtime", self.counters.iter()).collect();
+        counters.extend(self.sockets.counters());
+        counters.extend(self.disk.iter().flat_map(Disk::counters));
+        counters.extend(self.watch.counters());
+        counters.extend(self.vitals.counters(now));
+        counters.extend(of_part("log", log_output::counters().iter()));
+        counters
+    }
+
+    /// Returns the durations of the journal's syncs, if the node has a journal.
+    pub(super) fn sync_durations(&self) -> Option<Histogram> {
+        self.disk.as_ref().map(Disk::sync_durations)
+    }
+
+    /// Waits until the journal has written all batches.
+    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+        self.disk.as_mut().map_or(Ok(()), Disk::finish)
+    }
+}

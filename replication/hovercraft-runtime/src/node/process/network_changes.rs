@@ -1,0 +1,184 @@
+//! Follows host names, interfaces and routes for the process of a node.
+//!
+//! One thread looks up names. Another one watches this machine, because a name server can take
+//! seconds. A cluster on loopback without names has neither.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use fan_out::{Attachment, Route};
+use hovercraft_core::id::{MemberId, NodeId};
+use hovercraft_core::membership::{Addresses, Membership};
+use r2p2::{Address, Instant};
+
+use super::sockets::Sockets;
+use crate::config::{ClusterConfig, NodeEntry};
+use crate::network::{Found, Names, Periodic};
+
+/// Number of periodic checks between two look-ups of names, while the node hears from all members.
+const LOOK_UP_EVERY: u32 = 8;
+
+/// Values that the network thread exchanges with the threads for names and interfaces. No thread
+/// holds the lock during a system call.
+#[derive(Debug, Default)]
+struct Shared {
+    peers: Vec<Address>,
+    /// Host names from the configuration and from the membership.
+    names: Names,
+    misses_a_member: bool,
+    found: Option<Found>,
+    machine: Option<Machine>,
+}
+
+/// The addresses and routes of this machine.
+#[derive(Debug)]
+struct Machine {
+    /// The addresses of this machine, first those from which it sends to other nodes.
+    ips: Vec<IpAddr>,
+    /// Longest UDP payload on the routes to all nodes.
+    packet_max: usize,
+}
+
+/// Something about the network that a node core has to know.
+#[derive(Debug)]
+pub(crate) enum NetworkChange {
+    /// The routes to the other nodes carry `packet_max` bytes, of which a seal takes `seal_len`.
+    PacketLimit { packet_max: usize, seal_len: usize },
+    /// The host name of a node has these addresses, the preferred ones first.
+    Node { id: NodeId, addresses: Vec<Addresses> },
+    /// The aggregator, and the gateway or router, have these addresses.
+    Roles { aggregator: Option<Address>, forwarders: Vec<Address> },
+}
+
+/// The network thread's side of the threads that follow names and interfaces.
+#[derive(Debug)]
+pub(super) struct NetworkChanges {
+    /// The configuration, with the present addresses of the roles.
+    config: Box<ClusterConfig>,
+    entry: NodeEntry,
+    /// The addresses of this node's name, first those that it advertises.
+    own: Vec<Addresses>,
+    ips: Vec<IpAddr>,
+    shared: Arc<Mutex<Shared>>,
+    next: Instant,
+    _threads: Vec<Periodic>,
+}
+
+impl NetworkChanges {
+    pub(super) fn spawn(config: &ClusterConfig, entry: NodeEntry, mut attached: Vec<Attachment>) -> io::Result<Self> {
+        let peers = config.nodes.iter().map(|entry| entry.peers).collect();
+        let names = config.names.clone();
+        let (shared, mut threads) = (Arc::new(Mutex::new(Shared { peers, names, ..Shared::default() })), Vec::new());
+        if !config.names.is_empty() || config.leaves_this_machine() {
+            let (shared, mut turns) = (Arc::clone(&shared), (0..LOOK_UP_EVERY).cycle());
+            let look = move || {
+                if turns.next() == Some(0) || lock(&shared).misses_a_member {
+                    let names = lock(&shared).names.clone();
+                    let found = names.look_up();
+                    lock(&shared).found = Some(found);
+                }
+            };
+            threads.push(Periodic::spawn(format!("{}-names", entry.node()), look)?.detached());
+        }
+        if config.leaves_this_machine() {
+            let shared = Arc::clone(&shared);
+            threads.push(Periodic::spawn(format!("{}-interfaces", entry.node()), move || {
+                attached.iter_mut().for_each(Attachment::renew);
+                let peers = lock(&shared).peers.clone();
+                let machine = Machine::toward(&peers);
+                lock(&shared).machine = Some(machine);
+            })?);
+        }
+        let next = if threads.is_empty() { Instant::FAR_FUTURE } else { Instant::ZERO };
+        let (config, own) = (Box::new(config.clone()), vec![entry.addresses()]);
+        Ok(Self { config, entry, own, ips: Vec::new(), shared, next, _threads: threads })
+    }
+
+    /// Whether it is time to call [`NetworkChanges::take`].
+    pub(super) fn is_due(&self, now: Instant) -> bool {
+        now >= self.next
+    }
+
+    /// Returns what the threads have seen since the last call, and tells `sockets` the present
+    /// addresses of this node. From now on, the threads follow the names and routes of `members`.
+    pub(super) fn take(
+        &mut self,
+        now: Instant,
+        (me, members): (MemberId, &Membership),
+        misses_a_member: bool,
+        sockets: &mut Sockets,
+    ) -> Vec<NetworkChange> {
+        self.next = now + Periodic::INTERVAL / 8;
+        let (found, machine) = {
+            let mut shared = lock(&self.shared);
+            let others = members.members.iter().filter(|(id, _)| **id != me);
+            shared.peers = others.map(|(_, member)| member.addresses.peers).collect();
+            shared.names = self.config.names.with_members(members, self.entry.node());
+            shared.misses_a_member = misses_a_member;
+            (shared.found.take(), shared.machine.take())
+        };
+        let mut changes = Vec::new();
+        if let Some(machine) = machine {
+            let packet_max = machine.packet_max.min(self.config.packet_max());
+            changes.push(NetworkChange::PacketLimit { packet_max, seal_len: self.config.seal_len() });
+            self.ips = machine.ips;
+        }
+        if let Some(found) = found {
+            self.follow_names(found, &mut changes);
+        }
+        if !changes.is_empty() {
+            sockets.set_addresses(&self.own, &self.ips);
+        }
+        changes
+    }
+
+    fn follow_names(&mut self, found: Found, changes: &mut Vec<NetworkChange>) {
+        for (id, mut all) in found.nodes {
+            if id == self.entry.node() {
+                // A name that gains an address is no reason to move.
+                all.sort_by_key(|of| (!self.ips.contains(&of.peers.ip()), *of != self.own[0]));
+                let before = std::mem::replace(&mut self.own, all.clone());
+                if self.entry.listen.is_none() {
+                    if before != all && !all.contains(&self.entry.addresses()) {
+                        tracing::warn!(
+                            node = %id,
+                            address = %all[0].peers,
+                            "the name of this node has another address than its sockets; restart the node, and set \
+                             listen = \"0.0.0.0\" so that it can move while it runs"
+                        );
+                    }
+                    continue;
+                }
+            } else if self.config.names.of_node(id).is_none() {
+                // Only the membership has this name. The node may still be at its configured
+                // address.
+                all.extend(self.config.entry(id).map(NodeEntry::addresses));
+            }
+            changes.push(NetworkChange::Node { id, addresses: all });
+        }
+        let config = &mut *self.config;
+        config.aggregator.address = found.aggregator.unwrap_or(config.aggregator.address);
+        if let Some((gateway, address)) = config.gateway.as_mut().zip(found.gateway) {
+            gateway.address = address;
+        }
+        if let Some((router, address)) = config.router.as_mut().zip(found.router) {
+            router.address = address;
+        }
+        changes.push(NetworkChange::Roles { aggregator: config.aggregator(), forwarders: config.forwarders() });
+    }
+}
+
+impl Machine {
+    fn toward(peers: &[Address]) -> Self {
+        let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
+        let all = fan_out::interfaces().unwrap_or_default().into_iter().flat_map(|interface| interface.addresses);
+        let mut ips: Vec<IpAddr> = all.collect();
+        ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
+        Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) }
+    }
+}
+
+fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}

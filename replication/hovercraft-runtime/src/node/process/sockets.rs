@@ -1,0 +1,387 @@
+//! The sockets of a node.
+
+use std::io;
+use std::net::IpAddr;
+
+use fan_out::{Attachment, SenderError};
+use hovercraft_core::membership::Addresses;
+use r2p2::{Address, Instant};
+use r2p2_seal::{Guard, GuardConfig, SocketRole};
+use r2p2_udp::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use r2p2_udp::fault::{Faults, Faulty};
+use r2p2_udp::{Clock, Guarded, Sender, SocketOptions, UdpDatapath, Waker};
+use socket2::{Domain, Socket, Type};
+
+use crate::config::{ClusterConfig, FanOut, NodeEntry};
+use crate::keys::{KeyError, Keys};
+use crate::metrics::of_part;
+use crate::network::bind::bind;
+use crate::node::error::StartError;
+
+/// Receives client requests for this node alone, and sends all answers to clients.
+pub(crate) const REQUESTS: SocketId = SocketId(0);
+/// Receives client requests for all nodes.
+pub(super) const GROUP_REQUESTS: SocketId = SocketId(1);
+/// Receives messages of other nodes for this node alone, and sends all messages to them.
+pub(super) const PEERS: SocketId = SocketId(2);
+/// Receives messages of other nodes for all nodes. It exists only with multicast.
+pub(super) const PEER_GROUP: SocketId = SocketId(3);
+
+/// Names of the sockets in counters.
+const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
+
+/// The datapath of a node. It opens and seals all datagrams, unless the configuration is insecure.
+#[derive(Debug)]
+pub(crate) struct Sockets {
+    datapath: Guarded<Network>,
+}
+
+/// The sockets, with injected faults if the configuration has any.
+#[derive(Debug)]
+enum Network {
+    Plain(UdpDatapath),
+    Faulty(Faulty<UdpDatapath>),
+}
+
+/// The configuration of the guards of a node: of its network thread, and of its apply thread.
+pub(crate) fn guards(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> Result<[GuardConfig; 2], KeyError> {
+    let group_requests = match config.fan_out {
+        FanOut::Auto => entry.requests,
+        FanOut::Unicast => entry.group_requests.unwrap_or(entry.requests),
+    };
+    let sockets = [
+        SocketRole { address: entry.requests, answers: REQUESTS.0 },
+        SocketRole { address: group_requests, answers: REQUESTS.0 },
+        SocketRole { address: entry.peers, answers: PEERS.0 },
+        SocketRole { address: entry.peers, answers: PEERS.0 },
+    ];
+    let guard = || keys.node(sockets.to_vec(), config.sessionless_clients);
+    Ok([guard()?, guard()?])
+}
+
+/// Opens all sockets of a node. Also returns the multicast attachments, which have to be renewed
+/// when their interface changes.
+pub(crate) fn open(
+    config: &ClusterConfig,
+    entry: &NodeEntry,
+    clock: Clock,
+    guard: Option<GuardConfig>,
+) -> Result<(Sockets, Vec<Attachment>), StartError> {
+    let in_field = |field| move |error| StartError::Join { field, error };
+    let sender = |field| move |error: SenderError| StartError::Sender { field, error };
+    let system = |source| StartError::Setup(r2p2_udp::SetupError::System { what: "open a socket", source });
+    let (request_group, peer_group) = (config.request_fan_out(), config.peer_fan_out());
+
+    let requests = bind("requests", entry.local(entry.requests))?;
+    let group_requests = match (config.fan_out, entry.group_requests) {
+        (FanOut::Unicast, Some(address)) => bind("group_requests", entry.local(address))?,
+        // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of
+        // the others.
+        (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(system)?.into(),
+        (FanOut::Auto, _) => request_group.join(entry.requests).map_err(in_field("request_group"))?,
+    };
+    let peers = bind("peers", entry.local(entry.peers))?;
+    peer_group.configure_sender(&peers, config.ttl).map_err(sender("peer_group"))?;
+    let joined = match config.fan_out {
+        FanOut::Auto => Some(peer_group.join(entry.peers).map_err(in_field("peer_group"))?),
+        FanOut::Unicast => None,
+    };
+
+    let mut attached = Vec::new();
+    if let Some(joined) = &joined {
+        for (group, socket, ttl) in [
+            (&request_group, &group_requests, None),
+            (&peer_group, joined, None),
+            (&peer_group, &peers, Some(config.ttl)),
+        ] {
+            attached.extend(Attachment::new(group, socket, ttl).map_err(system)?);
+        }
+    }
+
+    let options = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
+    let internal = SocketOptions { datagram_max: options.datagram_max.max(config.packet_max()), ..options };
+    let mut builder = UdpDatapath::builder(clock);
+    builder.spin(config.spin());
+    assert_eq!(builder.socket(requests, options), REQUESTS);
+    assert_eq!(builder.socket(group_requests, options), GROUP_REQUESTS);
+    assert_eq!(builder.socket(peers, internal), PEERS);
+    if let Some(joined) = joined {
+        assert_eq!(builder.socket(joined, internal), PEER_GROUP);
+    }
+    let udp = builder.build().map_err(StartError::Setup)?;
+    for advice in (0..udp.socket_count()).filter_map(|socket| udp.buffers(SocketId(socket)).advice()).take(1) {
+        tracing::warn!(node = entry.id, "{advice}");
+    }
+    let network = if config.faults.any() {
+        Network::Faulty(with_faults(udp, config, u64::from(entry.id)))
+    } else {
+        Network::Plain(udp)
+    };
+    Ok((Sockets { datapath: Guarded::new(network, guard.map(Guard::new)) }, attached))
+}
+
+/// Injects faults into everything received and into answers to clients. Messages to other nodes are
+/// affected only when they are received, so each datagram is exposed once.
+fn with_faults<D: Datapath>(inner: D, config: &ClusterConfig, stream: u64) -> Faulty<D> {
+    let (loss, duplicate) = (config.faults.loss, config.faults.duplicate);
+    let receiving = Faults { receive_loss: loss, receive_duplication: duplicate, ..Faults::NONE };
+    let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mut faulty = Faulty::new(inner, seed, receiving);
+    let both = Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving };
+    faulty.set(REQUESTS, both);
+    faulty
+}
+
+impl Network {
+    fn udp(&self) -> &UdpDatapath {
+        match self {
+            Self::Plain(udp) => udp,
+            Self::Faulty(faulty) => faulty.inner(),
+        }
+    }
+}
+
+impl Sockets {
+    /// Sockets without faults and without a guard.
+    #[cfg(test)]
+    pub(crate) fn plain(udp: UdpDatapath) -> Self {
+        Self { datapath: Guarded::new(Network::Plain(udp), None) }
+    }
+
+    pub(super) fn udp(&self) -> &UdpDatapath {
+        self.datapath.inner().udp()
+    }
+
+    /// Tells the guard at which addresses other processes reach this node: at `advertised`, and at
+    /// all of `ips` if the sockets are bound to a wildcard. Also chooses the source addresses of
+    /// such sockets.
+    pub(super) fn set_addresses(&mut self, advertised: &[Addresses], ips: &[IpAddr]) {
+        // A NAT drops answers from another address than the one to which its client has sent.
+        let is_wildcard = self.udp().local_address(REQUESTS).ip().is_unspecified();
+        let source = advertised.first().map(|of| of.requests.ip()).filter(|ip| is_wildcard && ips.contains(ip));
+        self.udp().sender().set_source(REQUESTS, source);
+        // Nodes that have never met know each other only by their advertised addresses.
+        let source = advertised.first().map(|of| of.peers.ip());
+        self.udp()
+            .sender()
+            .set_source(PEERS, source.filter(|ip| is_wildcard && ips.iter().skip(1).any(|other| other == ip)));
+        for socket in [REQUESTS, GROUP_REQUESTS, PEERS] {
+            let local = self.udp().local_address(socket);
+            let bound = [local.ip()];
+            let ips = if local.ip().is_unspecified() { ips } else { &bound };
+            let stated =
+                advertised.iter().filter_map(|of| [Some(of.requests), of.group_requests, Some(of.peers)][socket.0]);
+            // Every host has the loopback addresses, so a packet for them could be replayed to
+            // another node.
+            let own = ips.iter().filter(|ip| !ip.is_loopback() || socket != PEERS);
+            let mut all: Vec<_> = own.map(|ip| Address::new(*ip, local.port())).collect();
+            // The guard takes the first one for the source.
+            all.sort_by_key(|at| Some(at.ip()) != source);
+            all.extend(stated);
+            if let Some(guard) = self.datapath.guard_mut() {
+                guard.set_addresses(socket.0, all);
+            }
+        }
+    }
+
+    /// Tells the guard how many members receive the multicast of this group.
+    pub(super) fn set_members(&mut self, count: usize) {
+        let has_multicast = self.udp().socket_count() > PEER_GROUP.0;
+        if let Some(guard) = self.datapath.guard_mut().filter(|_| has_multicast) {
+            guard.set_audience(GROUP_REQUESTS.0, count);
+            // An aggregator may listen too.
+            guard.set_audience(PEER_GROUP.0, count + 1);
+        }
+    }
+
+    /// Sets whether datagrams at `socket` may wait without waking the thread. See
+    /// [`UdpDatapath::defer`].
+    pub(super) fn defer(&mut self, socket: SocketId, deferred: bool) {
+        match self.datapath.inner_mut() {
+            Network::Plain(udp) => udp.defer(socket, deferred),
+            Network::Faulty(faulty) => faulty.inner_mut().defer(socket, deferred),
+        }
+    }
+
+    pub(crate) fn clock(&self) -> Clock {
+        self.udp().clock()
+    }
+
+    pub(crate) fn waker(&self) -> Waker {
+        self.udp().waker()
+    }
+
+    /// Whether the node has this socket.
+    pub(super) fn has(&self, socket: SocketId) -> bool {
+        socket.0 < self.udp().socket_count()
+    }
+
+    /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
+    /// same faults, and a guard of its own.
+    pub(crate) fn answers(&self, config: &ClusterConfig, entry: &NodeEntry, guard: Option<GuardConfig>) -> Answers {
+        let only = SendOnly(self.udp().sender());
+        let network = match self.datapath.inner() {
+            Network::Plain(_) => AnswersNetwork::Plain(only),
+            Network::Faulty(_) => AnswersNetwork::Faulty(with_faults(only, config, u64::from(entry.id) | 1 << 32)),
+        };
+        Answers { datapath: Guarded::new(network, guard.map(Guard::new)) }
+    }
+
+    /// Returns the names and values of all counters of the sockets and of the guard.
+    pub(super) fn counters(&self) -> Vec<(String, u64)> {
+        let mut all = Vec::new();
+        for (index, name) in NAMES.into_iter().enumerate().take(self.udp().socket_count()) {
+            let socket = SocketId(index);
+            all.extend(of_socket("socket", name, self.udp().counters(socket).iter()));
+            if let Network::Faulty(faulty) = self.datapath.inner() {
+                all.extend(of_socket("faults", name, faulty.fault_counters(socket).iter()));
+            }
+        }
+        all.extend(self.datapath.guard().into_iter().flat_map(|guard| of_part("guard", guard.counters().iter())));
+        all
+    }
+}
+
+/// Adds part and socket to the names of counters.
+fn of_socket(
+    part: &'static str,
+    socket: &'static str,
+    counters: impl Iterator<Item = (&'static str, u64)>,
+) -> impl Iterator<Item = (String, u64)> {
+    of_part(part, counters).map(move |(name, value)| (format!("{name}.{socket}"), value))
+}
+
+impl Datapath for Sockets {
+    fn capabilities(&self) -> Capabilities {
+        self.datapath.capabilities()
+    }
+
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        self.datapath.receive(socket, budget, batch)
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.datapath.transmit(batch)
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        self.datapath.wait(deadline)
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        self.udp().counters(socket)
+    }
+}
+
+impl Datapath for Network {
+    fn capabilities(&self) -> Capabilities {
+        self.udp().capabilities()
+    }
+
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        match self {
+            Self::Plain(udp) => udp.receive(socket, budget, batch),
+            Self::Faulty(faulty) => faulty.receive(socket, budget, batch),
+        }
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        match self {
+            Self::Plain(udp) => udp.transmit(batch),
+            Self::Faulty(faulty) => faulty.transmit(batch),
+        }
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        match self {
+            Self::Plain(udp) => udp.wait(deadline),
+            Self::Faulty(faulty) => faulty.wait(deadline),
+        }
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        self.udp().counters(socket)
+    }
+}
+
+/// The sender of answers that the apply thread uses.
+#[derive(Debug)]
+pub(crate) struct Answers {
+    datapath: Guarded<AnswersNetwork>,
+}
+
+#[derive(Debug)]
+enum AnswersNetwork {
+    Plain(SendOnly),
+    Faulty(Faulty<SendOnly>),
+}
+
+impl Answers {
+    pub(crate) fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.datapath.transmit(batch)
+    }
+
+    /// Returns the counters of injected faults.
+    pub(crate) fn counters(&self) -> Vec<(String, u64)> {
+        match self.datapath.inner() {
+            AnswersNetwork::Plain(_) => Vec::new(),
+            AnswersNetwork::Faulty(faulty) => {
+                of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect()
+            }
+        }
+    }
+}
+
+impl Datapath for AnswersNetwork {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
+    }
+
+    fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        match self {
+            Self::Plain(only) => only.transmit(batch),
+            Self::Faulty(faulty) => faulty.transmit(batch),
+        }
+    }
+
+    fn wait(&mut self, _: Option<Instant>) -> io::Result<Wake> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        match self {
+            Self::Plain(only) => only.counters(socket),
+            Self::Faulty(faulty) => faulty.counters(socket),
+        }
+    }
+}
+
+/// A datapath that only sends.
+#[derive(Debug)]
+pub(super) struct SendOnly(Sender);
+
+impl Datapath for SendOnly {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::default()
+    }
+
+    fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.0.transmit(batch)
+    }
+
+    fn wait(&mut self, _: Option<Instant>) -> io::Result<Wake> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        self.0.counters(socket)
+    }
+}

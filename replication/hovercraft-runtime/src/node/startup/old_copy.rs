@@ -1,0 +1,128 @@
+//! The mark on data that is an old copy (protocol.md §7.5).
+//!
+//! The other members have proved that the node had stored more than its data contains. The mark
+//! keeps this knowledge over a restart: the members that know of the later data may not run by
+//! then. It goes when the node has joined as a new member, or when an operator has let it continue
+//! from the copy.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::config::OldCopy;
+use hovercraft_core::id::{Incarnation, MemberId, NodeId};
+use hovercraft_core::node::Node;
+use hovercraft_core::storage::{StorageError, io_error};
+
+use crate::storage::{Safety, create_directory, data_in, sync_directory};
+
+/// Name of the mark in the node's data directory. The file is hidden, so that it does not count as
+/// data of the node.
+const MARK: &str = ".old-copy";
+
+/// Keeps the mark in the data directory of a running node equal to what the node core knows.
+pub(crate) struct OldCopyMark {
+    /// The node's data directory; `None` if it has none.
+    directory: Option<PathBuf>,
+    is_set: bool,
+}
+
+impl OldCopyMark {
+    /// Takes over the mark in `directory`, which exists if `old_copy` is set.
+    pub(crate) fn new(directory: Option<PathBuf>, old_copy: Option<OldCopy>) -> Self {
+        Self { directory, is_set: old_copy.is_some() }
+    }
+
+    /// Sets or removes the mark if the node core has learnt that its data is old, or if an operator
+    /// has accepted that.
+    pub(crate) fn follow(&mut self, node: &Node) {
+        let old_copy = node.old_copy();
+        let Some(directory) = self.directory.as_deref().filter(|_| old_copy.is_some() != self.is_set) else { return };
+        self.is_set = old_copy.is_some();
+        let changed = match old_copy {
+            Some(old_copy) => set(directory, node.me(), &old_copy),
+            None => remove(directory),
+        };
+        if let Err(error) = changed {
+            tracing::warn!(node = %node.me().node(), %error, "cannot write to {}", directory.join(MARK).display());
+        }
+    }
+}
+
+fn set(directory: &Path, me: MemberId, OldCopy { by, stored }: &OldCopy) -> io::Result<()> {
+    let mut file = File::create(directory.join(MARK))?;
+    writeln!(
+        file,
+        "{} {} {stored}\nThe data in this directory is an old copy: node {by} knows that {me:?} had stored batch {stored}. \
+         The node joins its group as a new member, and keeps this data aside.",
+        me.incarnation().0,
+        by.0,
+    )?;
+    file.sync_all()
+}
+
+/// Reads the mark. Returns the incarnation to which the data belongs, and why it is old.
+pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, OldCopy)>, StorageError> {
+    let text = match fs::read_to_string(directory.join(MARK)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text.map_err(|error| io_error(&error))?,
+    };
+    let parse = || {
+        let mut numbers = text.lines().next()?.split(' ');
+        let incarnation = Incarnation(numbers.next()?.parse().ok()?);
+        let (by, stored) = (NodeId(numbers.next()?.parse().ok()?), numbers.next()?.parse().ok()?);
+        Some((incarnation, OldCopy { by, stored }))
+    };
+    let damaged = || StorageError::Damaged(format!("{} cannot be read", directory.join(MARK).display()));
+    parse().map(Some).ok_or_else(damaged)
+}
+
+/// Removes the mark.
+pub(super) fn remove(directory: &Path) -> io::Result<()> {
+    fs::remove_file(directory.join(MARK))
+}
+
+/// Moves the data of this incarnation into a directory of its own, where nothing uses it.
+pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
+    let names = data_in(directory)?;
+    let aside = |attempt: u32| directory.join(format!("{ASIDE}{}{}", of.0, "-again".repeat(attempt as usize)));
+    // An earlier attempt may have been interrupted.
+    let aside = (0..).map(aside).find(|path| !path.exists()).expect("there is always another name");
+    create_directory(&aside, safety)?;
+    for name in names {
+        fs::rename(directory.join(&name), aside.join(&name)).map_err(|error| io_error(&error))?;
+    }
+    sync_directory(&aside)?;
+    sync_directory(directory)?;
+    Ok(aside)
+}
+
+/// Prefix of directories with old copies.
+const ASIDE: &str = crate::storage::OLD_COPY;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mark_is_read_back_and_the_data_is_kept_aside() {
+        let directory =
+            std::env::temp_dir().join(format!("hovercraft-old-copy-{:016x}", crate::system::entropy::draw()));
+        fs::create_dir(&directory).unwrap();
+        assert_eq!(read(&directory), Ok(None));
+        let (me, old_copy) = (MemberId::new(NodeId(1), Incarnation(2)), OldCopy { by: NodeId(3), stored: 40 });
+        set(&directory, me, &old_copy).unwrap();
+        assert_eq!(read(&directory), Ok(Some((Incarnation(2), old_copy))));
+        for content in ["first", "second"] {
+            fs::write(directory.join("registers"), content).unwrap();
+            let aside = set_aside(&directory, Incarnation(2), Safety::Written).unwrap();
+            assert_eq!(fs::read_to_string(aside.join("registers")).unwrap(), content);
+            assert_eq!(data_in(&directory), Ok(Vec::new()), "what is aside is no data");
+        }
+        remove(&directory).unwrap();
+        assert_eq!(read(&directory), Ok(None));
+        fs::write(directory.join(MARK), "1 2").unwrap();
+        assert!(matches!(read(&directory), Err(StorageError::Damaged(_))));
+        fs::remove_dir_all(&directory).unwrap();
+    }
+}

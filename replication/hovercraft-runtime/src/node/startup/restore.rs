@@ -1,0 +1,116 @@
+//! Creation of a node's data from a backup, before the node is started for the first time.
+
+use std::io::{self, Write};
+
+use hovercraft_core::id::{GroupId, NodeId};
+use hovercraft_core::node::for_new_group;
+use hovercraft_core::service::SnapshotView;
+use hovercraft_core::snapshot::{Archive, Opened, SnapshotInfo};
+use hovercraft_core::storage::{HardState, Persist, Storage, StorageError};
+use network_roles::message::NUMBER_MAX;
+
+use crate::config::{ClusterConfig, ConfigError, Durability};
+use crate::storage::archive::FileArchive;
+use crate::storage::{DiskStorage, Safety};
+
+/// Subdirectory of a node's snapshots in its data directory.
+pub(super) const SNAPSHOTS: &str = "snapshots";
+
+/// Reason why a node's data cannot be restored from a backup.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreNodeError {
+    /// The configuration is invalid or has no data directory.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The backup cannot be read, or the node's data cannot be written.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The backup has no snapshot.
+    #[error("the backup contains no snapshot; check that it is a directory written by `hovercraft cluster backup`")]
+    Empty,
+    /// The archive has several snapshots, which may be of different histories.
+    #[error("the archive contains several backups; choose one with `backups::latest`")]
+    Several,
+    /// Another version of the program wrote the backup.
+    #[error("another version of this program wrote the backup; restore it with that version")]
+    Version,
+    /// The node already has data.
+    #[error("node {0} already has data, and restoring would overwrite it; choose a new `data_dir`")]
+    HasData(NodeId),
+}
+
+/// Checks that `node` can get the data of a backup: it is an initial node, and has no data yet.
+///
+/// # Errors
+/// Why [`restore`] would refuse the node.
+pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
+    config.validate()?;
+    config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
+    let path = config.node_dir(node)?;
+    if path.join(SNAPSHOTS).exists() || DiskStorage::inspect(&path, GroupId(config.group), node)?.is_some() {
+        return Err(RestoreNodeError::HasData(node));
+    }
+    Ok(())
+}
+
+/// Creates the data of `node` from the only snapshot in `backup`.
+///
+/// The node then starts in the state of that snapshot, as a member of a new group that consists of
+/// all initial nodes of `config`. Call this function for each of them.
+///
+/// Writes after the snapshot are lost. Client sessions are preserved: a client of the old group
+/// that connects to the new one gets the answers that it has already received.
+///
+/// # Errors
+/// Why the data cannot be restored. A partly written data directory remains; a node refuses to
+/// start with it.
+pub fn restore(
+    config: &ClusterConfig,
+    node: NodeId,
+    backup: &mut FileArchive,
+) -> Result<SnapshotInfo, RestoreNodeError> {
+    check_restore(config, node)?;
+    let path = config.node_dir(node)?;
+    let safety = if config.durability == Durability::Os { Safety::Written } else { Safety::Synced };
+    let group = GroupId(config.group);
+    if backup.list().len() > 1 {
+        return Err(RestoreNodeError::Several);
+    }
+    let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
+    let Opened { info, meta, state } = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
+    if info.index.max(info.term) >= NUMBER_MAX {
+        return Err(StorageError::Damaged("the backup names an index or a term that no log has".to_owned()).into());
+    }
+    let nodes = || config.nodes.iter().filter(|entry| !entry.join).map(|entry| (entry.node(), entry.addresses()));
+    let (meta, membership, known_in) =
+        for_new_group(&meta, &|old| old.for_new_group(nodes())).ok_or(RestoreNodeError::Version)?;
+    let (member, _) = membership.of_node(node).ok_or_else(|| config.no_such_node(node))?;
+
+    // Write the snapshot first. If the process dies in between, a node refuses a directory without
+    // a journal. A journal without a snapshot would start from an empty state instead.
+    let mut archive = FileArchive::open(&path.join(SNAPSHOTS), safety)?;
+    let restored = archive.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?;
+    let mut storage = DiskStorage::create(&path, group, member, &membership, safety)?;
+    storage.load()?;
+    storage.write(&Persist {
+        number: 1,
+        hard_state: Some(HardState { term: known_in.max(info.term), vote: None }),
+        boot_ids: Vec::new(),
+        peers: Vec::new(),
+        starts: Default::default(),
+        compacted: Some((info.index, info.term)),
+        first: info.index + 1,
+        records: Vec::new(),
+    })?;
+    storage.sync()?;
+    Ok(restored)
+}
+
+/// A snapshot's state, copied without change.
+struct CopiedState(Box<dyn io::Read + Send>);
+
+impl SnapshotView for CopiedState {
+    fn write(mut self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        io::copy(&mut self.0, to).map(|_| ())
+    }
+}
