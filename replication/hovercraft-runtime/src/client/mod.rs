@@ -24,7 +24,6 @@
 //! # Ok(()) }
 //! ```
 
-mod backup;
 mod blocking;
 mod connection;
 mod key;
@@ -32,7 +31,6 @@ mod network_changes;
 mod operator;
 mod pipelined;
 mod status;
-mod waiting;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
@@ -43,11 +41,10 @@ use r2p2::{Address, DigestKey};
 use r2p2_seal::Guard;
 use r2p2_udp::SetupError;
 
-pub use backup::{BackupError, Copied};
 pub use blocking::Client;
 pub use connection::Connection;
 pub use hovercraft_core::client::Obstacle;
-pub use operator::{Accepted, Operator, OperatorError};
+pub use operator::{Accepted, BackupError, Copied, Operator, OperatorError};
 pub use pipelined::PipelinedClient;
 pub use r2p2::client::{
     ActsFor, ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,

@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use hovercraft_core::snapshot::SnapshotInfo;
 use r2p2_seal::{Secret, is_equal};
 
-use super::Keys;
 use super::file::to_hex;
 use crate::storage::archive::{SNAPSHOT_SUFFIX, file_name};
 use crate::storage::backups::label_path;
@@ -42,56 +41,38 @@ pub enum BackupSignatureError {
     },
 }
 
-impl Keys {
-    /// Returns whether this is the key file of the cluster, which alone signs backups.
-    pub fn can_sign_backups(&self) -> bool {
-        !self.members.is_empty()
-    }
+/// Signs a snapshot in the directory of a backup, and its label.
+pub(super) fn sign(secret: &Secret, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
+    check_directory(directory)?;
+    with_label(directory.join(file_name(snapshot))).try_for_each(|path| sign_file(secret, directory, &path))
+}
 
-    /// Signs a snapshot that this process has just written into the directory of a backup, and its
-    /// label. Does nothing if this key cannot sign.
-    ///
-    /// # Errors
-    /// If a file cannot be read or written, or if another user could have replaced it.
-    pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
-        let Some(secret) = self.backups().next() else { return Ok(()) };
-        check_directory(directory)?;
-        let path = directory.join(file_name(snapshot));
-        with_label(path).try_for_each(|path| Self::sign_file(&secret, directory, &path))
-    }
+fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
+    let (text, path) = (to_hex(&tag(secret, path)?), signature_path(path));
+    let write = || {
+        let mut options = File::options();
+        let mut file = options.write(true).create(true).truncate(true).custom_flags(libc::O_NOFOLLOW).open(&path)?;
+        file.write_all(text.as_bytes())?;
+        // Without its signature the backup would be refused.
+        file.sync_all()?;
+        File::open(directory)?.sync_all()
+    };
+    write().map_err(|source| BackupSignatureError::Io { path, source })
+}
 
-    fn sign_file(secret: &Secret, directory: &Path, path: &Path) -> Result<(), BackupSignatureError> {
-        let (text, path) = (to_hex(&tag(secret, path)?), signature_path(path));
-        let write = || {
-            let mut options = File::options();
-            let mut file =
-                options.write(true).create(true).truncate(true).custom_flags(libc::O_NOFOLLOW).open(&path)?;
-            file.write_all(text.as_bytes())?;
-            // Without its signature the backup would be refused.
-            file.sync_all()?;
-            File::open(directory)?.sync_all()
-        };
-        write().map_err(|source| BackupSignatureError::Io { path, source })
-    }
-
-    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file,
-    /// before anything in them is interpreted.
-    ///
-    /// # Errors
-    /// If a snapshot is not signed with this key, or if another user could change it after the
-    /// check.
-    pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
-        check_directory(path)?;
-        let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(path)? };
-        for path in snapshots.into_iter().flat_map(with_label) {
-            let signed = fs::read(signature_path(&path)).unwrap_or_default();
-            let expected = self.backups().map(|secret| tag(&secret, &path)).collect::<Result<Vec<_>, _>>()?;
-            if !expected.iter().any(|tag| is_equal(to_hex(tag).as_bytes(), &signed)) {
-                return Err(BackupSignatureError::Foreign { path });
-            }
+/// Checks that one of `secrets` has signed each backup in a directory, or the one in a snapshot
+/// file.
+pub(super) fn verify(secrets: &[Secret], path: &Path) -> Result<(), BackupSignatureError> {
+    check_directory(path)?;
+    let snapshots = if path.is_file() { vec![path.to_owned()] } else { snapshots(path)? };
+    for path in snapshots.into_iter().flat_map(with_label) {
+        let signed = fs::read(signature_path(&path)).unwrap_or_default();
+        let expected = secrets.iter().map(|secret| tag(secret, &path)).collect::<Result<Vec<_>, _>>()?;
+        if !expected.iter().any(|tag| is_equal(to_hex(tag).as_bytes(), &signed)) {
+            return Err(BackupSignatureError::Foreign { path });
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {

@@ -22,6 +22,7 @@ mod watch;
 
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::snapshot::SnapshotInfo;
 use network_roles::message::{is_for_aggregator, may_come_from_aggregator};
 use r2p2::wire::ClientKey;
 use r2p2::{Address, DigestKey};
@@ -361,6 +362,30 @@ impl Keys {
     /// Secret of the connections between members, for all accepted epochs. The first is in use.
     pub(crate) fn connections(&self) -> Vec<Secret> {
         self.members.iter().map(|(_, secret)| secret.derive("connections")).collect()
+    }
+
+    /// Returns whether this is the key file of the cluster, which alone signs backups.
+    pub fn can_sign_backups(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    /// Signs a snapshot that this process has just written into the directory of a backup, and its
+    /// label. Does nothing if this key cannot sign.
+    ///
+    /// # Errors
+    /// If a file cannot be read or written, or if another user could have replaced it.
+    pub fn sign_backup(&self, directory: &Path, snapshot: &SnapshotInfo) -> Result<(), BackupSignatureError> {
+        self.backups().next().map_or(Ok(()), |secret| backup::sign(&secret, directory, snapshot))
+    }
+
+    /// Checks the signatures of all backups in a directory, or of the one in a snapshot file,
+    /// before anything in them is interpreted.
+    ///
+    /// # Errors
+    /// If a snapshot is not signed with this key, or if another user could change it after the
+    /// check.
+    pub fn verify_backup(&self, path: &Path) -> Result<(), BackupSignatureError> {
+        backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
 
     /// Secret that authenticates backups, for all accepted epochs. The first is in use.
