@@ -2,7 +2,7 @@
 //!
 //! All texts of this project call the program `hovercraft`, also those of crates that do not know
 //! which program they are part of. Every program has the same commands, but not the same name. So a
-//! text passes through [`own`] before a user reads it.
+//! text passes through `own` before a user reads it.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;

@@ -174,7 +174,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 }
 
 impl Args {
-    /// The same operations from a single client, with every process on the first core of the nodes.
+    /// Returns this comparison with a single client, and with every process on the first core of
+    /// the nodes.
     fn on_one_core(&self) -> (LoadArgs, PlacementArgs) {
         let load = LoadArgs {
             clients: 1,

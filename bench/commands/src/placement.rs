@@ -71,7 +71,7 @@ impl PlacementArgs {
         Ok(started)
     }
 
-    /// The same options, with everything on the first core of the nodes.
+    /// Returns these options with the nodes and the load all on the first core of the nodes.
     pub(crate) fn on_one_core(&self) -> Self {
         let first = match self.nodes().first() {
             Some(&core) => core,

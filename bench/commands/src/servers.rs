@@ -84,7 +84,7 @@ pub(super) fn exchange_within(server: Address, request: &[u8], patience: Duratio
     ask().unwrap_or_default()
 }
 
-/// The same with a timeout of one second.
+/// Returns the reply of a server to one request, or nothing if there is none within one second.
 pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
     exchange_within(server, request, Duration::from_secs(1))
 }

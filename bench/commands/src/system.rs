@@ -27,7 +27,7 @@ use super::placement::PlacementArgs;
 /// Timeout of a node's report of its counters.
 const STATUS_PATIENCE: Duration = Duration::from_millis(500);
 
-/// The default of a node without a benchmark.
+/// Size of the log in MiB after which a node takes a snapshot, as by default outside benchmarks.
 const SNAPSHOT_MIB: u16 = 512;
 
 /// The cluster that is started for the run.
@@ -257,11 +257,11 @@ pub(crate) struct Costs {
     pub(crate) operations: u64,
     /// Processor time of the leader per operation, µs.
     pub(crate) leader_us: Option<f64>,
-    /// The same of the node that uses most, µs.
+    /// Processor time of the busiest node per operation, µs.
     pub(crate) busiest_us: Option<f64>,
-    /// The same of the aggregator, if there is one, µs.
+    /// Processor time of the aggregator per operation, if there is one, µs.
     pub(crate) aggregator_us: Option<f64>,
-    /// The same of all nodes and the aggregator together, µs.
+    /// Processor time of all nodes and the aggregator together per operation, µs.
     pub(crate) all_us: Option<f64>,
     /// Average number of requests that the leader orders at once.
     pub(crate) batch: Option<f64>,

@@ -45,7 +45,7 @@ pub(crate) struct Trial {
     pub(crate) latency: Summary,
     /// Latency from the due time for each class of operations, if the workload has classes.
     pub(crate) classes: BTreeMap<&'static str, Summary>,
-    /// Latency from the time at which they were sent.
+    /// Latency from the time at which operations were sent.
     pub(crate) latency_from_sent: Summary,
     pub(crate) verdict: Verdict,
     pub(crate) offered: u64,

@@ -109,7 +109,7 @@ impl Value {
     }
 }
 
-/// Cuts a text to [`TEXT_MAX`] characters.
+/// Cuts a text to 300 characters.
 pub fn shorten(text: &str) -> String {
     match text.char_indices().nth(TEXT_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),

@@ -17,7 +17,8 @@ pub(super) struct Row {
     /// Number of rounds with usable percentiles.
     pub(super) usable: usize,
     pub(super) rounds: usize,
-    /// Medians over the usable rounds.
+    /// Median of the p50 latencies of the usable rounds, in µs. The other percentiles follow the
+    /// same rule.
     pub(super) p50_us: Option<f64>,
     pub(super) p99_us: Option<f64>,
     pub(super) p999_us: Option<f64>,
@@ -26,7 +27,7 @@ pub(super) struct Row {
     pub(super) all_us: Option<Spread>,
     /// Per operation at the leader: packets in and out, bytes in and out.
     pub(super) leader: Option<[f64; 4]>,
-    /// The same for all nodes together.
+    /// Per operation at all nodes together: packets in and out, bytes in and out.
     pub(super) all: Option<[f64; 4]>,
     /// Bytes per operation in the busier direction of the node with the most traffic.
     pub(super) busiest_link: Option<Spread>,

@@ -19,7 +19,8 @@ use crate::workload::{Part, Workload, WorkloadOptions, workloads};
 pub(super) enum Load {
     /// Increments of a counter.
     Increments(&'static AnyApp, fn(&str) -> CounterRequests),
-    /// Any requests of the service. Then only their replies count.
+    /// The requests of a workload. The benchmark then times their replies, but cannot count lost
+    /// writes.
     Requests(&'static AnyApp, &'static dyn Workload),
 }
 

@@ -41,7 +41,7 @@ pub(super) struct Plan<'a> {
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Repetition {
     pub(super) kind: Kind,
-    /// `None` if no operation that was sent after the fault was answered.
+    /// The gaps in the replies. `None` if no operation that was sent after the fault was answered.
     #[serde(flatten)]
     pub(super) outage: Option<Gaps>,
     /// Phases of the failover, if another node was elected.
