@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use subject::Subject;
 
 use crate::checked::CheckedLoad;
-use crate::checked::recorded::{NewCopy, Recorded, Replica};
+use crate::checked::recorded::{Recorded, Replica};
 use crate::checked::replay::Replay;
 use crate::runnable::Runnable;
 
@@ -93,7 +93,7 @@ impl RandomRequests {
         let (new_copy, load) = (Arc::clone(&new), Arc::clone(&draw));
         let replay = move |_| -> Box<dyn CheckedLoad> {
             let new = Arc::clone(&new_copy);
-            let replica = move || -> Box<dyn Replica> { Box::new(NewCopy::new(new().into_state_machine())) };
+            let replica = move || Replica::new(new().into_state_machine());
             Box::new(Replay::new(Arc::clone(&load), replica, S::request_text))
         };
         let start = move |config: &ClusterConfig, node| {

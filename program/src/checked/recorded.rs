@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hovercraft_core::service::{
-    AgreedClock, Effects, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
+    AgreedClock, Effects, History, Machine, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
 };
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
@@ -185,29 +185,21 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
 }
 
 /// A copy of the service that executes the record again.
-pub(crate) trait Replica {
-    /// Returns the reply to a write; the reply to any other call is empty.
-    fn execute(&mut self, executed: &Executed) -> Reply;
-    fn query(&self, at: QueryContext, request: &Bytes) -> Reply;
-}
-
-/// The replica of a state machine.
-pub(crate) struct NewCopy<M> {
-    pub(super) machine: M,
+pub(crate) struct Replica {
+    machine: Box<dyn Machine>,
     effects: Effects,
-}
-
-impl<M> NewCopy<M> {
-    pub(crate) fn new(machine: M) -> Self {
-        Self { machine, effects: Effects::default() }
-    }
 }
 
 /// Longest reply of a replica; no cluster allows longer ones.
 pub(super) const REPLY_MAX: usize = 16 << 20;
 
-impl<M: StateMachine> Replica for NewCopy<M> {
-    fn execute(&mut self, executed: &Executed) -> Reply {
+impl Replica {
+    pub(crate) fn new(machine: impl StateMachine) -> Self {
+        Self { machine: machine.into(), effects: Effects::default() }
+    }
+
+    /// Executes a recorded call, and returns its reply. Only a write has one that is not empty.
+    pub(super) fn execute(&mut self, executed: &Executed) -> Reply {
         let mut reply = Reply::new(REPLY_MAX);
         if let Call::Timer(id) = executed.call {
             self.effects.timers.cancel(id);
@@ -225,7 +217,8 @@ impl<M: StateMachine> Replica for NewCopy<M> {
         reply
     }
 
-    fn query(&self, at: QueryContext, request: &Bytes) -> Reply {
+    /// Executes a read, and returns its reply.
+    pub(super) fn query(&self, at: QueryContext, request: &Bytes) -> Reply {
         let mut reply = Reply::new(REPLY_MAX);
         self.machine.query(&at, request, &mut reply);
         reply

@@ -23,7 +23,7 @@ use crate::output::Failure;
 /// Load and check of one demo.
 pub(crate) struct Replay {
     draw: Draw,
-    replica: Box<dyn Fn() -> Box<dyn Replica> + Send + Sync>,
+    replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
     /// Number of operations so far.
     operations: AtomicU64,
@@ -119,7 +119,7 @@ impl Replay {
     /// `replica` creates a new copy of the service.
     pub(crate) fn new(
         draw: Draw,
-        replica: impl Fn() -> Box<dyn Replica> + Send + Sync + 'static,
+        replica: impl Fn() -> Replica + Send + Sync + 'static,
         show_request: fn(&[u8]) -> String,
     ) -> Self {
         Self { draw, replica: Box::new(replica), show_request, operations: AtomicU64::new(0) }
@@ -230,7 +230,7 @@ mod tests {
     use hovercraft_core::{Class, Context, QueryContext};
 
     use super::*;
-    use crate::checked::recorded::{NewCopy, Recorded};
+    use crate::checked::recorded::Recorded;
 
     /// Adds the requested number, and returns the sum.
     #[derive(Default)]
@@ -268,7 +268,7 @@ mod tests {
     impl Run {
         fn new() -> Self {
             let draw: Draw = Arc::new(|_, _| (Kind::Write, Bytes::from_static(b"\x01")));
-            let load = Replay::new(draw, || Box::new(NewCopy::new(Sum::default())), |request| format!("{request:?}"));
+            let load = Replay::new(draw, || Replica::new(Sum::default()), |request| format!("{request:?}"));
             Self { load, machine: Recorded::new(Sum::default()), history: ClientHistory::new(), index: 0, time: 0 }
         }
 
