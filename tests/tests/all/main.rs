@@ -25,6 +25,7 @@ mod redis;
 mod replacement;
 mod restarts;
 mod rolling;
+mod shape;
 mod sim;
 mod strangers;
 mod surroundings;
