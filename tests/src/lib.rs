@@ -220,7 +220,7 @@ pub fn multicast_works() -> bool {
         address: Address::v4(Ipv4Addr::new(239, 192, 255, 254), 7399),
         interface: Interface::Loopback,
     };
-    prerequisites::check("multicast", group.probe(PROBE_PATIENCE)).is_some()
+    prerequisites::check("multicast", fan_out::probe(&group, PROBE_PATIENCE)).is_some()
 }
 
 /// A directory name that no other test uses.

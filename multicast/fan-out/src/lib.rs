@@ -24,7 +24,7 @@
 //! assert_eq!(group.receivers(), [address]);
 //! ```
 //!
-//! This crate only configures sockets, except that [`Group::probe`] also sends and receives.
+//! This crate only configures sockets, except that [`probe`] also sends and receives.
 
 mod attachment;
 mod group;
@@ -35,5 +35,5 @@ mod route;
 pub use attachment::Attachment;
 pub use group::{Group, GroupError, JoinError, SenderError, TTL_DEFAULT};
 pub use interface::{Interface, InterfaceError, LocalInterface, interfaces};
-pub use probe::{PROBE_PATIENCE, ProbeError};
+pub use probe::{PROBE_PATIENCE, ProbeError, probe};
 pub use route::Route;

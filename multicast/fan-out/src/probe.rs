@@ -15,28 +15,26 @@ pub const PROBE_PATIENCE: Duration = Duration::from_millis(600);
 /// Number of datagrams that a probe sends, because one may be lost.
 const ATTEMPTS: u32 = 3;
 
-impl Group {
-    /// Tests whether datagrams to the group arrive on this host. The probe joins the group on a
-    /// separate port, sends a datagram and waits until it arrives, for at most `patience` in total.
-    /// Members receive nothing. For a unicast group it only checks the addresses.
-    ///
-    /// The result does not cover *other* hosts: a switch between them may drop multicast.
-    ///
-    /// # Errors
-    /// [`ProbeError`] with the cause and a remedy. The caller can continue with a unicast group.
-    pub fn probe(&self, patience: Duration) -> Result<(), ProbeError> {
-        self.validate().map_err(JoinError::from)?;
-        let Self::Multicast { address, interface } = self else { return Ok(()) };
-        let resolved = interface.resolve().map_err(JoinError::from)?;
-        let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
-        let sending = self.sender_socket(TTL_DEFAULT)?;
-        let failed = |source| ProbeError::Failed { address: *address, interface: resolved.name.clone(), source };
-        if echoes(&sending, &receiving, patience).map_err(failed)? {
-            tracing::debug!(group = %self, "multicast works");
-            Ok(())
-        } else {
-            Err(ProbeError::Lost { address: *address, interface: resolved.name.clone(), patience })
-        }
+/// Tests whether datagrams to the group arrive on this host. The probe joins the group on a
+/// separate port, sends a datagram and waits until it arrives, for at most `patience` in total.
+/// Members receive nothing. For a unicast group it only checks the addresses.
+///
+/// The result does not cover *other* hosts: a switch between them may drop multicast.
+///
+/// # Errors
+/// [`ProbeError`] with the cause and a remedy. The caller can continue with a unicast group.
+pub fn probe(group: &Group, patience: Duration) -> Result<(), ProbeError> {
+    group.validate().map_err(JoinError::from)?;
+    let Group::Multicast { address, interface } = group else { return Ok(()) };
+    let resolved = interface.resolve().map_err(JoinError::from)?;
+    let receiving = join_multicast(Address::new(address.ip(), 0), &resolved)?;
+    let sending = group.sender_socket(TTL_DEFAULT)?;
+    let failed = |source| ProbeError::Failed { address: *address, interface: resolved.name.clone(), source };
+    if echoes(&sending, &receiving, patience).map_err(failed)? {
+        tracing::debug!(%group, "multicast works");
+        Ok(())
+    } else {
+        Err(ProbeError::Lost { address: *address, interface: resolved.name.clone(), patience })
     }
 }
 
@@ -121,7 +119,7 @@ mod tests {
     #[test]
     fn a_probe_succeeds_or_returns_a_remedy() {
         let address = Address::v4(Ipv4Addr::new(239, 77, 9, 1), 7000);
-        match (Group::Multicast { address, interface: Interface::Loopback }).probe(PROBE_PATIENCE) {
+        match probe(&Group::Multicast { address, interface: Interface::Loopback }, PROBE_PATIENCE) {
             Ok(()) => println!("multicast works on the loopback interface"),
             Err(error) => {
                 println!("no multicast on the loopback interface: {error}");
@@ -133,8 +131,9 @@ mod tests {
     #[test]
     fn unicast_groups_are_only_validated() {
         let members = vec![Address::v4(Ipv4Addr::LOCALHOST, 7000)];
-        Group::Unicast { members }.probe(Duration::ZERO).expect("the group is valid");
-        let error = Group::Unicast { members: Vec::new() }.probe(Duration::ZERO).expect_err("the group has no members");
+        probe(&Group::Unicast { members }, Duration::ZERO).expect("the group is valid");
+        let error =
+            probe(&Group::Unicast { members: Vec::new() }, Duration::ZERO).expect_err("the group has no members");
         assert!(matches!(error, ProbeError::Join(JoinError::Group(_))));
     }
 

@@ -3,6 +3,11 @@
 use std::fmt;
 use std::str::FromStr;
 
+use hovercraft_core::Mode;
+
+use super::faults::FAULTS_MAX;
+use super::options::Options;
+
 /// Kinds of temporary faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FaultKind {
@@ -206,4 +211,83 @@ pub enum LastingFault {
     SlowDisk,
     /// Multicast between the nodes reaches none of them.
     NoMulticast,
+}
+
+impl FaultKind {
+    /// Returns the maximum number of faults of this kind in a run.
+    fn count_max(self, options: &Options) -> u32 {
+        let durable = options.disk.is_some();
+        let any = |wanted: bool| if wanted { FAULTS_MAX } else { 0 };
+        match self {
+            Self::Split => any(options.splits),
+            Self::OneWay => any(options.one_way),
+            Self::Partial => any(options.partial),
+            Self::Isolation => any(options.isolations),
+            Self::Straggler => any(options.stragglers),
+            Self::Pause => any(options.pauses),
+            Self::Kill => options.kills.into(),
+            Self::Break => any(options.breaks),
+            Self::Jump => any(!options.jump_max.is_zero()),
+            Self::Stall => any(!options.stall_max.is_zero()),
+            // A router's workers have no disks, but they restart all the same.
+            Self::Crash => any(options.crashes && (durable || options.router().is_some())),
+            Self::Blackout => any(options.blackouts && durable),
+            Self::DiskFull | Self::DiskFailure => any(options.disk_faults && durable),
+            Self::SlowDisks => any(options.slow_disks && durable),
+            Self::Join => any(options.joins),
+            Self::Leave => any(options.leaves),
+            Self::Replace => any(options.replaces),
+            Self::Transfer => any(options.transfers),
+            // Only a log spreads new addresses, and only clients with a session ask for them.
+            Self::Move => any(options.moves && options.mode != Mode::Unreplicated && options.plain_clients == 0),
+            Self::NoMulticast => any(options.multicast_failures && !options.unicast),
+            Self::Nat => any(options.nats && options.clients > 0 && options.router().is_none()),
+            Self::AggCrash => any(options.aggregator_crashes && options.aggregators() > 0),
+            Self::AggPause => any(options.aggregator_pauses && options.aggregators() > 0),
+            Self::AggCut => any(options.aggregator_cuts && options.aggregators() > 0),
+            Self::AggTwin => any(options.aggregator_twins && options.aggregators() > 0),
+            Self::GatewayCrash => any(options.gateway_crashes && options.has_frontend()),
+            Self::GatewayPause => any(options.gateway_pauses && options.has_frontend()),
+            Self::GatewayCut => any(options.gateway_cuts && options.has_frontend()),
+            Self::Forgery => any(options.forgeries),
+            Self::Rollback => any(options.rolls_back()),
+            Self::Setting => any(options.settings),
+            Self::SlowService => any(options.slow_services),
+            Self::WrongDate => any(options.wrong_dates),
+            Self::ArchiveFull => any(options.disk_faults),
+        }
+    }
+
+    /// Returns the mean interval between two faults of this kind and their mean duration, both in
+    /// units of [`Options::fault_every`].
+    fn pace(self) -> (u32, u32) {
+        match self {
+            Self::Split | Self::OneWay | Self::Partial => (4, 5),
+            Self::Isolation => (6, 1),
+            Self::Straggler => (2, 5),
+            Self::Pause => (6, 6),
+            Self::Kill | Self::Jump | Self::Stall | Self::Break => (6, 0),
+            Self::Crash => (3, 2),
+            Self::Blackout => (12, 2),
+            Self::DiskFull | Self::DiskFailure => (10, 4),
+            Self::SlowDisks => (8, 4),
+            Self::Join | Self::Leave | Self::Replace => (3, 0),
+            Self::Transfer => (4, 0),
+            Self::Move => (6, 3),
+            Self::NoMulticast => (8, 10),
+            Self::Nat => (4, 0),
+            Self::AggCrash => (4, 2),
+            Self::AggPause | Self::AggTwin => (4, 4),
+            Self::AggCut => (4, 5),
+            Self::GatewayCrash => (6, 3),
+            Self::GatewayPause => (8, 3),
+            Self::GatewayCut => (6, 5),
+            Self::Forgery => (1, 0),
+            Self::Rollback => (2, 0),
+            Self::Setting => (4, 0),
+            Self::SlowService => (4, 5),
+            Self::WrongDate => (5, 0),
+            Self::ArchiveFull => (6, 5),
+        }
+    }
 }

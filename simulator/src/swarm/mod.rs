@@ -7,7 +7,6 @@
 pub(crate) mod case;
 pub mod coverage;
 mod description;
-mod draw;
 mod drill;
 mod events;
 mod explorer;

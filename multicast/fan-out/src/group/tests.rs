@@ -184,7 +184,7 @@ fn groups_print_on_one_line() {
 fn loopback_group(ip: Ipv4Addr) -> Option<Group> {
     let address = Address::new(ip, free_addresses(1)[0].port());
     let group = Group::Multicast { address, interface: Interface::Loopback };
-    prerequisites::check("multicast", group.probe(PROBE_PATIENCE)).map(|()| group)
+    prerequisites::check("multicast", crate::probe(&group, PROBE_PATIENCE)).map(|()| group)
 }
 
 fn join(group: &Group) -> UdpSocket {

@@ -669,7 +669,7 @@ impl ClusterConfig {
     /// Why multicast does not work here, and what to do about it.
     pub fn fan_out_works(&self) -> Result<(), fan_out::ProbeError> {
         match self.fan_out {
-            FanOut::Auto => self.request_fan_out().probe(fan_out::PROBE_PATIENCE),
+            FanOut::Auto => fan_out::probe(&self.request_fan_out(), fan_out::PROBE_PATIENCE),
             FanOut::Unicast => Ok(()),
         }
     }

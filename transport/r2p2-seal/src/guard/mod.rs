@@ -1,28 +1,32 @@
 //! The guard of one thread.
 
 mod config;
-mod control;
 mod counters;
-mod opening;
-mod sealing;
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use ahash::RandomState;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use control::{Challenges, Control};
 use r2p2::Address;
+use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
+use sealing::Recent;
 
+use self::sealing::{MEMBERS, REPEATABLE_FOR};
 use crate::attempts::Attempts;
-use crate::key::{Key, Purpose};
-use crate::packet::{fingerprint, receiver};
-use crate::salt::WallTime;
-use crate::sealer::{ClientSealer, Sealer};
+use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
+use crate::packet::{
+    CHALLENGE, FORWARDABLE, Malformed, Options, PROOF, Seal, Sealed, Traffic, find_key, fingerprint, forwarded,
+    inspect, receiver,
+};
+use crate::salt::{CLOCK_TOLERANCE, SECOND, Salt, WallTime};
+use crate::sealer::{Batch, ClientSealer, Sealer};
 use crate::tokens::Tokens;
 use crate::windows::Windows;
+
 pub use config::{Accepted, Aggregation, GuardConfig, SocketRole};
-use control::{Challenges, Control};
 pub use counters::GuardCounters;
-use sealing::Recent;
 
 /// Size of the table of [`Attempts`] in a server, and in a client.
 const ATTEMPTS: (usize, usize) = (1024, 32);
@@ -169,5 +173,488 @@ impl Guard {
             self.tokens.resize(socket + 1, [0; 2]);
         }
         &mut self.tokens[socket][usize::from(peer.ip().is_ipv6())]
+    }
+}
+
+/// Body of the question with which a client begins.
+const MEMBERS: &[u8] = b"members";
+/// Number of its last packets that a client can repeat when a receiver demands a proof.
+const RECENT_MAX: usize = 64;
+/// The same after its start and after a challenge, when more challenges are likely. A client
+/// without a session never retransmits, so it would lose most of its first burst.
+const RECENT_AT_FIRST_MAX: usize = 4096;
+/// Time after which a request is not repeated. A stranger can provoke a challenge with a recorded
+/// one.
+const REPEATABLE_FOR: WallTime = 3 * SECOND;
+
+/// A request that a receiver may refuse until this client has proved itself.
+#[derive(Clone, Debug)]
+struct Recent {
+    sealed_as: (Salt, u32),
+    sent: WallTime,
+    socket: usize,
+    to: Address,
+    packet: Bytes,
+    /// 0 unless the guard itself has repeated the request.
+    repetition: u8,
+}
+
+/// Which key seals which packet.
+impl Guard {
+    /// Seals a packet that `socket` will send to `to`. With `shared`, the same packet goes to other
+    /// receivers too, and all get the same bytes. Returns `None` if this process has no key for the
+    /// packet, which must not be sent then.
+    pub fn seal(&mut self, batch: Batch, socket: usize, to: Address, packet: &Bytes, shared: bool) -> Option<Bytes> {
+        let is = |kind: MessageType| packet.get(2).is_some_and(|byte| byte >> 4 == kind as u8);
+        let sealed = match find_key(packet) {
+            Some((at, KEY_LEN)) => self.seal_answer(batch, to, packet, at),
+            // A gateway forwards what others have sealed.
+            Some(_) => return Some(packet.clone()),
+            None if is(MessageType::RaftMessage) => self.seal_message(batch, socket, to, packet, shared),
+            None if is(MessageType::Request) && self.requests.is_some() => {
+                self.seal_request(batch, socket, to, packet, shared, 0)
+            }
+            None if is(MessageType::Feedback) && is_announcement(packet) => {
+                self.announced = Some(((!shared).then_some(to), packet.clone()));
+                self.seal_announcement(batch)
+            }
+            None if is(MessageType::Feedback) => {
+                self.feedback.as_mut().and_then(|sealer| sealer.seal(batch, packet, Options::default()))
+            }
+            None => match &mut self.answers {
+                Some(sealer) if is(MessageType::Response) => sealer.seal(batch, packet, Options::default()),
+                _ if self.config.permits_plain => return Some(packet.clone()),
+                _ => None,
+            },
+        };
+        match sealed {
+            Some(_) => self.counters.packets_sealed += 1,
+            None => self.counters.packets_unsealable += 1,
+        }
+        sealed
+    }
+
+    fn seal_announcement(&mut self, batch: Batch) -> Option<Bytes> {
+        self.announcements.as_mut()?.seal(batch, &self.announced.as_ref()?.1, Options::default())
+    }
+
+    /// Seals a packet for the client whose key the extension at `key_at` names.
+    fn seal_answer(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
+        let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
+        let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, number, to));
+        self.clients.as_mut()?.seal(batch, number, packet, Options { token, ..Options::default() })
+    }
+
+    fn seal_message(&mut self, batch: Batch, socket: usize, to: Address, packet: &[u8], shared: bool) -> Option<Bytes> {
+        let token = self.sockets.get(socket).map_or(0, |socket| socket.source);
+        let options = Options { token, ..self.addressed(to, shared) };
+        let is_aggregated = self.config.aggregation.as_ref().is_some_and(|rules| (rules.seals)(packet));
+        let sealer = if is_aggregated { &mut self.aggregation } else { &mut self.messages };
+        sealer.as_mut()?.seal(batch, packet, options)
+    }
+
+    fn seal_request(
+        &mut self,
+        batch: Batch,
+        socket: usize,
+        to: Address,
+        packet: &Bytes,
+        shared: bool,
+        repetition: u8,
+    ) -> Option<Bytes> {
+        let (token, options) = (*self.token(socket, to), self.addressed(to, shared));
+        let pad = token == 0 && options.receiver != 0 && packet.get(usize::from(packet[1])..) == Some(MEMBERS);
+        let sealer = self.requests.as_mut()?;
+        let sealed = sealer.seal(batch, packet, Options { token, pad, ..options })?;
+        let is_unsure = batch.now.abs_diff(*self.unsure_since.get_or_insert(batch.now)) < REPEATABLE_FOR;
+        while self.recent.len() >= if is_unsure { RECENT_AT_FIRST_MAX } else { RECENT_MAX } {
+            self.recent.pop_front();
+        }
+        let (sealed_as, packet) = (sealer.last(), packet.clone());
+        self.recent.push_back(Recent { sealed_as, sent: batch.now, socket, to, packet, repetition });
+        Some(sealed)
+    }
+
+    /// Binds a packet to its receiver, if there is only one.
+    fn addressed(&self, to: Address, shared: bool) -> Options {
+        if self.config.frontend == Some(to) {
+            Options { flags: FORWARDABLE, ..Options::default() }
+        } else if shared || to.ip().is_multicast() {
+            Options::default()
+        } else {
+            Options { receiver: receiver(to), ..Options::default() }
+        }
+    }
+}
+
+/// Whether a FEEDBACK tells more than finished requests. Only the network thread of a node sends
+/// those.
+fn is_announcement(packet: &[u8]) -> bool {
+    let answered = Packet::new_checked(packet).and_then(|packet| Answered::of(&packet));
+    !matches!(answered, Ok(Some(Answered { registers: false, leaves: false, .. })))
+}
+
+/// Bytes that all receivers together may send to an unproved address for each byte, as in RFC 9000
+/// §8.
+const AMPLIFICATION_MAX: usize = 3;
+
+/// Counts a refused packet.
+fn refuse<T>(counter: &mut u64) -> Option<T> {
+    *counter += 1;
+    None
+}
+
+/// Which packets a guard passes on. The cheap checks come first, and a packet uses up its number
+/// only after all of them. So a copy that a stranger delivers first does not displace the original.
+impl Guard {
+    /// Opens a packet that `socket` has received, in place. Returns the range that now has the
+    /// packet without its seal, or `None` if the packet has to be ignored. Any bytes are safe.
+    pub fn open(&mut self, now: WallTime, socket: usize, from: Address, packet: &mut [u8]) -> Option<Range<usize>> {
+        let sealed = &match inspect(packet) {
+            Ok(Some(sealed)) => sealed,
+            Ok(None) if self.config.permits_plain && is_plain_request(packet) => return Some(0..packet.len()),
+            Ok(None) | Err(Malformed) => return refuse(&mut self.counters.packets_refused_unsealed),
+        };
+        let (arrival, Sealed { seal, name, .. }) = (Arrival { now, socket, from }, sealed);
+        self.screen(arrival, sealed)?;
+        self.challenges.follow_clock(now);
+        self.windows.forget(now);
+        let is_at_proved_address = self.is_at_proved_address(arrival, sealed);
+        let may_answer = is_at_proved_address || has_short_answer(sealed, packet);
+        let range = self.authenticate(arrival, sealed, may_answer, packet)?;
+        let body = &packet[sealed.header_len..range.end];
+        if seal.has(CHALLENGE | PROOF) {
+            self.answer_challenge(arrival, sealed, body);
+            return None;
+        }
+        let is_permitted = match (name.purpose, &self.config.aggregation) {
+            (Purpose::Aggregation, rules) => rules.as_ref().is_some_and(|rules| (rules.opens)(&packet[range.clone()])),
+            _ => is_at_proved_address || body == MEMBERS || body.is_empty() && sealed.header_len < HEADER_LEN_MAX,
+        };
+        if !is_permitted {
+            return refuse(&mut self.counters.packets_refused_wrong_purpose);
+        }
+        // The answer may be a recorded one, so only a challenge replaces a token.
+        if name.purpose == Purpose::Answer && *self.token(socket, from) == 0 {
+            *self.token(socket, from) = seal.token();
+        }
+        self.counters.packets_opened += 1;
+        Some(range)
+    }
+
+    /// The checks that need no key.
+    fn screen(&mut self, arrival: Arrival, Sealed { seal, name, kind, .. }: &Sealed) -> Option<()> {
+        if matches!(name.purpose, Purpose::Members | Purpose::Aggregation) {
+            // Multicast returns to its sender, and brings an aggregator all messages of the nodes.
+            let has_aggregation = self.aggregation.is_some();
+            if self.sealer_towards(name.purpose).map_or(has_aggregation, |own| own.last().0 == seal.salt()) {
+                return None;
+            }
+        }
+        if name.expiry != 0 && arrival.now / (60 * SECOND) >= u64::from(name.expiry) {
+            return refuse(&mut self.counters.packets_refused_expired);
+        }
+        let socket = self.sockets.get(arrival.socket);
+        if seal.receiver() != 0 && !socket.is_some_and(|socket| socket.receivers.contains(&seal.receiver())) {
+            return refuse(&mut self.counters.packets_refused_other_receiver);
+        }
+        // The owner of a shared secret could derive a key that names a client.
+        let is_personal = matches!(name.purpose, Purpose::Request | Purpose::Answer | Purpose::Refusal);
+        if is_personal != name.client.is_some() || !seal.has(CHALLENGE | PROOF) && !name.purpose.covers(*kind) {
+            return refuse(&mut self.counters.packets_refused_wrong_purpose);
+        }
+        Some(())
+    }
+
+    /// Whether the packet has the token of the address that will get its answer, or needs none.
+    fn is_at_proved_address(&mut self, Arrival { now, from, .. }: Arrival, sealed: &Sealed) -> bool {
+        // A network role answers requests for its status. Those of clients are the business of the
+        // nodes.
+        let answered = if self.answers.is_some() { Purpose::Roles } else { Purpose::Request };
+        let needs_token = sealed.kind == MessageType::Request as u8 && sealed.name.purpose == answered;
+        self.issuer.as_mut().filter(|_| needs_token).is_none_or(|issuer| {
+            issuer.is_valid(now, sealed.name.number(), sealed.forwarded.unwrap_or(from), sealed.seal.token())
+        })
+    }
+
+    /// Checks that the owner of a key has sealed the packet and that it is no copy, and decrypts
+    /// it.
+    fn authenticate(
+        &mut self,
+        arrival: Arrival,
+        sealed: &Sealed,
+        may_answer: bool,
+        packet: &mut [u8],
+    ) -> Option<Range<usize>> {
+        let (seal, from) = (&sealed.seal, arrival.from);
+        let Some(known) = self.windows.get_mut(&seal.salt_id()) else {
+            return self.authenticate_unproved(arrival, sealed, may_answer, packet);
+        };
+        let is_message = matches!(sealed.name.purpose, Purpose::Members | Purpose::Aggregation);
+        if is_message && seal.receiver() == 0 && !seal.has(CHALLENGE | PROOF) {
+            if known.source.is_none() && seal.token() == fingerprint(from) && sealed.passes(known.gate) {
+                known.source = Some(from);
+            }
+            if known.source.is_some_and(|source| source != from) {
+                return refuse(&mut self.counters.packets_refused_copies);
+            }
+        }
+        // A request may have waited in a router while its client proved itself. A challenge gets it
+        // repeated.
+        let is_overtaken = sealed.forwarded.is_some() && seal.number() < known.proved_at;
+        if !is_overtaken && !known.window.is_new(seal.number().into()) {
+            return refuse(&mut self.counters.packets_refused_copies);
+        }
+        if !may_answer || is_overtaken {
+            return self.authenticate_unproved(arrival, sealed, false, packet);
+        }
+        let opened = match &known.traffic {
+            Some(traffic) => sealed.open(traffic, packet),
+            None => sealed.passes(known.gate).then_some(0..packet.len()),
+        };
+        let Some(range) = opened else { return refuse(&mut self.counters.packets_refused_forged) };
+        known.window.insert(seal.number().into());
+        Some(range)
+    }
+
+    /// Handles a packet with an unknown salt, or from an address that is not proved.
+    #[cold]
+    fn authenticate_unproved(
+        &mut self,
+        arrival: Arrival,
+        sealed: &Sealed,
+        may_answer: bool,
+        packet: &mut [u8],
+    ) -> Option<Range<usize>> {
+        let (now, Sealed { seal, name, kind, .. }) = (arrival.now, sealed);
+        let Some((rule, gate)) = self.config.accepted.iter().find_map(|rule| Some((rule, rule.gate(*name)?))) else {
+            return refuse(&mut self.counters.packets_refused_unknown_key);
+        };
+        if !sealed.passes(gate) {
+            return refuse(&mut self.counters.packets_refused_forged);
+        }
+        if seal.has(PROOF) && !self.challenges.is_proof(now, seal) {
+            return refuse(&mut self.counters.packets_refused_unproved);
+        }
+        if name.purpose == Purpose::Feedback && !self.windows.is_plausible(now, seal.salt()) {
+            return refuse(&mut self.counters.packets_refused_copies);
+        }
+        let demands_proof = seal.has(PROOF) || name.purpose.demands_proof(*kind);
+        let is_doubtful = demands_proof && !self.windows.is_fresh(now, seal.salt());
+        if !may_answer || is_doubtful && !seal.has(CHALLENGE | PROOF) {
+            // Seals that a gateway invents must not make those of their client look like copies.
+            let is_forwarder = self.forwarder().is_some_and(|at| at.ip() == arrival.from.ip());
+            let source = (is_forwarder, seal.token() == fingerprint(arrival.from));
+            let Some(attempt) = self.attempts.note(sealed, (may_answer && sealed.forwarded.is_none(), source)) else {
+                return refuse(&mut self.counters.packets_refused_copies);
+            };
+            let audience = self.sockets.get(arrival.socket).map_or(1, |socket| socket.audience);
+            if attempt.affords((audience * CHALLENGE_LEN).div_ceil(AMPLIFICATION_MAX))
+                && sealed.forwarded.is_none_or(|client| self.attempts.may_disturb(now, client.ip()))
+            {
+                self.challenge(arrival, sealed);
+            }
+            return refuse(&mut self.counters.packets_refused_unproved);
+        }
+        let (id, key) = (seal.salt_id(), self.attempts.key(seal.salt_id()));
+        if key.as_ref().is_none_or(|(salt, _)| *salt != id) {
+            *key = rule.root(*name).map(|root| (id, Traffic::new(&root, seal.salt())));
+            self.counters.keys_derived += u64::from(key.is_some());
+        }
+        let opened = key.as_ref().map_or(Some(0..packet.len()), |(_, traffic)| sealed.open(traffic, packet));
+        let Some(range) = opened else { return refuse(&mut self.counters.packets_refused_forged) };
+        // The challenge of a process that has not proved itself only causes a proof. After a proof,
+        // nothing counts that was sealed before it.
+        if !is_doubtful || seal.has(PROOF) {
+            if self.windows.insert(now, sealed, || (gate, key.take().map(|(_, traffic)| traffic)), is_doubtful) {
+                return Some(range);
+            }
+            if demands_proof {
+                return refuse(&mut self.counters.packets_refused_full);
+            }
+        }
+        self.attempts.note(sealed, ()).map(|_| range).or_else(|| refuse(&mut self.counters.packets_refused_copies))
+    }
+}
+
+/// Whether a client without a token asks for a session, or asks one node for the members. The
+/// answer is not much longer than such a request.
+fn has_short_answer(sealed: &Sealed, packet: &[u8]) -> bool {
+    let Ok(header) = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet)) else { return false };
+    let is_short = match header.extensions.session {
+        _ if header.extensions.admin => sealed.header_len == HEADER_LEN_MAX && sealed.seal.receiver() != 0,
+        session => session.is_some_and(|session| session.client == 0),
+    };
+    is_short && header.first && header.last && sealed.seal.token() == 0
+}
+
+/// Whether a packet is a request in the format of the published C implementation, perhaps forwarded
+/// by a gateway.
+fn is_plain_request(packet: &[u8]) -> bool {
+    let header_len = HEADER_LEN + forwarded(packet).map_or(0, |_| r2p2::FORWARDED_LEN);
+    let is_plain = packet.get(1).is_some_and(|len| *len == 8 || usize::from(*len) == header_len);
+    is_plain && packet.get(2).is_some_and(|kind| kind >> 4 == MessageType::Request as u8)
+}
+
+/// Limit on the messages that wait for [`Guard::poll_control`].
+const CONTROL_MAX: usize = 1024;
+/// Time for which a challenge can be returned. A challenge of the period before is valid too.
+const PERIOD: WallTime = 10 * SECOND;
+/// Number of times that a guard repeats one request: for a gateway, a node, and a clock that is
+/// ahead.
+const REPETITIONS_MAX: u8 = 3;
+/// Header of challenges and proofs. Its type is ACK, on which no other process acts.
+const HEADER: [u8; HEADER_LEN] = [MAGIC, 8, (MessageType::Ack as u8) << 4 | 1, 0xc0, 0, 0, 0, 1];
+/// Length of a challenge in bytes. Its body has salt and number of the refused packet, the value to
+/// return, and the time of the receiver.
+const CHALLENGE_LEN: usize = HEADER_LEN + SEAL_LEN + Salt::LEN + 4 + 8 + 8;
+
+/// A message that waits to be sealed and sent.
+#[derive(Debug)]
+struct Control {
+    socket: usize,
+    to: Address,
+    message: Message,
+}
+
+#[derive(Debug)]
+enum Message {
+    /// About a packet under this key.
+    Challenge(KeyName, Seal),
+    /// For the sender of a challenge under a key of this purpose.
+    Proof(Purpose, u64),
+    /// A request, and the number of this repetition.
+    Request(Bytes, u8),
+    /// The last announcement.
+    Announcement,
+}
+
+/// The values that this process demands as proofs. It stores none of them.
+#[derive(Debug)]
+struct Challenges {
+    key: GateKey,
+    latest: WallTime,
+    /// Number of times that the clock was set back. A recorded proof must not become valid again.
+    setbacks: u64,
+}
+
+impl Challenges {
+    fn new(seed: &Secret) -> Self {
+        Self { key: GateKey(seed.expand(&[b"challenges"])), latest: 0, setbacks: 0 }
+    }
+
+    fn follow_clock(&mut self, now: WallTime) {
+        let is_set_back = now + CLOCK_TOLERANCE < self.latest;
+        self.setbacks += u64::from(is_set_back);
+        self.latest = if is_set_back { now } else { now.max(self.latest) };
+    }
+
+    fn value(&self, now: WallTime, salt: Salt) -> u64 {
+        let mut bytes = [0; 16 + Salt::LEN];
+        bytes[..8].copy_from_slice(&(now / PERIOD).to_be_bytes());
+        bytes[8..16].copy_from_slice(&self.setbacks.to_be_bytes());
+        bytes[16..].copy_from_slice(&salt.0);
+        self.key.tag(&bytes)
+    }
+
+    fn is_proof(&self, now: WallTime, seal: &Seal) -> bool {
+        // A salt from the future would seem to be new to the next process.
+        !seal.salt().is_from_the_future(now)
+            && [now, now.saturating_sub(PERIOD)].iter().any(|time| self.value(*time, seal.salt()) == seal.token())
+    }
+}
+
+/// Messages between guards: a challenge, the proof that returns it, and the repetition of the
+/// request that it was about.
+impl Guard {
+    /// Returns whether [`Self::poll_control`] has anything to do.
+    pub fn has_control(&self) -> bool {
+        !self.control.is_empty()
+    }
+
+    /// Returns the next message of this guard to another: the socket that sends it, its receiver,
+    /// and the packet.
+    pub fn poll_control(&mut self, batch: Batch) -> Option<(usize, Address, Bytes)> {
+        loop {
+            let Control { socket, to, message } = self.control.pop_front()?;
+            let sealed = match message {
+                Message::Challenge(name, seal) => self.seal_challenge(batch, to, name, &seal),
+                Message::Proof(purpose, token) => {
+                    let options = Options { flags: PROOF, token, ..Options::default() };
+                    self.sealer_towards(purpose).and_then(|sealer| sealer.seal(batch, &HEADER, options))
+                }
+                Message::Announcement => self.seal_announcement(batch),
+                Message::Request(packet, repetition) => {
+                    self.seal_request(batch, socket, to, &packet, false, repetition)
+                }
+            };
+            if let Some(packet) = sealed {
+                return Some((socket, to, packet));
+            }
+        }
+    }
+
+    /// Asks the sender of a packet to prove that it is active now, and receives packets at its
+    /// address.
+    fn challenge(&mut self, Arrival { socket, from, .. }: Arrival, sealed: &Sealed) {
+        self.push_control(socket, sealed.forwarded.unwrap_or(from), Message::Challenge(sealed.name, sealed.seal));
+    }
+
+    fn seal_challenge(&mut self, batch: Batch, to: Address, name: KeyName, about: &Seal) -> Option<Bytes> {
+        let (number, value) = (about.number(), self.challenges.value(batch.now, about.salt()));
+        let packet =
+            [&HEADER[..], &about.salt().0, &number.to_be_bytes(), &value.to_be_bytes(), &batch.now.to_be_bytes()];
+        let packet = packet.concat();
+        let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, name.number(), to));
+        let options = Options { flags: CHALLENGE, token, ..Options::default() };
+        let sealed = match name.purpose {
+            Purpose::Request => self.clients.as_mut()?.seal(batch, name.number(), &packet, options),
+            Purpose::Roles => self.answers.as_mut()?.seal(batch, &packet, options),
+            purpose => self.sealer_towards(purpose)?.seal(batch, &packet, options),
+        };
+        self.counters.challenges_sent += 1;
+        sealed
+    }
+
+    /// Reacts to the body of a message of another guard. That of a proof is empty.
+    fn answer_challenge(&mut self, arrival: Arrival, sealed: &Sealed, body: &[u8]) -> Option<()> {
+        let (Arrival { socket, from, .. }, purpose) = (arrival, sealed.name.purpose);
+        // The answer is longer than the challenge, so it must not go to a victim.
+        if purpose == Purpose::Announcement && self.forwarder().is_some_and(|at| at != from) {
+            return None;
+        }
+        let (salt, mut rest) = body.split_first_chunk().map(|(salt, rest)| (Salt(*salt), rest))?;
+        let (number, value, theirs) = (rest.try_get_u32().ok()?, rest.try_get_u64().ok()?, rest.try_get_u64().ok()?);
+        let refused = self.recent.iter().rfind(|recent| recent.sealed_as == (salt, number)).cloned();
+        let sealer = self.sealer_towards(purpose)?;
+        if sealer.last().0 == salt {
+            sealer.compare_clock(theirs);
+            self.counters.challenges_answered += 1;
+            self.push_control(socket, from, Message::Proof(purpose, value));
+            if purpose == Purpose::Announcement {
+                self.push_control(socket, from, Message::Announcement);
+            }
+        } else if refused.is_none() {
+            // It is late, or a recorded one.
+            return None;
+        }
+        if matches!(purpose, Purpose::Answer | Purpose::Roles) {
+            *self.token(socket, from) = sealed.seal.token();
+        }
+        self.unsure_since = Some(arrival.now);
+        let is_awaited = |sent: WallTime| arrival.now.abs_diff(sent) < REPEATABLE_FOR;
+        let refused = refused.filter(|refused| refused.repetition < REPETITIONS_MAX && is_awaited(refused.sent))?;
+        let to = if purpose == Purpose::Refusal { self.config.frontend.filter(|to| *to == refused.to)? } else { from };
+        self.push_control(refused.socket, to, Message::Request(refused.packet, refused.repetition + 1));
+        Some(())
+    }
+
+    fn push_control(&mut self, socket: usize, to: Address, message: Message) {
+        if self.control.len() >= CONTROL_MAX {
+            self.counters.control_dropped_full += 1;
+            return;
+        }
+        let socket = self.config.sockets.get(socket).map_or(socket, |socket| socket.answers);
+        self.control.push_back(Control { socket, to, message });
     }
 }

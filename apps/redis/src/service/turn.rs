@@ -1,0 +1,523 @@
+//! One write or callback of the service: its round trips to the server, and the notices that
+//! result.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use hovercraft_core::service::{ClientId, Context, QueryContext};
+
+use super::expiries::{self, Key};
+use super::plan::Plan;
+use super::reply_size;
+use super::settings::Settings;
+use super::state::State;
+use super::waiters::{BYTES_MAX, Owner, Waiter};
+use crate::event::{Event, PUBLISHED_MAX};
+use crate::notice::{FIRST, LAST, MAGIC, Notice};
+use crate::request::{Job, LEN_MAX, Mode, Part, Watched};
+use crate::resp::{Command, read, write};
+use crate::server::{Batch, Replies, Server};
+use crate::table::Kind;
+
+/// Maximum length of a message to a front end in bytes. It fits the smallest `reply_max`.
+const MESSAGE_LEN_MAX: usize = 60 << 10;
+
+/// The agreed time in microseconds since 1970.
+pub(super) fn micros(context: &QueryContext) -> u64 {
+    context.wall_clock().as_nanos() / 1000
+}
+
+pub(super) struct Turn<'a> {
+    server: &'a mut Server,
+    state: &'a mut State,
+    context: Context<'a>,
+    /// Encoded notices.
+    response: Vec<u8>,
+    messages: BTreeMap<ClientId, Vec<u8>>,
+    /// Bytes that were published to each front end.
+    published: BTreeMap<ClientId, usize>,
+    /// Subscribers that have missed a message.
+    missed: BTreeSet<Owner>,
+    /// Bytes of output that still fit into the reply. Further output goes into messages.
+    pub(super) reply_room: usize,
+    /// Bytes of output that this turn may still produce.
+    room: usize,
+    /// Number of batches so far. Each has another seed.
+    batches: u64,
+    /// Changed keys that have waiters.
+    ready: VecDeque<Key>,
+    /// Keys whose time of expiry may have changed.
+    expiring: BTreeSet<Key>,
+}
+
+impl<'a> Turn<'a> {
+    pub(super) fn new(server: &'a mut Server, state: &'a mut State, context: Context<'a>) -> Self {
+        state.micros = micros(&context);
+        let mut response = Vec::with_capacity(1000);
+        response.extend_from_slice(MAGIC);
+        let (published, missed, messages, ready, expiring) = Default::default();
+        Self {
+            server,
+            state,
+            context,
+            response,
+            messages,
+            published,
+            missed,
+            reply_room: 0,
+            room: 2 * LEN_MAX,
+            batches: 0,
+            ready,
+            expiring,
+        }
+    }
+
+    /// Answers the parts of the oldest batch in flight.
+    pub(super) fn complete(&mut self, plan: &Plan) {
+        let replies = self.receive();
+        for span in &plan.0 {
+            let positions = replies.answered(span.replies.clone());
+            let output = replies.join(positions.clone());
+            self.spend(output);
+            self.done(span.connection, positions.len(), output);
+        }
+    }
+
+    /// Publishes the notifications for keys that have expired.
+    pub(super) fn expire(&mut self) {
+        let due: Vec<_> = std::iter::from_fn(|| self.state.expiries.take_due(self.state.micros)).collect();
+        self.ask_each(b"hc.expired", due.iter().map(|(db, key)| (*db, &**key)));
+    }
+
+    /// Sends the messages, and returns the reply.
+    pub(super) fn finish(mut self) -> Vec<u8> {
+        self.track_expiries();
+        for (client, bytes) in &self.messages {
+            let last = (bytes.len() - 1) / MESSAGE_LEN_MAX;
+            for (at, piece) in bytes.chunks(MESSAGE_LEN_MAX).enumerate() {
+                let flags = if at == 0 { FIRST } else { 0 } | if at == last { LAST } else { 0 };
+                self.context.send_bytes(*client, [&[flags], piece].concat());
+            }
+        }
+        self.server.maintain(|| self.state.setup());
+        self.response
+    }
+
+    fn track_expiries(&mut self) {
+        let keys = std::mem::take(&mut self.expiring);
+        let times = self.ask_each(b"pexpiretime", keys.iter().map(|(db, key)| (*db, &**key)));
+        for (key, millis) in keys.into_iter().zip(times) {
+            // A key still exists during its last millisecond.
+            self.state.expiries.set(key, u64::try_from(millis).ok().map(|millis| (millis + 1).saturating_mul(1000)));
+        }
+        if let Some(next) = self.state.expiries.next() {
+            // The members may correct the time of day meanwhile.
+            let wait = Duration::from_micros(next.saturating_sub(self.state.micros)).min(Duration::from_secs(10));
+            self.set_timer(expiries::TIMER, wait);
+        }
+    }
+
+    fn set_timer(&mut self, id: u64, after: Duration) {
+        let at = self.context.now() + after;
+        self.context.set_timer(id, at).expect("the limit on waiters is below that on timers");
+    }
+
+    fn client(&self) -> ClientId {
+        self.context.client().unwrap_or(ClientId(0))
+    }
+
+    fn batch(&self) -> Batch {
+        Batch::new(self.state.micros, self.context.seed().wrapping_add(self.batches), true)
+    }
+
+    fn send(&mut self, batch: Batch) {
+        self.batches += 1;
+        self.server.send(batch);
+    }
+
+    fn receive(&mut self) -> Replies {
+        let replies = self.server.receive(self.room);
+        let replies = replies.unwrap_or_else(|error| panic!("the Redis server ended twice during this entry: {error}"));
+        if replies.is_cut() {
+            // One undo is enough for an entry.
+            self.room = 0;
+        }
+        replies.events().for_each(|event| self.handle(event));
+        replies
+    }
+
+    /// Executes the batch that `fill` writes.
+    fn run<T>(&mut self, fill: impl FnOnce(&mut Batch) -> T) -> (T, Replies) {
+        let mut batch = self.batch();
+        let positions = fill(&mut batch);
+        self.send(batch);
+        (positions, self.receive())
+    }
+
+    /// Executes one command, and returns its reply.
+    fn ask(&mut self, db: u8, arguments: &[&[u8]]) -> Vec<u8> {
+        let (at, replies) = self.run(|batch| {
+            batch.select(db);
+            batch.push(arguments)
+        });
+        replies.get(at).to_vec()
+    }
+
+    /// Executes a command for each key, and returns the numbers in the replies.
+    fn ask_each<'k>(&mut self, name: &[u8], keys: impl ExactSizeIterator<Item = (u8, &'k [u8])>) -> Vec<i64> {
+        if keys.len() == 0 {
+            return Vec::new();
+        }
+        let (positions, replies) = self.run(|batch| {
+            let push = |(db, key)| {
+                batch.select(db);
+                batch.push(&[name, key])
+            };
+            keys.map(push).collect::<Vec<_>>()
+        });
+        positions.into_iter().map(|at| read::header(replies.get(at)).map_or(-1, |(number, _)| number)).collect()
+    }
+
+    fn handle(&mut self, event: Event<'_>) {
+        let (state, index) = (&mut *self.state, self.context.index());
+        match event {
+            Event::Changed { db, key } => {
+                state.changes.record(index, db, key);
+                if state.waiters.awaits(key) && self.ready.back().is_none_or(|last| (last.0, &*last.1) != (db, key)) {
+                    self.ready.push_back((db, key.into()));
+                }
+                if state.settings.notifies_expiry() {
+                    self.expiring.insert((db, key.into()));
+                }
+            }
+            Event::Flushed => {
+                self.ready.extend(state.waiters.keys());
+                self.expiring.extend(state.expiries.keys().cloned());
+            }
+            Event::Swapped(one, other) => {
+                self.ready.extend(state.waiters.keys());
+                let keys: Vec<_> = state.expiries.keys().chain(&self.expiring).map(|(_, key)| key.clone()).collect();
+                for db in [one, other] {
+                    state.changes.record_swap(index, db);
+                    self.expiring.extend(keys.iter().map(|key| (db, key.clone())));
+                }
+            }
+            Event::Published { topic, name, message } => {
+                for owners in state.subscriptions.subscribers(topic, name).chunk_by(|one, other| one.0 == other.0) {
+                    self.publish(owners, message);
+                }
+            }
+            Event::ScriptWrote => {}
+            Event::Digest(digest) => Notice::Digest.emit(digest, |bytes| self.response.extend_from_slice(bytes)),
+        }
+    }
+
+    /// Sends a message to subscribers at one front end.
+    fn publish(&mut self, owners: &[Owner], message: &[u8]) {
+        let published = self.published.entry(owners[0].0).or_default();
+        let len = message.len() + 4 * owners.len();
+        if !message.is_empty() && *published + len <= PUBLISHED_MAX {
+            *published += len;
+            return self.post(owners[0].0, &Notice::Published(owners.iter().map(|owner| owner.1).collect()), message);
+        }
+        for &(client, connection) in owners {
+            if self.missed.insert((client, connection)) {
+                self.post(client, &Notice::Missed(connection), b"");
+            }
+        }
+    }
+
+    fn spend(&mut self, output: &[u8]) {
+        self.room = self.room.saturating_sub(output.len());
+    }
+
+    fn done(&mut self, connection: u64, answered: usize, output: &[u8]) {
+        let Some(left) = self.reply_room.checked_sub(output.len()) else {
+            return self.post_done((self.client(), connection), answered, output);
+        };
+        self.reply_room = left;
+        Notice::Done { connection, answered }.emit(output, |bytes| self.response.extend_from_slice(bytes));
+    }
+
+    fn post_done(&mut self, (client, connection): Owner, answered: usize, output: &[u8]) {
+        self.post(client, &Notice::Done { connection, answered }, output);
+    }
+
+    fn post(&mut self, client: ClientId, notice: &Notice, payload: &[u8]) {
+        let notices = self.messages.entry(client).or_default();
+        notice.emit(payload, |bytes| notices.extend_from_slice(bytes));
+    }
+}
+
+/// Writes that need several round trips to the server.
+impl Turn<'_> {
+    /// Executes the parts of a request that is not plain. Consecutive plain parts still share a
+    /// batch.
+    pub(in crate::service) fn execute(&mut self, mut parts: &[Part]) {
+        self.state.note_lengths(parts);
+        let step_max = if self.state.may_overflow(parts) { 0 } else { usize::MAX };
+        while let Some(first) = parts.first() {
+            if self.is_full() && !first.job.commands().is_empty() {
+                self.done(first.connection, 0, b"");
+                parts = &parts[1..];
+                continue;
+            }
+            let plain = parts.iter().take(step_max).take_while(|part| self.state.is_plain_job(&part.job)).count();
+            if plain == 0 {
+                self.execute_part(first, step_max);
+                self.wake();
+            } else {
+                let mut batch = self.batch();
+                let plan = Plan::new(&parts[..plain], &mut batch);
+                self.send(batch);
+                self.complete(&plan);
+            }
+            parts = &parts[plain.max(1)..];
+        }
+    }
+
+    /// Whether the next reply might not fit. The front end sends the remaining commands again.
+    fn is_full(&self) -> bool {
+        self.room < LEN_MAX + LEN_MAX / 2
+    }
+
+    /// `step_max` is the number of plain commands that may share a batch.
+    fn execute_part(&mut self, &Part { connection, mode, ref job, .. }: &Part, step_max: usize) {
+        let owner = (self.client(), connection);
+        let output = match (job, job.commands()) {
+            (Job::Transaction(commands, watched), _) => self.transact(mode, commands, watched),
+            (&Job::Unblock { connection, with_error }, _) => self.unblock((owner.0, connection), with_error),
+            (Job::Leave, _) => {
+                self.leave(owner..=owner);
+                return self.post_done(owner, 1, b"+RESET\r\n");
+            }
+            (_, [command]) if command.kind == Kind::Subscription => return self.subscribe(owner, mode, command),
+            (_, [command]) if command.kind == Kind::Setting => self.configure(command),
+            (_, [command]) if command.kind == Kind::Blocking => match self.block(owner, mode, command) {
+                Some(reply) => reply,
+                None => return,
+            },
+            (_, commands) => return self.execute_commands(connection, mode, commands, step_max),
+        };
+        self.spend(&output);
+        self.done(connection, 1, &output);
+    }
+
+    fn execute_commands(&mut self, connection: u64, mode: Mode, all: &[Command], step_max: usize) {
+        let (mut commands, mut output) = (all, Vec::new());
+        while let Some(first) = commands.first().filter(|_| !self.is_full()) {
+            let plain =
+                commands.iter().take(step_max).take_while(|command| self.state.is_plain_command(command)).count();
+            let mut now = &commands[..plain.max(1)];
+            self.load_scripts(now);
+            output.extend(self.refuse_long_reply(mode, first).unwrap_or_else(|| {
+                let (positions, replies) = self.run(|batch| batch.commands(mode, now));
+                let positions = replies.answered(positions);
+                now = &now[..positions.len()];
+                let output = replies.join(positions);
+                self.spend(output);
+                output.to_vec()
+            }));
+            self.track_scripts(now);
+            self.wake();
+            commands = &commands[now.len()..];
+        }
+        self.done(connection, all.len() - commands.len(), &output);
+    }
+
+    /// Returns an error for the client if the reply to the command would not fit.
+    fn refuse_long_reply(&mut self, mode: Mode, command: &Command) -> Option<Vec<u8>> {
+        let probes = reply_size::probes(command);
+        if probes.is_empty() {
+            return None;
+        }
+        let (positions, replies) = self.run(|batch| batch.commands(mode, &probes));
+        // The command gets the seed of its probes.
+        self.batches -= 1;
+        let fits = positions.into_iter().all(|at| replies.len_of(at).is_some_and(|len| len <= LEN_MAX));
+        (!fits).then(|| {
+            write::error(format!(
+                "ERR not executed: the reply would be longer than {LEN_MAX} bytes; request less at a time"
+            ))
+        })
+    }
+
+    fn transact(&mut self, mode: Mode, commands: &[Command], watched: &[Watched]) -> Vec<u8> {
+        let exist = self.ask_each(b"exists", watched.iter().map(|watched| (watched.db, &*watched.key)));
+        if watched.iter().zip(exist).any(|(watched, count)| watched.existed != (count == 1))
+            || self.state.changes.affect(watched)
+        {
+            return write::null_array(mode.resp3);
+        }
+        if let Some(error) = commands.iter().find_map(|command| self.refuse_long_reply(mode, command)) {
+            return error;
+        }
+        self.load_scripts(commands);
+        let (at, replies) = self.run(|batch| batch.transaction(mode, commands));
+        if replies.get(at).starts_with(b"*") {
+            self.track_scripts(commands);
+        }
+        replies.get(at).to_vec()
+    }
+
+    /// Adds new scripts to the cache before they run. Newer servers would evict those that `EVAL`
+    /// adds, in an order that no snapshot contains.
+    fn load_scripts(&mut self, commands: &[Command]) {
+        for command in commands {
+            if let Some(script) = self.state.new_script(command)
+                && self.ask(0, &[b"script", b"load", script]).starts_with(b"$")
+            {
+                self.state.scripts.insert(script.into());
+            }
+        }
+    }
+
+    /// Repeats an executed `SCRIPT FLUSH`, and loads the scripts that came behind it.
+    fn track_scripts(&mut self, commands: &[Command]) {
+        for (at, command) in commands.iter().enumerate().rev() {
+            if command.name == "script|flush" && self.repeat(command) == write::OK {
+                self.state.scripts.clear();
+                return self.load_scripts(&commands[at..]);
+            }
+        }
+    }
+
+    fn repeat(&mut self, command: &Command) -> Vec<u8> {
+        self.ask(0, &command.arguments().collect::<Vec<_>>())
+    }
+
+    fn configure(&mut self, command: &Command) -> Vec<u8> {
+        Settings::requested(command).map_or_else(write::error, |changes| {
+            let reply = self.repeat(command);
+            if reply == write::OK {
+                self.state.settings.adopt(changes);
+            }
+            if !self.state.settings.notifies_expiry() {
+                (self.state.expiries, self.expiring) = Default::default();
+            }
+            reply
+        })
+    }
+
+    /// The confirmation is a message, so that it keeps its order with those of the channel.
+    fn subscribe(&mut self, owner: Owner, mode: Mode, command: &Command) {
+        let mut batch = self.batch();
+        let output = self.state.subscriptions.execute(owner, command, mode.resp3, &mut batch);
+        self.send(batch);
+        self.receive();
+        self.post(owner.0, &Notice::Subscribed(owner.1, self.state.subscriptions.counts(owner)), b"");
+        self.post_done(owner, 1, &output);
+    }
+
+    /// Ends the waits and subscriptions of connections.
+    pub(in crate::service) fn leave(&mut self, owners: RangeInclusive<Owner>) {
+        self.state.uploads.remove(&owners);
+        for id in self.state.waiters.of(owners.clone()) {
+            self.release(id, None);
+        }
+        let mut batch = self.batch();
+        self.state.subscriptions.remove(owners, &mut batch);
+        self.send(batch);
+        self.receive();
+    }
+}
+
+/// Id of the timer that serves the waiters for which an entry had no room.
+const RESUME: u64 = u64::MAX;
+/// Its delay, in which front ends take the replies of that entry.
+const RESUME_AFTER: Duration = Duration::from_millis(50);
+
+/// Blocking commands. The server runs them in a transaction, where they return null instead of
+/// waiting. The service runs them again whenever one of their keys changes.
+impl Turn<'_> {
+    /// Executes a blocking command. Returns its reply, unless it waits.
+    fn block(&mut self, owner: Owner, mode: Mode, command: &Command) -> Option<Vec<u8>> {
+        let reply = self.attempt(mode, command);
+        let waiter = read::is_null(&reply).then(|| Waiter::new(owner, mode, command.detached())).flatten();
+        let Some((mut waiter, timeout)) = waiter else { return Some(reply) };
+        if command.name == "xread" {
+            waiter.command = self.with_last_ids(&waiter);
+        }
+        let Some(id) = self.state.waiters.insert(waiter) else {
+            return Some(write::error(format!(
+                "ERR blocked commands exceed the limit of {BYTES_MAX} bytes; try later"
+            )));
+        };
+        if !timeout.is_zero() {
+            self.set_timer(id, timeout);
+        }
+        self.post(owner.0, &Notice::Blocked(owner.1), b"");
+        None
+    }
+
+    fn attempt(&mut self, mode: Mode, command: &Command) -> Vec<u8> {
+        self.refuse_long_reply(mode, command).unwrap_or_else(|| {
+            let (at, replies) = self.run(|batch| batch.transaction(mode, std::slice::from_ref(command)));
+            replies.get(at).strip_prefix(b"*1\r\n").unwrap_or(replies.get(at)).to_vec()
+        })
+    }
+
+    /// Replaces each `$` of an `XREAD` by the last id that its stream has now.
+    fn with_last_ids(&mut self, waiter: &Waiter) -> Command {
+        let mut arguments: Vec<_> = waiter.command.arguments().map(<[u8]>::to_vec).collect();
+        for (key, id) in waiter.keys().zip(&mut arguments[waiter.keys.end..]).filter(|(_, id)| *id == b"$") {
+            let info = self.ask(waiter.mode.db, &[b"xinfo", b"stream", key]);
+            let lines = info.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
+            *id = lines.skip_while(|line| line != b"last-generated-id").nth(2).unwrap_or(b"0-0").to_vec();
+        }
+        Command::of(&arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
+    }
+
+    /// Serves the waiters of all changed keys, the oldest first. That may change further keys.
+    fn wake(&mut self) {
+        while let Some((db, key)) = self.ready.pop_front() {
+            let (mut last, mut known_type) = (0, None);
+            while let Some((id, waiter)) = self.state.waiters.next(db, &key, last) {
+                if self.is_full() {
+                    self.ready.clear();
+                    return self.set_timer(RESUME, RESUME_AFTER);
+                }
+                let waiter = waiter.clone();
+                last = id;
+                if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key])) == waiter.wanted_type() {
+                    let reply = self.attempt(waiter.mode, &waiter.for_key(&key));
+                    if !read::is_null(&reply) {
+                        known_type = None;
+                        self.release(id, Some(reply));
+                    }
+                } else if waiter.command.name == "xreadgroup" {
+                    self.release(id, Some(write::error("UNBLOCKED the stream key no longer exists")));
+                }
+            }
+        }
+    }
+
+    pub(in crate::service) fn time_out(&mut self, id: u64) {
+        if id == RESUME {
+            self.ready.extend(self.state.waiters.keys());
+            self.wake();
+        } else {
+            self.release(id, None);
+        }
+    }
+
+    /// Executes `CLIENT UNBLOCK`.
+    fn unblock(&mut self, owner: Owner, with_error: bool) -> Vec<u8> {
+        let ids = self.state.waiters.of(owner..=owner);
+        for id in &ids {
+            self.release(*id, with_error.then(|| write::error("UNBLOCKED client unblocked via CLIENT UNBLOCK")));
+        }
+        write::integer(ids.len())
+    }
+
+    /// Ends a wait with this reply, or with that for a timeout.
+    fn release(&mut self, id: u64, reply: Option<Vec<u8>>) {
+        self.context.cancel_timer(id);
+        if let Some(waiter) = self.state.waiters.remove(id) {
+            let reply = reply.unwrap_or_else(|| write::null_array(waiter.mode.resp3));
+            self.spend(&reply);
+            self.post_done(waiter.owner, 1, &reply);
+        }
+    }
+}
