@@ -222,7 +222,7 @@ mutations! {
     BehindIgnored "behind-ignored" "§7.4" "A follower that needs a snapshot does not fetch one";
     // Ordering and repliers.
     ReplierRechosen "replier-rechosen" "§6.4"
-        "The leader answers a request itself when its replier is out of step";
+        "The leader answers a request itself when its replier has not acknowledged the entry yet";
     QueueUnbounded "queue-unbounded" "§6.5"
         "The leader assigns a replier more than B unanswered entries";
     WindowUnbounded "window-unbounded" "§6.5"

@@ -130,41 +130,6 @@ fn difference_text(difference: Option<&Difference>) -> String {
     format!("\n  first difference{place}{order}:\n    {one}\n    {other}")
 }
 
-impl Texts {
-    /// Describes a call of the service.
-    fn call(&self, call: &Call) -> String {
-        match (&call.action, call.context.client()) {
-            (Action::Write(request) | Action::Read(request), client) => {
-                let request = shorten(&(self.request)(request));
-                client.map_or_else(|| request.clone(), |client| format!("{request} of {client}"))
-            }
-            (Action::Timer(id), _) => format!("timer {id}"),
-            (Action::SessionOpened(client), _) => format!("session of {client} opened"),
-            (Action::SessionClosed(client, reason), _) => format!("session of {client} closed: {reason:?}"),
-        }
-    }
-
-    /// Describes the result of a call.
-    fn done(&self, done: &Done) -> String {
-        let mut text = self.answer(&done.answer);
-        for (client, message) in &done.messages {
-            // Writing to a string does not fail.
-            _ = write!(text, ", message to {client}: {}", shorten(&(self.event)(message)));
-        }
-        text
-    }
-
-    /// Describes the answer to a request.
-    pub(super) fn answer(&self, answer: &Answer) -> String {
-        match answer {
-            Answer::Reply(reply) => shorten(&(self.reply)(reply)),
-            Answer::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
-            Answer::TooLong => "a reply that is too long".to_owned(),
-            Answer::None => "done".to_owned(),
-        }
-    }
-}
-
 /// Returns the last calls of a log with their results, one line for each. They end with the mistake
 /// of the service, if there is one.
 pub(super) fn last_calls(texts: &Texts, log: &Executed) -> Vec<String> {

@@ -260,11 +260,25 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self.seed = seed;
         self
     }
+}
 
-    /// Returns the seed of the swarm.
-    #[cfg(feature = "shell")]
-    pub(crate) fn swarm_seed(&self) -> u64 {
-        self.seed
+#[cfg(feature = "shell")]
+impl<S: Subject<Kind>, Kind> Check<S, Kind> {
+    /// Executes this many runs on all processors.
+    ///
+    /// # Panics
+    /// If a run fails. The message contains the reason, the executed log, the command that repeats
+    /// the run, and the path of a page with a diagram. They describe the smallest run with the same
+    /// failure that was found within a minute.
+    #[track_caller]
+    pub fn runs(self, count: u64) {
+        crate::shell::assert_clean(&Simulation::from(&self), self.seed, count);
+    }
+
+    /// Executes this many runs on all processors, and returns the first failed one. Its reduction
+    /// takes up to a minute.
+    pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
+        crate::shell::find(&Simulation::from(self), self.seed, count)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Everything that a simulation knows about a service, in terms of bytes.
 
+use std::fmt::Write;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,8 +8,9 @@ use hovercraft_core::Class;
 use hovercraft_core::service::Machine;
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
-use subject::Value;
+use subject::{Value, shorten};
 
+use super::executed::{Action, Answer, Call, Done};
 use super::operation::Operation;
 use crate::swarm::options::Options;
 
@@ -135,3 +137,38 @@ impl SimulatedClient {
 
 /// Maximum number of requests that are drawn until one is of a certain kind.
 const DRAWS_MAX: u32 = 200;
+
+impl Texts {
+    /// Describes a call of the service.
+    fn call(&self, call: &Call) -> String {
+        match (&call.action, call.context.client()) {
+            (Action::Write(request) | Action::Read(request), client) => {
+                let request = shorten(&(self.request)(request));
+                client.map_or_else(|| request.clone(), |client| format!("{request} of {client}"))
+            }
+            (Action::Timer(id), _) => format!("timer {id}"),
+            (Action::SessionOpened(client), _) => format!("session of {client} opened"),
+            (Action::SessionClosed(client, reason), _) => format!("session of {client} closed: {reason:?}"),
+        }
+    }
+
+    /// Describes the result of a call.
+    fn done(&self, done: &Done) -> String {
+        let mut text = self.answer(&done.answer);
+        for (client, message) in &done.messages {
+            // Writing to a string does not fail.
+            _ = write!(text, ", message to {client}: {}", shorten(&(self.event)(message)));
+        }
+        text
+    }
+
+    /// Describes the answer to a request.
+    pub(super) fn answer(&self, answer: &Answer) -> String {
+        match answer {
+            Answer::Reply(reply) => shorten(&(self.reply)(reply)),
+            Answer::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
+            Answer::TooLong => "a reply that is too long".to_owned(),
+            Answer::None => "done".to_owned(),
+        }
+    }
+}

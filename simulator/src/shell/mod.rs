@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::check::{Check, Simulation, Subject};
+use crate::check::Simulation;
 use crate::page::{About, page};
 use crate::swarm::shrink::{Shrunk, run_again, shrink_simulation};
 use crate::swarm::{Case, Report, Verdict, seed_of};
 
-/// Environment variable with a run that [`Check::runs`] executes instead of a swarm.
+/// Environment variable with a run that [`Check::runs`](crate::check::Check::runs) executes instead of a swarm.
 const REPLAY: &str = "HOVERCRAFT_REPLAY";
 
 /// Maximum time for the search for a smaller run.
@@ -34,39 +34,31 @@ const DATAGRAMS_MAX: usize = 50_000;
 /// Number of last events in the message of a replay.
 const EVENTS_SHOWN: usize = 30;
 
-impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes this many runs on all processors.
-    ///
-    /// # Panics
-    /// If a run fails. The message contains the reason, the executed log, the command that repeats
-    /// the run, and the path of a page with a diagram. They describe the smallest run with the same
-    /// failure that was found within a minute.
-    #[track_caller]
-    pub fn runs(self, count: u64) {
-        if let Ok(text) = std::env::var(REPLAY) {
-            let case = text.parse::<Case>().unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
-            if let Some(failure) = replay(&self.into(), case) {
-                panic!("{failure}");
-            }
-            return;
-        }
-        if let Some(failure) = self.find(count) {
+/// Executes `count` runs of the swarm with this seed, or the one run in [`REPLAY`].
+///
+/// # Panics
+/// If a run fails.
+#[track_caller]
+pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
+    if let Ok(text) = std::env::var(REPLAY) {
+        let case = text.parse::<Case>().unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
+        if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
+    } else if let Some(failure) = find(simulation, swarm, count) {
+        panic!("{failure}");
     }
+}
 
-    /// Executes this many runs on all processors, and returns the first failed one. Its reduction
-    /// takes up to a minute.
-    pub fn find(&self, count: u64) -> Option<Failure> {
-        let simulation = &Simulation::from(self);
-        let (number, report) = first_failure(simulation, self.swarm_seed(), count)?;
-        let case = Case::of(report.seed);
-        let start = Instant::now();
-        let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
-        let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
-        let page = write_page(simulation, &shrunk.case, &shrunk.report);
-        Some(Failure { runs: number + 1, first: report, shrunk, page })
-    }
+/// Executes `count` runs of the swarm with this seed, and returns the first failed one, reduced.
+pub(crate) fn find(simulation: &Simulation, swarm: u64, count: u64) -> Option<Failure> {
+    let (number, report) = first_failure(simulation, swarm, count)?;
+    let case = Case::of(report.seed);
+    let start = Instant::now();
+    let goes_on = |tried| tried < SHRINK_RUNS && start.elapsed() < SHRINK_TIME;
+    let shrunk = shrink_simulation(simulation, &case, &report, |progress| goes_on(progress.tried));
+    let page = write_page(simulation, &shrunk.case, &shrunk.report);
+    Some(Failure { runs: number + 1, first: report, shrunk, page })
 }
 
 /// A failed run of a swarm.

@@ -336,8 +336,6 @@ impl Changes<'_> {
     /// Returns the entry with the first settings of a new cluster, or with the highest version of the
     /// service that all members can execute, and that version.
     #[inline]
-    /// Proposes the first settings of a new cluster, or the highest version of the service that all
-    /// members can execute. Only a leader does so.
     pub(super) fn next_settings(&self, time: &Timekeeper) -> Option<(AppendEntry, u32)> {
         let is_current = self.peers.has_own_settings(self.raft())
             && self.raft().settings().service_version >= self.config.service_version;

@@ -581,6 +581,10 @@ impl Node {
         }
         match self.peers.receive(now, from, packet, &mut self.replica, &mut self.out) {
             Received::Nothing => {}
+            // No message may replace the state of a node that has no group.
+            Received::Member(..) if self.is_unreplicated() => {
+                self.out.counters_mut().peer_messages_ignored_unexpected += 1
+            }
             Received::News => self.advance(now),
             Received::Welcome => self.follower.commit_early(&mut self.replica, &self.peers, &mut self.out),
             Received::Aggregator(term, message) => self.handle_aggregator(now, term, message),
@@ -1233,10 +1237,12 @@ impl Node {
     }
 
     /// Adds a node to the group as a learner. With `promote` it becomes a voter when it has caught up.
-    /// Call it repeatedly until it returns the identity of the new member.
+    /// Call it repeatedly until it returns the identity of the new member, which is known when the
+    /// change is committed.
     ///
     /// `after` is the last incarnation that the node remembers of itself, 0 if there is none. If that
-    /// incarnation is still a member, it is removed first (protocol.md §7.5).
+    /// incarnation is still a member, it is removed first, because it will not come back
+    /// (protocol.md §7.5).
     pub fn admit(
         &mut self,
         now: Instant,
@@ -1257,7 +1263,11 @@ impl Node {
     /// Continues alone, because the majority of the group is lost forever (protocol.md §7.5).
     ///
     /// Everything in this node's log counts as committed. Requests that the other members have
-    /// acknowledged without this node are lost. All other members are removed.
+    /// acknowledged without this node are lost. All other members are removed, and are told so if they
+    /// come back.
+    ///
+    /// # Errors
+    /// [`CommandError::NotLost`] if this node follows a leader.
     pub fn recover(&mut self, now: Instant) -> Result<(), CommandError> {
         self.change(now, |changes| changes.recover())
     }
@@ -1273,6 +1283,10 @@ impl Node {
     }
 
     /// Decides that no node executes an entry on which the service panics.
+    ///
+    /// # Errors
+    /// [`CommandError::CannotSkip`] if a member has executed the entry or may have done so, or if
+    /// there is no such request.
     pub fn skip_entry(&mut self, now: Instant, index: LogIndex) -> Result<(), CommandError> {
         self.change(now, |changes| changes.skip(index))
     }

@@ -11,7 +11,7 @@ use r2p2::{Address, Digest, Instant};
 use super::Node;
 use super::snapshots::Meta;
 use crate::applier::Work;
-use crate::config::NodeConfig;
+use crate::config::{Mode, NodeConfig};
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 use crate::membership::{Addresses, Member, MemberRole, Membership};
@@ -267,6 +267,16 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
         let lost = restart(base, &[2, 3], has_snapshot).map(|_| ());
         assert!(matches!(lost, Err(StorageError::Damaged(_))), "{base:?}: {lost:?}");
     }
+}
+
+#[test]
+fn an_unreplicated_node_takes_no_snapshot_of_another_node() {
+    let mut core = Core::following(NodeConfig { mode: Mode::Unreplicated, durable: false, ..config(group()) }, &[], 2);
+    let (info, mut giving) = snapshot(6, 2, 2);
+    core.receive(2, 2, &Message::Behind(Behind { min: 6 }));
+    let said = core.transfer(3, info, &mut giving);
+    assert!(!said.iter().any(|output| matches!(output, Output::Apply(Work::Install(_)))), "{said:?}");
+    assert_eq!(core.node.consensus().leader(), None);
 }
 
 /// Node 1 with its archive.
