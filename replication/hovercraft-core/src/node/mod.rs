@@ -41,8 +41,7 @@
 //!   after their answers have been sent. Hashes of the state are reported to
 //!   [`Node::handle_checkpoint`], and snapshots to [`Node::handle_archive`].
 //! - [`Output::Archive`] is work for an [`Archive`](crate::snapshot::Archive), which may be slow
-//!   and must not block the network. It is reported to [`Node::handle_archive`]. Only nodes with
-//!   [`NodeConfig::archive`] return it.
+//!   and must not block the network. It is reported to [`Node::handle_archive`].
 //!
 //! # Invariants
 //! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the
@@ -188,7 +187,7 @@ impl Node {
     /// Makes a node that continues from its storage.
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
-    /// is to install that ([`Work::Install`](crate::applier::Work::Install)). Then it executes the
+    /// is to install that ([`Work::Install`]). Then it executes the
     /// entries of the log again, as soon as the node learns that they are committed.
     ///
     /// # Errors

@@ -8,12 +8,9 @@ use std::ops::Range;
 
 use ahash::RandomState;
 use bytes::{Buf, Bytes};
-use control::{Challenges, Control};
 use r2p2::Address;
 use r2p2::wire::{Answered, HEADER_LEN, HEADER_LEN_MAX, Header, KEY_LEN, MAGIC, MessageType, Packet, SEAL_LEN};
-use sealing::Recent;
 
-use self::sealing::{MEMBERS, REPEATABLE_FOR};
 use crate::attempts::Attempts;
 use crate::key::{GateKey, Key, KeyName, Purpose, Secret};
 use crate::packet::{

@@ -23,7 +23,7 @@ use crate::checkpoints::Checkpoint;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::entry::{Entry, EntryKind};
-use crate::id::{LogIndex, MemberId, NodeId};
+use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
 use crate::message::StateHash;
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
@@ -415,7 +415,7 @@ fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, bool) {
 
 /// Deliberate mistakes on the way to the applier.
 #[cfg(feature = "mutations")]
-fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: NodeId, raft: &Consensus) -> Committed {
+fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: crate::NodeId, raft: &Consensus) -> Committed {
     let replier = raft.membership().of_node(committed.entry.replier).and_then(|(id, _)| raft.peer(id));
     if mutated!(ReplierRechosen) && raft.is_leader() && replier.is_some_and(|(matched, _)| matched < committed.index) {
         committed.entry.replier = me;
