@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use subject::{Difference, Value, shorten};
 
-use super::executed::{Action, Answer, Call, Done, Executed, Finding, Place, Replica};
+use super::executed::{Answer, Call, Done, Executed, Finding, Place, Replica};
 use super::plan::{Plan, Texts};
 use super::replay::ServiceCopy;
 use crate::checkers::Violation;

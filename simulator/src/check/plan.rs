@@ -140,7 +140,7 @@ const DRAWS_MAX: u32 = 200;
 
 impl Texts {
     /// Describes a call of the service.
-    fn call(&self, call: &Call) -> String {
+    pub(super) fn call(&self, call: &Call) -> String {
         match (&call.action, call.context.client()) {
             (Action::Write(request) | Action::Read(request), client) => {
                 let request = shorten(&(self.request)(request));
@@ -153,7 +153,7 @@ impl Texts {
     }
 
     /// Describes the result of a call.
-    fn done(&self, done: &Done) -> String {
+    pub(super) fn done(&self, done: &Done) -> String {
         let mut text = self.answer(&done.answer);
         for (client, message) in &done.messages {
             // Writing to a string does not fail.

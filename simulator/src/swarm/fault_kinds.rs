@@ -215,7 +215,7 @@ pub enum LastingFault {
 
 impl FaultKind {
     /// Returns the maximum number of faults of this kind in a run.
-    fn count_max(self, options: &Options) -> u32 {
+    pub(super) fn count_max(self, options: &Options) -> u32 {
         let durable = options.disk.is_some();
         let any = |wanted: bool| if wanted { FAULTS_MAX } else { 0 };
         match self {
@@ -260,7 +260,7 @@ impl FaultKind {
 
     /// Returns the mean interval between two faults of this kind and their mean duration, both in
     /// units of [`Options::fault_every`].
-    fn pace(self) -> (u32, u32) {
+    pub(super) fn pace(self) -> (u32, u32) {
         match self {
             Self::Split | Self::OneWay | Self::Partial => (4, 5),
             Self::Isolation => (6, 1),

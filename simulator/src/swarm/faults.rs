@@ -6,7 +6,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::Mode;
 use rand::Rng;
 use rand::rngs::SmallRng;
 

@@ -30,7 +30,6 @@ use crate::id::{Incarnation, MemberId, NodeId};
 
 pub use error::ChangeError;
 pub use host_name::HostName;
-pub use steps::MEMBERS_MAX;
 
 /// The members of a group at one index of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
