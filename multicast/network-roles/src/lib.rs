@@ -8,28 +8,14 @@
 //! The cores read messages of nodes. For that they need only the nodes' identities ([`id`]) and a
 //! few fixed layouts ([`message`]), and no knowledge of Raft.
 
-/// Returns whether a deliberate bug is active; see `mutation`, which only test builds contain. In
-/// all other builds the result is a constant `false`, so the bug is not compiled.
-#[cfg(feature = "mutations")]
-macro_rules! mutated {
-    ($mutation:ident) => {
-        crate::mutation::active() == Some(crate::mutation::Mutation::$mutation)
-    };
-}
-#[cfg(not(feature = "mutations"))]
-macro_rules! mutated {
-    ($mutation:ident) => {
-        false
-    };
-}
+#[macro_use(mutated)]
+extern crate r2p2;
 
 pub mod aggregator;
 pub mod credit;
 pub mod gateway;
 pub mod id;
 pub mod message;
-#[cfg(feature = "mutations")]
-pub mod mutation;
 mod role;
 pub mod router;
 #[cfg(feature = "shell")]

@@ -28,6 +28,11 @@ macro_rules! mutations {
                 match self { $(Self::$variant => $name),* }
             }
 
+            /// The name by which `r2p2` and `network-roles` know the mutation.
+            const fn variant(self) -> &'static str {
+                match self { $(Self::$variant => stringify!($variant)),* }
+            }
+
             /// The section of protocol.md that the mutation violates.
             pub const fn section(self) -> &'static str {
                 match self { $(Self::$variant => $section),* }
@@ -449,53 +454,7 @@ thread_local! {
 /// Activates a mutation in this thread, or none.
 pub fn set(mutation: Option<Mutation>) {
     ACTIVE.set(mutation);
-    network_roles::mutation::set(mutation.and_then(in_the_network));
-    r2p2::mutation::set(mutation.and_then(in_the_transport));
-}
-
-/// The corresponding mutation of the crate `r2p2`, if the mistake is made there.
-fn in_the_transport(mutation: Mutation) -> Option<r2p2::mutation::Mutation> {
-    use r2p2::mutation::Mutation as There;
-    Some(match mutation {
-        Mutation::AcknowledgedIdsKept => There::AcknowledgedIdsKept,
-        Mutation::UpdateNumbersIgnored => There::UpdateNumbersIgnored,
-        Mutation::LostContactUntold => There::LostContactUntold,
-        Mutation::NoncesIgnored => There::NoncesIgnored,
-        Mutation::KeepAliveBacksOff => There::KeepAliveBacksOff,
-        _ => return None,
-    })
-}
-
-/// The corresponding mutation of the crate `network_roles`, if the mistake is made there.
-fn in_the_network(mutation: Mutation) -> Option<network_roles::mutation::Mutation> {
-    use network_roles::mutation::Mutation as There;
-    Some(match mutation {
-        Mutation::AggregatorCountsAnyArm => There::AggregatorCountsAnyArm,
-        Mutation::AggregatorCountsLeaderUnsynced => There::AggregatorCountsLeaderUnsynced,
-        Mutation::AggregatorCountsLearners => There::AggregatorCountsLearners,
-        Mutation::AggregatorBelowFirst => There::AggregatorBelowFirst,
-        Mutation::AggregatorKeepsCounts => There::AggregatorKeepsCounts,
-        Mutation::GatewayMintsCredit => There::GatewayMintsCredit,
-        Mutation::GatewayKeepsCredit => There::GatewayKeepsCredit,
-        Mutation::GatewayForgetsAdmitted => There::GatewayForgetsAdmitted,
-        Mutation::GatewayTearsMessages => There::GatewayTearsMessages,
-        Mutation::GatewayRefusesUpdates => There::GatewayRefusesUpdates,
-        Mutation::GatewayKeepsNodes => There::GatewayKeepsNodes,
-        Mutation::GatewayBelievesStrangers => There::GatewayBelievesStrangers,
-        Mutation::AggregatorCountsStrangers => There::AggregatorCountsStrangers,
-        Mutation::AggregatorCountsAnyProcess => There::AggregatorCountsAnyProcess,
-        Mutation::AggregatorRepeatsIds => There::AggregatorRepeatsIds,
-        Mutation::GatewayRefusesEarly => There::GatewayRefusesEarly,
-        Mutation::RouterIgnoresBound => There::RouterIgnoresBound,
-        Mutation::RouterTearsRequests => There::RouterTearsRequests,
-        Mutation::RouterKeepsSilent => There::RouterKeepsSilent,
-        Mutation::RouterBelievesAnybody => There::RouterBelievesAnybody,
-        Mutation::RouterBelievesOldProcess => There::RouterBelievesOldProcess,
-        Mutation::GatewayKeepsRefusedIds => There::GatewayKeepsRefusedIds,
-        Mutation::RouterKeepsReplacedRequests => There::RouterKeepsReplacedRequests,
-        Mutation::RouterIdles => There::RouterIdles,
-        _ => return None,
-    })
+    r2p2::mutation::set(mutation.map(Mutation::variant));
 }
 
 /// The mutation that is active in this thread.

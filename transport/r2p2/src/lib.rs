@@ -5,14 +5,19 @@
 //! callers pass in datagrams and the current time. Crate `r2p2-udp` sends and receives the
 //! datagrams.
 
-/// Whether a deliberate bug is active. Always `false` without the feature `mutations`.
+/// Returns whether the deliberate bug with this name is active; see the module `mutation`.
 #[cfg(feature = "mutations")]
+#[doc(hidden)]
+#[macro_export]
 macro_rules! mutated {
     ($mutation:ident) => {
-        crate::mutation::active() == Some(crate::mutation::Mutation::$mutation)
+        $crate::mutation::is_active(stringify!($mutation))
     };
 }
+/// Returns `false`, so that a build without the feature `mutations` contains no deliberate bug.
 #[cfg(not(feature = "mutations"))]
+#[doc(hidden)]
+#[macro_export]
 macro_rules! mutated {
     ($mutation:ident) => {
         false

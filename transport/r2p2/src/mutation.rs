@@ -1,36 +1,24 @@
-//! Deliberate bugs in the endpoints, which show that the simulator finds them. This module exists
-//! only with the cargo feature `mutations`. Only test builds enable it.
+//! The switch for deliberate bugs in the endpoints and in the network roles, which show that the
+//! simulator finds such bugs. This module exists only with the cargo feature `mutations`. Only test
+//! builds enable it.
 //!
-//! Crate `hovercraft-core` names and describes these bugs together with those of the nodes, and
-//! activates them.
+//! Crate `hovercraft-core` lists and describes these bugs together with those of the nodes, and
+//! activates them. The crates below it cannot use its enum, so they know a bug by the name of its
+//! variant. A misspelt name is never active, which fails the test that looks for that bug.
 
 use std::cell::Cell;
 
-/// A deliberate bug.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mutation {
-    /// A client waits longer than its session lasts before it repeats a keep-alive.
-    KeepAliveBacksOff,
-    /// A client without a session takes any packet with the rid of its request for the answer.
-    NoncesIgnored,
-    /// A client takes the answer to an earlier keep-alive for that to the present one.
-    UpdateNumbersIgnored,
-    /// A client does not tell its application that the servers are silent.
-    LostContactUntold,
-    /// A new request with the id of a complete one gets no ACK.
-    AcknowledgedIdsKept,
-}
-
 thread_local! {
-    static ACTIVE: Cell<Option<Mutation>> = const { Cell::new(None) };
+    static ACTIVE: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Activates a mutation in this thread, or deactivates it.
-pub fn set(mutation: Option<Mutation>) {
-    ACTIVE.set(mutation);
+/// Activates the bug with this name in this thread, or none.
+pub fn set(name: Option<&'static str>) {
+    ACTIVE.set(name);
 }
 
-/// Returns the mutation that is active in this thread.
-pub fn active() -> Option<Mutation> {
-    ACTIVE.get()
+/// Returns whether the bug with this name is active in this thread.
+#[inline]
+pub fn is_active(name: &str) -> bool {
+    ACTIVE.get() == Some(name)
 }

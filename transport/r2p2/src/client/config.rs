@@ -176,6 +176,11 @@ impl Default for ClientConfig {
 }
 
 impl ClientConfig {
+    /// Returns whether the group is a multicast address that the client can probe.
+    pub(super) fn has_multicast(&self) -> bool {
+        self.probing.as_ref().is_some_and(|probing| probing.multicast)
+    }
+
     /// Returns the configuration with every value in its documented range.
     pub(super) fn sanitized(mut self) -> Self {
         self.retransmit_min = self.retransmit_min.max(Duration::from_micros(1));

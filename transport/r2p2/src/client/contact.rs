@@ -37,8 +37,9 @@ impl Contact {
         Some(overdue.max(self.reported.map_or(used, |at| at.max(used)) + expiry))
     }
 
-    /// Makes a report if one is due. It replaces an earlier one that was not taken.
-    pub(super) fn check(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
+    /// Makes a report if one is due, and returns whether it was. The report replaces an earlier one
+    /// that the application has not taken.
+    pub(super) fn report(&mut self, now: Instant, used: Instant, expiry: Duration) -> bool {
         let is_due = self.report_at(used, expiry).is_some_and(|at| at <= now);
         if is_due {
             (self.reported, self.report) = (Some(now), (!mutated!(LostContactUntold)).then(|| now.since(used)));

@@ -7,15 +7,15 @@
 
 /// Number of operations that go to each node after the first loss.
 const COPIES_MIN: u32 = 64;
-/// Maximum number of such operations before the group is tried again.
+/// Maximum number of operations that go to each node before the group is tried again.
 const COPIES_MAX: u32 = 1 << 14;
 
 /// Decides which operations go to each node too.
 #[derive(Debug)]
 pub(super) struct GroupLoss {
-    /// Number of further operations that do.
+    /// Number of further operations that go to each node.
     left: u32,
-    /// The next value of `left`.
+    /// Number of operations that go to each node after the next loss.
     next: u32,
 }
 
@@ -31,8 +31,8 @@ impl GroupLoss {
         takes
     }
 
-    /// Notes that an operation was answered that was first sent to the group alone, and whether
-    /// only after it was sent to single nodes.
+    /// Records the answer to an operation whose first copy went to the group alone. `after_unicast`:
+    /// the answer came only after retransmissions to single nodes.
     pub(super) fn answered(&mut self, after_unicast: bool) {
         if !after_unicast {
             self.next = COPIES_MIN;

@@ -8,19 +8,19 @@ use bytes::Bytes;
 /// Maximum number of messages that wait for the application or for an earlier message.
 const MESSAGES_MAX: usize = 1024;
 
-/// Maximum size of these messages in bytes. The next message is always accepted.
+/// Maximum size of all waiting messages in bytes. The next message in order is always accepted.
 const BYTES_MAX: usize = 8 << 20;
 
-/// Something that a service has told this client, which has not asked for it.
+/// A message that the service has sent unasked, or a notice about such messages or the session.
 ///
 /// `M` is the type of the message. This client returns bytes, and layers above it may decode them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event<M = Bytes> {
     /// A message.
     Message {
-        /// Its number in the session, counted from 1.
+        /// Number of the message in its session, counted from 1.
         number: u64,
-        /// Its contents.
+        /// Contents of the message.
         body: M,
     },
     /// The servers no longer had the next messages, because the client has acknowledged none for
@@ -116,7 +116,21 @@ impl Inbox {
         (self.next, self.taken) = (1, 0);
     }
 
-    /// Makes the early messages ready that are next.
+    /// Checks that no message waits although it is next, and that the size of the messages is known.
+    pub(super) fn check(&self) -> Result<(), String> {
+        ensure!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
+        let is_sorted = self.early.first_key_value().is_none_or(|(number, _)| *number > self.next);
+        ensure!(is_sorted, "an early message is not after message {}", self.next);
+        let ready = self.ready.iter().filter_map(|(_, event)| match event {
+            Event::Message { body, .. } => Some(body),
+            _ => None,
+        });
+        let bytes: usize = ready.chain(self.early.values().flatten()).map(Bytes::len).sum();
+        ensure!(bytes == self.bytes, "the inbox counts {} of {bytes} bytes", self.bytes);
+        Ok(())
+    }
+
+    /// Moves the early messages that no longer follow a gap to the ready ones.
     fn sort(&mut self) {
         while let Some(body) = self.early.remove(&self.next) {
             match body {
@@ -161,6 +175,7 @@ mod tests {
     }
 
     fn all(inbox: &mut Inbox) -> Vec<Event> {
+        assert_eq!(inbox.check(), Ok(()));
         std::iter::from_fn(|| inbox.take()).collect()
     }
 

@@ -1,37 +1,57 @@
 //! The client endpoint: sessions, retransmission, and matching of answers to operations. It reads
 //! no clock, opens no socket, and draws random numbers only from its seed.
+//!
+//! [`Client`] holds the control flow. Its parts hold the state, and each has a module:
+//!
+//! | part | state |
+//! |---|---|
+//! | `Operations` | the outstanding requests, with their rids and timers |
+//! | `Sessions` | the open session and its seqs |
+//! | `SessionUpdates` | keep-alives, and the service's messages with their acknowledgements |
+//! | `Routing` | the nodes to which first copies and direct reads go |
+//! | `Paths` | the nodes that multicast reaches |
+//! | `Output` | packets and completions that wait for the caller |
 
-mod answers;
-mod completion;
+/// Returns an error with the formatted message from a `check` method unless the invariant holds.
+macro_rules! ensure {
+    ($holds:expr, $($message:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($message)+));
+        }
+    };
+}
+
 mod config;
 mod contact;
 mod counters;
 mod group_loss;
 mod inbox;
 mod nonces;
+mod operation;
 mod operations;
 mod outcome;
+mod output;
 mod paths;
 mod readers;
-mod retransmission;
 mod rids;
+mod routing;
 mod session;
-mod submission;
-mod upkeep;
+mod session_updates;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::message::{Message, MessageHead, write_packets};
 use crate::reassembly::{Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
-use crate::wire::{Header, MessageType, Packet};
+use crate::wire::{self, Extensions, Header, MessageType, Packet, Policy, ReplyStatus};
 use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Probing, Route};
@@ -39,14 +59,14 @@ pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
-use group_loss::GroupLoss;
 use nonces::Nonces;
-use operations::{Operations, Role};
+use operation::{Operation, Role};
+use operations::Operations;
+use output::Output;
 use paths::Paths;
-use readers::Readers;
-use rids::Rids;
-use session::{Current, Session};
-use upkeep::Upkeep;
+use routing::Routing;
+use session::{Current, Sessions};
+use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 
 /// Client endpoint without I/O.
 ///
@@ -104,30 +124,18 @@ use upkeep::Upkeep;
 #[derive(Debug)]
 pub struct Client {
     config: ClientConfig,
-    rng: SmallRng,
     operations: Operations,
-    /// Operations with [`Role::Held`], oldest first.
-    held: BTreeSet<Ticket>,
-    /// Number of operations with [`Role::Session`] or [`Role::Plain`].
-    in_flight: usize,
-    /// Number of operations with [`Role::Admin`].
-    admin_in_flight: usize,
+    sessions: Sessions,
+    updates: SessionUpdates,
+    routing: Routing,
+    paths: Paths,
     nonces: Nonces,
-    rids: Rids,
-    /// Timers of the operations, as (`wake`, ticket).
-    timers: BTreeSet<(Instant, Ticket)>,
     rtt: RttEstimator,
-    /// The current session, and earlier ones that still have outstanding operations.
-    sessions: BTreeMap<u64, Session>,
-    current: Current,
-    upkeep: Upkeep,
+    reassembler: Reassembler,
+    output: Output,
+    rng: SmallRng,
     /// Id of the cluster; 0 while it is not known.
     cluster: u64,
-    /// Node that sent the latest answer, used with `Route::Sticky`.
-    sticky: Option<Address>,
-    readers: Readers,
-    group_loss: GroupLoss,
-    paths: Paths,
     newest: Option<NewestEpoch>,
     /// Why the servers refuse the client's key, until they answer an operation again.
     refusal: Option<KeyRefusal>,
@@ -136,9 +144,6 @@ pub struct Client {
     /// Start of the current silence. This is the time of the latest answer, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
     heard: Instant,
-    reassembler: Reassembler,
-    transmits: VecDeque<(Target, Bytes)>,
-    completions: VecDeque<Completion>,
     counters: ClientCounters,
 }
 
@@ -147,9 +152,9 @@ pub struct Client {
 pub struct NewestEpoch {
     /// The epoch.
     pub epoch: u64,
-    /// The node that has named it last.
+    /// The node that has named the epoch last.
     pub node: Address,
-    /// Time of that answer.
+    /// Time of the latest answer that named the epoch.
     pub at: Instant,
 }
 
@@ -160,39 +165,28 @@ impl Client {
     pub fn new(config: ClientConfig, seed: u64) -> Self {
         let config = config.sanitized();
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut client = Self {
-            operations: Operations::default(),
-            held: BTreeSet::new(),
-            in_flight: 0,
-            admin_in_flight: 0,
+        Self {
+            operations: Operations::new(rng.random()),
+            sessions: Sessions::new(),
+            updates: SessionUpdates::new(config.session_expiry),
+            routing: Routing::new(&config.nodes, seed as usize),
+            paths: Paths::new(&config),
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
-            rids: Rids::new(rng.random()),
-            timers: BTreeSet::new(),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
-            sessions: BTreeMap::new(),
-            current: Current::Closed,
-            upkeep: Upkeep::new(),
+            reassembler: Reassembler::new(config.reassembly, config.digest_key),
+            output: Output::default(),
+            rng,
             cluster: 0,
-            sticky: None,
-            readers: Readers::new(&config.nodes, seed as usize),
-            group_loss: GroupLoss::new(),
-            paths: Paths::default(),
             newest: None,
             refusal: None,
             is_changing_key: false,
             heard: Instant::ZERO,
-            reassembler: Reassembler::new(config.reassembly, config.digest_key),
-            transmits: VecDeque::new(),
-            completions: VecDeque::new(),
             counters: ClientCounters::default(),
-            rng,
             config,
-        };
-        if client.config.remote {
-            client.paths.doubt(&client.config);
         }
-        client
     }
+
+    // Calls of the application.
 
     /// Accepts an operation. The client sends it at once, or holds it until the session is open and
     /// all limits permit.
@@ -204,18 +198,17 @@ impl Client {
     /// completions.
     pub fn submit(&mut self, now: Instant, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
-        let undrained_max = self.config.outstanding_max + self.config.held_max;
-        if self.held.len() >= self.config.held_max || self.completions.len() >= undrained_max {
+        if self.operations.held() >= self.config.held_max || self.output.is_neglected(&self.config) {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.held_max });
         }
-        let may_send = self.held.is_empty() && self.may_send(now);
-        let ticket = self.add(now, Role::Held, kind, body);
+        let may_send = self.operations.held() == 0 && self.prepare_to_send(now);
+        self.counters.submitted += 1;
+        let ticket = self.operations.insert(Operation::new(Role::Held, kind, body, now, now + self.config.give_up));
         if may_send {
-            self.send_first(now, ticket);
+            self.send_operation(now, ticket);
         } else {
-            self.held.insert(ticket);
-            self.arm(ticket, now + self.config.give_up);
+            self.operations.hold(ticket);
         }
         Ok(ticket)
     }
@@ -231,21 +224,22 @@ impl Client {
     /// requests are never held.
     pub fn submit_admin(&mut self, now: Instant, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
-        if self.admin_in_flight >= self.config.admin_max || self.transmits.len() >= self.config.transmits_max {
+        if self.operations.admin_in_flight() >= self.config.admin_max || self.output.is_congested(&self.config) {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.admin_max });
         }
-        let nonce = self.nonces.take();
-        let ticket = self.add(now, Role::Admin { node, nonce }, Kind::Read, body);
-        self.admin_in_flight += 1;
-        self.send_first(now, ticket);
+        self.counters.submitted += 1;
+        let role = Role::Admin { node, nonce: self.nonces.take() };
+        let ticket = self.operations.insert(Operation::new(role, Kind::Read, body, now, now + self.config.give_up));
+        self.send_first(now, ticket, role);
         Ok(ticket)
     }
 
     /// Gives up an operation. It completes as `Unknown`, or as `NotExecuted(NeverSent)` if it was
     /// still held. Returns whether the operation was outstanding.
     pub fn cancel(&mut self, now: Instant, ticket: Ticket) -> bool {
-        let known = self.operations.find(ticket).is_some_and(|operation| !matches!(operation.role, Role::Open { .. }));
+        let known =
+            self.operations.find(ticket).is_some_and(|operation| !matches!(operation.role(), Role::Open { .. }));
         if known {
             self.give_up(now, ticket);
         }
@@ -262,14 +256,11 @@ impl Client {
         if self.config.nodes == nodes {
             return;
         }
-        tracing::debug!(?now, ?nodes, in_flight = self.in_flight, "node addresses changed");
+        tracing::debug!(?now, ?nodes, in_flight = self.operations.in_flight(), "node addresses changed");
         self.counters.nodes_changed += 1;
         self.config.nodes = nodes.to_vec();
-        self.readers.set_nodes(nodes);
-        if self.config.remote || !self.unreached().is_empty() {
-            self.paths.doubt(&self.config);
-        }
-        self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
+        self.routing.set_nodes(nodes);
+        self.paths.nodes_changed(&self.config);
         self.redirect(now);
     }
 
@@ -283,20 +274,14 @@ impl Client {
             return;
         }
         if before != 0 {
-            tracing::debug!(?now, before, cluster, in_flight = self.in_flight, "another cluster");
-            let mut tickets: Vec<Ticket> = self.timers.iter().map(|(_, ticket)| *ticket).collect();
-            tickets.sort_unstable();
-            for ticket in tickets {
-                let role = self.operations.find(ticket).map(|operation| operation.role);
-                if let Some(Role::Session { .. } | Role::Open { .. } | Role::Update { .. }) = role {
-                    self.end(ticket, Outcome::ClusterReplaced, None, None);
-                }
+            tracing::debug!(?now, before, cluster, in_flight = self.operations.in_flight(), "another cluster");
+            for ticket in self.operations.select(|operation| operation.role().has_session()) {
+                self.end(ticket, Outcome::ClusterReplaced, None, None);
             }
-            self.sessions.clear();
-            self.current = Current::Closed;
-            self.reset_upkeep();
+            self.sessions = Sessions::new();
+            self.updates.session_ended();
+            self.routing.forget_leader();
             self.newest = None;
-            self.sticky = None;
         }
         self.heard = now;
         self.send_held(now);
@@ -308,23 +293,19 @@ impl Client {
     /// [`Outcome::Unknown`], because the key may have been valid when they arrived. Later operations
     /// are tried again.
     pub fn refuse_key(&mut self, refusal: KeyRefusal) {
-        (self.refusal, self.upkeep.renewal) = (Some(refusal), None);
-        while let Some(&ticket) = self.held.first() {
+        self.refusal = Some(refusal);
+        self.updates.set_renewal(None);
+        while let Some(ticket) = self.operations.oldest_held() {
             self.end(ticket, Outcome::NotExecuted(NotExecuted::Key(refusal)), None, None);
         }
         self.abandon_session();
-    }
-
-    /// Returns why the servers refuse the client's key, unless they have answered since.
-    pub const fn key_refusal(&self) -> Option<KeyRefusal> {
-        self.refusal
     }
 
     /// Holds new operations until [`end_key_change`](Self::end_key_change), because a session belongs
     /// to one key. Returns whether no operation is in flight any more.
     pub const fn begin_key_change(&mut self) -> bool {
         self.is_changing_key = true;
-        self.in_flight == 0
+        self.operations.in_flight() == 0
     }
 
     /// Continues under another key. Unless that key owns the same session, the session ends, and
@@ -336,43 +317,34 @@ impl Client {
         }
     }
 
-    /// Gives up the session and everything in flight, except admin requests.
-    fn abandon_session(&mut self) {
-        let mut tickets: Vec<Ticket> = self.timers.iter().map(|(_, ticket)| *ticket).collect();
-        tickets.sort_unstable();
-        for ticket in tickets {
-            let role = self.operations.find(ticket).map(|operation| operation.role);
-            if !matches!(role, None | Some(Role::Held | Role::Admin { .. })) {
-                self.end(ticket, Outcome::Unknown, None, None);
-            }
-        }
-        if let Some(client) = self.session() {
-            self.lose_session(client);
-        }
+    /// Takes the next event of the service. A message counts as acknowledged when it is taken, and
+    /// the servers keep a bounded number of others. So take events only when the application wants
+    /// them, and then call [`poll_output`](Self::poll_output).
+    pub fn poll_event(&mut self) -> Option<Event> {
+        self.updates.take_event()
     }
 
-    /// Returns the id of the cluster, or 0 while it is not known.
-    pub const fn cluster(&self) -> u64 {
-        self.cluster
+    /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it,
+    /// or after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation
+    /// opens another session.
+    pub fn close(&mut self, now: Instant) {
+        self.end_session(now, Fate::Closed);
     }
 
-    /// Returns whether operations are held because the cluster is not known.
-    pub fn waits_for_cluster(&self) -> bool {
-        let is_waiting = !self.held.is_empty() || self.upkeep.renewal.is_some();
-        self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
+    /// Like [`close`](Self::close), but the service learns that the session has expired. This is
+    /// for a client whose caller has vanished: that caller may still rely on its leases, which a
+    /// service may end at once when a session is closed.
+    pub fn abandon(&mut self, now: Instant) {
+        self.end_session(now, Fate::Abandoned);
     }
 
-    /// Returns the highest membership epoch in any answer. See
-    /// [`Extensions::epoch`](crate::wire::Extensions::epoch).
-    pub const fn newest_epoch(&self) -> Option<NewestEpoch> {
-        self.newest
+    /// Keeps the session alive now, and opens one if there is none. The client keeps trying until
+    /// [`session_used`](Self::session_used) has reached `now`, or until it is closed.
+    pub fn renew(&mut self, now: Instant) {
+        self.updates.set_renewal(self.config.sessions.then_some(now));
     }
 
-    /// Returns since when the client has been waiting for any answer, or `None` if it waits for
-    /// none. Admin requests do not count.
-    pub fn silent_since(&self) -> Option<Instant> {
-        self.awaits_answers().then_some(self.heard)
-    }
+    // Calls of the driver.
 
     /// Processes a UDP payload from `from`. No input causes a panic.
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
@@ -380,7 +352,7 @@ impl Client {
         let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
         let (header, payload) = match parsed {
             Ok(parsed) => parsed,
-            Err(error) => return self.reject(error.into()),
+            Err(error) => return self.counters.rejected.count(&error.into()),
         };
         match header.kind {
             MessageType::Response => self.handle_response(now, from, &header, payload),
@@ -400,54 +372,106 @@ impl Client {
     pub fn handle_timeout(&mut self, now: Instant) {
         self.reassembler.expire(now);
         // This loop ends, because each operation is removed or gets a timer after `now`.
-        while let Some(&(at, ticket)) = self.timers.first()
-            && at <= now
-        {
+        while let Some(ticket) = self.operations.due(now) {
             self.handle_timer(now, ticket);
         }
-        self.keep_up(now);
-        self.check_contact(now);
+        self.send_due_update(now);
+        self.counters.contacts_lost += u64::from(self.updates.report_lost_contact(now, &self.sessions));
     }
 
     /// Returns the next action for the caller; see the [contract](Self#contract).
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
-        if self.transmits.is_empty() && !self.held.is_empty() {
+        if self.output.packets() == 0 && self.operations.held() > 0 {
             self.send_held(now);
         }
-        if self.upkeep.renewal.is_some() {
+        if self.updates.renewal().is_some() {
             self.pursue_renewal(now);
         }
-        if self.upkeep.owes_acknowledgement() {
-            self.keep_up(now);
+        if self.updates.owes_acknowledgement() {
+            self.send_due_update(now);
         }
-        if let Some((target, packet)) = self.transmits.pop_front() {
-            self.counters.packets_sent += 1;
-            return ClientOutput::Transmit { target, packet };
-        }
-        if let Some(completion) = self.completions.pop_front() {
-            return ClientOutput::Done(completion);
+        if let Some(output) = self.output.take(&mut self.counters) {
+            return output;
         }
         let (at, why) = self.next_timeout();
         ClientOutput::Timeout(at, why)
     }
 
+    // Queries.
+
     /// Returns the number of operations and admin requests that have not completed.
     pub fn outstanding(&self) -> usize {
-        let opening = usize::from(matches!(self.current, Current::Opening(_)));
-        self.operations.len() - opening - usize::from(self.upkeep.in_flight.is_some())
+        self.operations.len() - usize::from(self.sessions.opening().is_some()) - usize::from(self.is_updating())
     }
 
     /// Returns how many of the outstanding operations have not been sent.
     pub fn held(&self) -> usize {
-        self.held.len()
+        self.operations.held()
     }
 
     /// Returns the id of the open session, or `None` without one.
     pub const fn session(&self) -> Option<u64> {
-        match self.current {
-            Current::Open(client) => Some(client),
-            Current::Closed | Current::Opening(_) => None,
-        }
+        self.sessions.id()
+    }
+
+    /// Returns the latest time at which the servers certainly counted the open session as used.
+    pub fn session_used(&self) -> Option<Instant> {
+        self.sessions.used()
+    }
+
+    /// Returns the time until which the session certainly exists, even if the client reaches no
+    /// server any more. `None` without a session, or if the client has not chosen its expiry time. A
+    /// relative error of the clocks of 0.2 % is taken into account.
+    pub fn session_until(&self) -> Option<Instant> {
+        self.updates.alive_until(&self.sessions)
+    }
+
+    /// Returns whether [`poll_event`](Self::poll_event) has an event to return.
+    pub fn has_event(&self) -> bool {
+        self.updates.has_event()
+    }
+
+    /// Returns whether the client still tries to complete a [`renew`](Self::renew).
+    pub const fn is_renewing(&self) -> bool {
+        self.updates.renewal().is_some()
+    }
+
+    /// Returns whether a keep-alive, an acknowledgement or the end of a session is in flight.
+    pub const fn is_updating(&self) -> bool {
+        self.updates.in_flight().is_some()
+    }
+
+    /// Returns why the servers refuse the client's key, unless they have answered since.
+    pub const fn key_refusal(&self) -> Option<KeyRefusal> {
+        self.refusal
+    }
+
+    /// Returns the id of the cluster, or 0 while it is not known.
+    pub const fn cluster(&self) -> u64 {
+        self.cluster
+    }
+
+    /// Returns whether operations are held because the cluster is not known.
+    pub fn waits_for_cluster(&self) -> bool {
+        let is_waiting = self.operations.held() > 0 || self.is_renewing();
+        self.config.sessions && self.config.needs_cluster && self.cluster == 0 && is_waiting
+    }
+
+    /// Returns the highest membership epoch in any answer. See
+    /// [`Extensions::epoch`].
+    pub const fn newest_epoch(&self) -> Option<NewestEpoch> {
+        self.newest
+    }
+
+    /// Returns since when the client has been waiting for any answer, or `None` if it waits for
+    /// none. Admin requests do not count.
+    pub fn silent_since(&self) -> Option<Instant> {
+        self.awaits_answers().then_some(self.heard)
+    }
+
+    /// Returns the nodes that get a copy of each request, because they have answered no multicast.
+    pub fn unreached(&self) -> &[Address] {
+        self.paths.unreached()
     }
 
     /// Returns the current estimate of the retransmission timeout.
@@ -468,5 +492,484 @@ impl Client {
     /// Returns the counters of incomplete multi-packet replies.
     pub const fn reassembly_counters(&self) -> &ReassemblyCounters {
         self.reassembler.counters()
+    }
+
+    /// Checks the invariants of the client, for tests and simulations. They hold between any two
+    /// calls. The time grows with the highest number of operations that were ever outstanding.
+    ///
+    /// # Errors
+    ///
+    /// A description of the first invariant that does not hold, which is a bug in the client.
+    pub fn check(&self) -> Result<(), String> {
+        let (operations, config) = (&self.operations, &self.config);
+        operations.check()?;
+        self.sessions.check(operations.roles(), config.seq_window)?;
+        self.updates.check(operations.roles())?;
+        self.routing.check(config)?;
+        self.paths.check(config)?;
+        ensure!(operations.held() <= config.held_max, "{} operations are held", operations.held());
+        ensure!(operations.in_flight() <= config.outstanding_max, "{} are in flight", operations.in_flight());
+        ensure!(operations.admin_in_flight() <= config.admin_max, "{} admin requests", operations.admin_in_flight());
+        Ok(())
+    }
+
+    // Sending.
+
+    fn check_size(&mut self, body: &Bytes) -> Result<(), SubmitError> {
+        let limit = self.config.request_max;
+        if body.len() > limit {
+            self.counters.refused_too_large += 1;
+            return Err(SubmitError::TooLarge { len: body.len(), limit });
+        }
+        Ok(())
+    }
+
+    /// Returns whether another operation may be sent now. Requests a session if none is open, or if
+    /// the open one has been idle for too long.
+    fn prepare_to_send(&mut self, now: Instant) -> bool {
+        let is_full =
+            self.operations.in_flight() >= self.config.outstanding_max || self.output.is_congested(&self.config);
+        if is_full || self.is_changing_key {
+            return false;
+        }
+        if !self.config.sessions {
+            return true;
+        }
+        if self.config.needs_cluster && self.cluster == 0 {
+            return false;
+        }
+        match self.sessions.current() {
+            Current::Opening(_) => return false,
+            // The end of the last session empties the inbox, which must not hit the next session.
+            Current::Closed if self.updates.is_closing() => return false,
+            Current::Closed => {}
+            Current::Open(client) => {
+                let Some(session) = self.sessions.get(client) else { return false };
+                if !session.is_idle(now, &self.config) {
+                    return session.has_room(self.config.seq_window);
+                }
+                self.counters.sessions_idle += 1;
+                self.lose_session(client);
+            }
+        }
+        self.request_session(now);
+        false
+    }
+
+    /// Sends held operations, oldest first, while the limits permit.
+    fn send_held(&mut self, now: Instant) {
+        while let Some(ticket) = self.operations.oldest_held()
+            && self.prepare_to_send(now)
+        {
+            self.send_operation(now, ticket);
+        }
+    }
+
+    /// Sends the first copy of an operation of the application, with the next seq or nonce.
+    fn send_operation(&mut self, now: Instant, ticket: Ticket) {
+        let role = self.sessions.take_seq().unwrap_or_else(|| Role::Plain {
+            nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
+            handshake: false,
+        });
+        self.send_first(now, ticket, role);
+    }
+
+    /// Puts a request in flight with `role`, and sends its first copy.
+    #[inline]
+    fn send_first(&mut self, now: Instant, ticket: Ticket, role: Role) {
+        if !self.awaits_answers() {
+            self.heard = now;
+        }
+        let mut wait = self.rtt.timeout();
+        if role.is_update() {
+            wait += COLLECTED_FOR;
+        }
+        self.operations.start(now, ticket, role, wait);
+        self.send_copy(now, ticket);
+    }
+
+    /// Sends a copy of a request to the destinations that are due, and sets its timer.
+    fn send_copy(&mut self, now: Instant, ticket: Ticket) {
+        let Some(operation) = self.operations.find_mut(ticket) else { return };
+        let to = self.routing.choose(now, ticket, operation, &self.sessions, self.paths.unreached(), &self.config);
+        let session = self.sessions.extension(operation.role(), &self.config);
+        let mut emit = |packet| self.output.send_to_all(&to, packet);
+        operation.write_copy(to.path, session, self.cluster, &self.config, &mut emit);
+        self.counters.retransmissions += u64::from(operation.attempts() > 0);
+        operation.sent(to.path, to.to_each);
+        let (wait, is_to_group) = (operation.wait(), to.target == Target::Group);
+        self.wake_after(now, ticket, wait);
+        if is_to_group && self.paths.is_probing(&self.config) {
+            self.send_due_probes(now);
+        }
+    }
+
+    /// Sends the probes that are due, after a request has gone to the group.
+    fn send_due_probes(&mut self, now: Instant) {
+        let due = self.paths.take_due_probes(now, &self.config);
+        if due.to_each_node {
+            for at in 0..self.config.nodes.len() {
+                self.send_probe(Target::Address(self.config.nodes[at]));
+            }
+        }
+        if due.to_group {
+            let probe = self.send_probe(Target::Group);
+            self.paths.group_probed(probe);
+        }
+    }
+
+    /// Sends a probe, and returns its head.
+    fn send_probe(&mut self, target: Target) -> Option<MessageHead> {
+        let request = &self.config.probing.as_ref()?.request;
+        // Nodes of other clusters may receive the same multicast address.
+        let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
+        let entry_index = self.config.nonce_seed.map(|_| self.nonces.take());
+        let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
+        let rid = self.operations.spare_rid()?;
+        let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid, extensions };
+        write_packets(&head, request, self.config.packet_max, &mut |packet| self.output.send(target, packet)).ok()?;
+        self.counters.probes_sent += 1;
+        Some(head)
+    }
+
+    /// Resends the requests in flight, oldest first, because the nodes have changed.
+    fn redirect(&mut self, now: Instant) {
+        let wait = self.rtt.timeout();
+        for ticket in self.operations.select(|operation| operation.role().has_session() && !operation.is_backing_off())
+        {
+            let Some(operation) = self.operations.find_mut(ticket) else { continue };
+            // The increased wait applied to nodes that may be gone.
+            operation.limit_wait(wait);
+            self.counters.redirected += u64::from(self.retransmit(now, ticket, wait));
+        }
+    }
+
+    /// Sends another copy of a request. If too many packets wait for the caller, it tries again after
+    /// `wait` and returns `false`.
+    fn retransmit(&mut self, now: Instant, ticket: Ticket, wait: Duration) -> bool {
+        if self.output.is_congested(&self.config) {
+            self.counters.retransmissions_skipped += 1;
+            self.wake_after(now, ticket, wait);
+            return false;
+        }
+        self.send_copy(now, ticket);
+        true
+    }
+
+    // Timers.
+
+    /// Sets the timer of a request to `wait` plus jitter, or to its deadline if that is earlier.
+    fn wake_after(&mut self, now: Instant, ticket: Ticket, wait: Duration) {
+        let Some(operation) = self.operations.find(ticket) else { return };
+        let wait = if operation.role().is_update() { wait.min(self.updates.wait_max()) } else { wait };
+        let at = operation.wake_time(now, wait, &mut self.rng);
+        self.operations.arm(ticket, at);
+    }
+
+    /// Retransmits or gives up the request whose timer has fired.
+    fn handle_timer(&mut self, now: Instant, ticket: Ticket) {
+        let Some(operation) = self.operations.find_mut(ticket) else { return };
+        if now >= operation.deadline() {
+            return self.give_up(now, ticket);
+        }
+        if !operation.is_backing_off() {
+            self.counters.timeouts += 1;
+            operation.timed_out(&mut self.rtt);
+            self.routing.timed_out(now, operation);
+            self.paths.reopen();
+        }
+        let wait = operation.wait();
+        self.retransmit(now, ticket, wait);
+    }
+
+    fn next_timeout(&self) -> (Instant, &'static str) {
+        let partial = self.reassembler.next_expiry().map(|at| (at, "forget partial reply"));
+        let mut next = match (self.operations.next_timer(), partial) {
+            (Some(operation), Some(partial)) => operation.min(partial),
+            (one, other) => one.or(other).unwrap_or((Instant::FAR_FUTURE, "nothing outstanding")),
+        };
+        if let Some(at) = self.updates.contact_lost_at(&self.sessions).filter(|at| *at < next.0) {
+            next = (at, "report lost contact");
+        }
+        if let Some(at) = self.updates.keep_alive_at(&self.sessions).filter(|at| *at < next.0) {
+            next = (at, "keep the session alive");
+        }
+        next
+    }
+
+    /// Returns whether any operation or session request is in flight. Admin requests do not count.
+    const fn awaits_answers(&self) -> bool {
+        self.operations.in_flight() > 0 || self.sessions.opening().is_some() || self.is_updating()
+    }
+
+    // Receiving.
+
+    fn handle_response(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
+        let (found, extensions) = (self.operations.find_rid(header.rid), &header.extensions);
+        let is_of_cluster = extensions.session.is_none() || self.is_of_cluster(extensions);
+        if let Some((ticket, role)) = found
+            && is_of_cluster
+            && role.is_named_in(extensions)
+        {
+            match self.reassembler.accept_parsed(now, from, header, payload) {
+                Ok(Some(answer)) => self.handle_answer(now, from, ticket, answer),
+                Ok(None) => {}
+                Err(reject) => self.counters.rejected.count(&reject),
+            }
+        } else if !(extensions.admin && self.paths.probe_answered(header, from)) {
+            let was_sent =
+                |named: wire::Session| self.sessions.get(named.client).is_some_and(|s| s.has_taken(named.seq));
+            match found {
+                None if self.operations.was_issued(header.rid) => self.counters.responses_late += 1,
+                None => self.counters.responses_unknown += 1,
+                Some(_) if extensions.session.is_some_and(was_sent) => self.counters.responses_late += 1,
+                Some(_) => self.counters.responses_mismatched += 1,
+            }
+        }
+    }
+
+    /// Returns whether a message about a session is from the cluster of this client. Two clusters
+    /// may have sessions with the same id, and so may a cluster and the one that has replaced it.
+    fn is_of_cluster(&self, message: &Extensions) -> bool {
+        self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
+    }
+
+    /// Processes a complete answer to the request `ticket`.
+    fn handle_answer(&mut self, now: Instant, from: Address, ticket: Ticket, answer: Message) {
+        if let Some(epoch) = answer.extensions.epoch
+            && self.newest.is_none_or(|newest| epoch >= newest.epoch)
+        {
+            self.newest = Some(NewestEpoch { epoch, node: from, at: now });
+        }
+        let status = answer.extensions.status;
+        if status == Some(ReplyStatus::NotLeader) {
+            return self.handle_not_leader(now, ticket);
+        }
+        let Some(operation) = self.operations.find(ticket) else { return };
+        let (role, sent) = (operation.role(), operation.first_sent());
+        if let Some(round_trip) = operation.round_trip(now) {
+            self.rtt.sample(round_trip);
+        }
+        if !role.is_admin() {
+            (self.heard, self.refusal) = (now, None);
+            self.updates.heard();
+            self.routing.answered(now, from, operation.kind(), &self.config);
+            self.paths.heard(from);
+            if operation.timeouts() >= self.config.unicast_after {
+                self.paths.doubt(&self.config);
+            }
+        }
+        match role {
+            Role::Open { .. } => return self.handle_session_opened(ticket, sent, &answer),
+            Role::Update { client, closes: false, .. } if status == Some(ReplyStatus::Expired) => {
+                self.counters.sessions_expired += 1;
+                self.lose_session(client);
+            }
+            Role::Update { client, acknowledged, .. } if self.session() == Some(client) => {
+                self.updates.confirm(acknowledged);
+                self.sessions.ordered(client, 0, sent);
+            }
+            Role::Session { client, seq } => {
+                // The answer to a direct read may arrive after its retransmission to all nodes.
+                if !operation.was_direct() && status != Some(ReplyStatus::TooLarge) {
+                    self.sessions.ordered(client, seq, sent);
+                }
+                if status == Some(ReplyStatus::Expired) && self.session() == Some(client) {
+                    tracing::debug!(?now, client, "the session has expired on the servers");
+                    self.counters.sessions_expired += 1;
+                    self.lose_session(client);
+                }
+            }
+            Role::Held | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
+        }
+        let entry_index = answer.extensions.entry_index.filter(|_| role.nonce().is_none());
+        if let Some(outcome) = Outcome::of_reply(status, answer.body, self.config.request_max) {
+            self.end(ticket, outcome, entry_index, Some(from));
+        }
+    }
+
+    fn handle_not_leader(&mut self, now: Instant, ticket: Ticket) {
+        let Some(node) = self.operations.find_mut(ticket).and_then(Operation::missed_leader) else {
+            self.counters.not_leader_ignored += 1;
+            return;
+        };
+        self.counters.not_leader += 1;
+        self.routing.not_leader(node);
+        self.wake_after(now, ticket, self.config.retransmit_min);
+    }
+
+    /// Returns the request to which an ACK or a DROP belongs. Without a seal, those have only a rid.
+    fn addressee(&self, header: &Header) -> Option<Ticket> {
+        let (ticket, role) = self.operations.find_rid(header.rid)?;
+        (self.config.nonce_seed.is_none() || role.is_named_in(&header.extensions)).then_some(ticket)
+    }
+
+    fn handle_drop(&mut self, now: Instant, header: &Header) {
+        let found = self.addressee(header).and_then(|ticket| Some((ticket, self.operations.find_mut(ticket)?)));
+        let Some((ticket, operation)) = found.filter(|(_, operation)| !operation.is_backing_off()) else {
+            self.counters.drops_ignored += 1;
+            return;
+        };
+        self.counters.drops += 1;
+        self.heard = now;
+        if matches!(operation.role(), Role::Plain { .. }) {
+            return self.end(ticket, Outcome::NotExecuted(NotExecuted::Dropped), None, None);
+        }
+        operation.dropped(&self.rtt);
+        let wait = operation.wait();
+        self.wake_after(now, ticket, wait);
+    }
+
+    /// Sends the remaining packets of a multi-packet request without a session to the server that
+    /// acknowledged the first packet.
+    fn handle_ack(&mut self, from: Address, header: &Header) {
+        let operation = self.addressee(header).and_then(|ticket| self.operations.find_mut(ticket));
+        let mut emit = |packet| self.output.send(Target::Address(from), packet);
+        if operation.is_some_and(|operation| operation.write_remainder(&self.config, &mut emit)) {
+            self.counters.acks += 1;
+        } else {
+            self.counters.acks_ignored += 1;
+        }
+    }
+
+    /// Processes a packet with a message of the service.
+    fn handle_event(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
+        let is_of_cluster = self.is_of_cluster(&header.extensions);
+        let session =
+            header.extensions.session.filter(|session| is_of_cluster && Some(session.client) == self.session());
+        let Some(session) = session else {
+            self.counters.messages_ignored += 1;
+            return;
+        };
+        match self.reassembler.accept_parsed(now, from, header, payload) {
+            Ok(Some(message)) => {
+                let body = message.extensions.status.is_none().then_some(message.body);
+                if self.updates.receive(session.seq, session.first_unacked, body) {
+                    self.counters.messages_received += 1;
+                } else {
+                    self.counters.messages_repeated += 1;
+                }
+            }
+            Ok(None) => {}
+            Err(reject) => self.counters.rejected.count(&reject),
+        }
+    }
+
+    // The end of requests.
+
+    fn give_up(&mut self, now: Instant, ticket: Ticket) {
+        let Some(operation) = self.operations.find(ticket) else { return };
+        let role = operation.role();
+        tracing::debug!(?now, ?ticket, ?role, attempts = operation.attempts(), "gave up an operation");
+        if let Role::Session { client, seq } = role {
+            self.sessions.gave_up(client, seq);
+        }
+        let outcome = if role == Role::Held { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
+        self.end(ticket, outcome, None, None);
+    }
+
+    /// Removes a request from all parts. Unless it is a session request, the caller gets `outcome`.
+    fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
+        let Some(operation) = self.operations.remove(ticket) else { return };
+        match operation.role() {
+            Role::Held => {
+                if let Some(opening) = self.sessions.opening().filter(|_| self.operations.held() == 0) {
+                    self.end(opening, Outcome::Unknown, None, None);
+                }
+            }
+            Role::Open { .. } => return self.sessions.request_ended(ticket),
+            Role::Update { .. } => return self.updates.ended(),
+            Role::Session { client, seq } => self.sessions.end(client, seq),
+            Role::Plain { .. } | Role::Admin { .. } => {}
+        }
+        if from.is_some() {
+            self.routing.completed(&operation, &self.config);
+        }
+        self.output.complete(operation.completion(ticket, outcome, entry_index, from), &mut self.counters);
+    }
+
+    // The life of a session.
+
+    fn request_session(&mut self, now: Instant) {
+        if self.config.acts_for == ActsFor::OneCaller && self.counters.sessions_opened > 0 {
+            return;
+        }
+        // A caller may give two clients the same seed, to repeat a run.
+        let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
+        // The request ends when no held operation needs the session any longer; see `end`.
+        let ticket = self.operations.insert(Operation::new(role, Kind::Write, Bytes::new(), now, Instant::FAR_FUTURE));
+        self.send_first(now, ticket, role);
+        self.sessions.requested(ticket);
+    }
+
+    /// Processes the answer to the request `ticket` for a session, which was first sent at `sent`.
+    fn handle_session_opened(&mut self, ticket: Ticket, sent: Instant, answer: &Message) {
+        let client = answer.extensions.session.map_or(0, |session| session.client);
+        if answer.extensions.status.is_some() || !self.sessions.open(client, sent) {
+            self.counters.responses_mismatched += 1;
+            return;
+        }
+        tracing::debug!(client, attempts = self.operations.find(ticket).map(Operation::attempts), "session opened");
+        self.counters.sessions_opened += 1;
+        self.updates.session_opened();
+        self.end(ticket, Outcome::Unknown, None, None);
+    }
+
+    /// Sends a keep-alive or an acknowledgement if the open session needs one.
+    fn send_due_update(&mut self, now: Instant) {
+        if let Some(client) = self.session()
+            && self.updates.is_due(now, &self.sessions)
+        {
+            self.send_update(now, client, Fate::Lives);
+        }
+    }
+
+    /// Sends the request that a [`renew`](Self::renew) needs next, or notes that it is complete.
+    fn pursue_renewal(&mut self, now: Instant) {
+        if self.sessions.used() >= self.updates.renewal() {
+            self.updates.set_renewal(None);
+        } else if let Some(client) = self.session() {
+            if !self.is_updating() {
+                self.send_update(now, client, Fate::Lives);
+            }
+        } else {
+            self.prepare_to_send(now);
+        }
+    }
+
+    fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
+        let (role, body) = self.updates.compose(client, self.nonces.take_update(), fate);
+        let ticket = self.operations.insert(Operation::new(role, Kind::Write, body, now, now + self.config.give_up));
+        self.counters.session_updates += 1;
+        self.send_first(now, ticket, role);
+        self.updates.sent(now, ticket, fate);
+    }
+
+    /// Asks the servers to end the open session.
+    fn end_session(&mut self, now: Instant, fate: Fate) {
+        self.updates.set_renewal(None);
+        let Some(client) = self.session() else { return };
+        if let Some(ticket) = self.updates.in_flight() {
+            self.end(ticket, Outcome::Unknown, None, None);
+        }
+        self.sessions.leave(client);
+        self.send_update(now, client, fate);
+    }
+
+    /// Gives up the session and everything in flight, except admin requests.
+    fn abandon_session(&mut self) {
+        for ticket in self.operations.select(|operation| !matches!(operation.role(), Role::Held | Role::Admin { .. })) {
+            self.end(ticket, Outcome::Unknown, None, None);
+        }
+        if let Some(client) = self.session() {
+            self.lose_session(client);
+        }
+    }
+
+    /// Stops using the session `client`, without telling the servers.
+    fn lose_session(&mut self, client: u64) {
+        if self.sessions.leave(client) {
+            self.updates.session_ended();
+        }
     }
 }

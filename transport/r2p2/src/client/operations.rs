@@ -1,170 +1,125 @@
-//! Table of the outstanding operations by ticket.
+//! Table of the outstanding operations, with its indexes by rid, by timer and by age.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bytes::Bytes;
-
-use super::outcome::{Kind, Ticket};
-use crate::wire::{Digest, Extensions};
-use crate::{Address, Instant};
+use super::operation::{Operation, Role};
+use super::outcome::Ticket;
+use super::rids::Rids;
+use crate::Instant;
 
 /// Limit on the number of operations that exist at the same time.
 pub(super) const SLOTS_MAX: usize = 1 << SLOT_BITS;
 const SLOT_BITS: u32 = 20;
 
-/// An operation, admin request or session request that waits for an answer.
-#[derive(Debug)]
-pub(super) struct Operation {
-    pub(super) role: Role,
-    pub(super) kind: Kind,
-    pub(super) body: Bytes,
-    pub(super) submitted: Instant,
-    pub(super) give_up: Instant,
-    /// Time at which its timer fires. The timer set has an entry with exactly this time.
-    pub(super) wake: Option<Instant>,
-    /// Rid of the operation. Undefined while it is held.
-    pub(super) rid: u16,
-    /// Digest of the body, computed for the first multi-packet copy.
-    pub(super) digest: Option<Digest>,
-    /// Time at which the first copy was sent.
-    pub(super) first_sent: Instant,
-    /// Number of copies sent.
-    pub(super) attempts: u32,
-    /// Number of timeouts without an answer.
-    pub(super) timeouts: u32,
-    /// Whether its first copy went to each node, beside the group.
-    pub(super) to_each: bool,
-    /// Current retransmission timeout, without jitter.
-    pub(super) wait: Duration,
-    /// Destination of the latest copy.
-    pub(super) path: Path,
-    /// The operation timed out or got a NOT LEADER reply, so further copies go to the group.
-    pub(super) to_group: bool,
-    /// Whether a copy was sent as a direct read.
-    pub(super) was_direct: bool,
-    /// A DROP or NOT LEADER reply arrived after the latest copy. The timer then means a retry, not
-    /// a missing answer.
-    pub(super) backing_off: bool,
-}
-
-/// Kind and state of an operation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
-    /// Not sent yet. The operation has neither rid nor seq.
-    Held,
-    /// Request for a session. It has no completion.
-    Open { nonce: u64 },
-    /// Update of a session. It has no completion. `number` tells it from the other updates.
-    Update { client: u64, number: u32, acknowledged: u64, closes: bool },
-    /// In flight within a session.
-    Session { client: u64, seq: u64 },
-    /// In flight without a session. `handshake`: the first packet waits for an ACK.
-    Plain { nonce: Option<u64>, handshake: bool },
-    /// Admin request to a single node. The node repeats the nonce in place of an entry index.
-    Admin { node: Address, nonce: u64 },
-}
-
-impl Role {
-    /// Returns the nonce of a request that has no session.
-    pub(super) const fn nonce(self) -> Option<u64> {
-        match self {
-            Self::Plain { nonce, .. } => nonce,
-            Self::Admin { nonce, .. } => Some(nonce),
-            Self::Held | Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
-        }
-    }
-
-    /// Returns whether a packet with these extensions names this request. The rid does not: it
-    /// recurs, so an attacker can have recorded an answer for each rid.
-    #[inline]
-    pub(super) fn is_named_in(self, answer: &Extensions) -> bool {
-        let Some(session) = answer.session else {
-            return match self {
-                Self::Plain { nonce: None, .. } => true,
-                Self::Plain { .. } if mutated!(NoncesIgnored) => true,
-                _ => self.nonce().is_some_and(|nonce| answer.entry_index == Some(nonce)),
-            };
-        };
-        match self {
-            Self::Open { nonce } => session.seq == nonce,
-            Self::Session { client, seq } => (session.client, session.seq) == (client, seq),
-            Self::Update { client, number, .. } => {
-                (session.client, session.seq) == (client, 0)
-                    && (session.first_unacked == u64::from(number) || mutated!(UpdateNumbersIgnored))
-            }
-            Self::Held | Self::Plain { .. } | Self::Admin { .. } => false,
-        }
-    }
-}
-
-/// Destination of a copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Path {
-    /// Only the node that sent the latest answer.
-    Sticky(Address),
-    /// Only this node, as a direct read.
-    Reader(Address),
-    /// The group and possibly a single node, or the node of an admin request.
-    Full,
-}
-
-impl Operation {
-    pub(super) fn new(role: Role, kind: Kind, body: Bytes, now: Instant, give_up: Instant) -> Self {
-        Self {
-            role,
-            kind,
-            body,
-            submitted: now,
-            give_up,
-            wake: None,
-            rid: 0,
-            digest: None,
-            first_sent: now,
-            attempts: 0,
-            timeouts: 0,
-            to_each: false,
-            wait: Duration::ZERO,
-            path: Path::Full,
-            to_group: false,
-            was_direct: false,
-            backing_off: false,
-        }
-    }
-}
-
-/// Slab of operations. A ticket has a serial number in its high bits and the index of a slot in its
+/// The outstanding operations, admin requests and session requests. Each has one timer, and is
+/// either held or in flight under a rid.
+///
+/// The table is a slab. A ticket has a serial number in its high bits and the index of a slot in its
 /// low bits. Serial numbers are never reused, so tickets are ordered by submission.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Operations {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
     serial: u64,
+    /// Operations with [`Role::Held`], oldest first.
+    held: BTreeSet<Ticket>,
+    /// Number of operations with [`Role::Session`] or [`Role::Plain`].
+    in_flight: usize,
+    /// Number of operations with [`Role::Admin`].
+    admin_in_flight: usize,
+    rids: Rids,
+    /// Timers of the operations, as ([`Slot::wake`], ticket).
+    timers: BTreeSet<(Instant, Ticket)>,
 }
 
 #[derive(Debug)]
 struct Slot {
     ticket: Ticket,
+    /// Time at which the operation's timer fires.
+    wake: Option<Instant>,
     operation: Option<Operation>,
 }
 
 impl Operations {
+    /// Creates an empty table whose rids begin with `first_rid`.
+    pub(super) const fn new(first_rid: u16) -> Self {
+        Self {
+            slots: Vec::new(),
+            vacant: Vec::new(),
+            serial: 0,
+            held: BTreeSet::new(),
+            in_flight: 0,
+            admin_in_flight: 0,
+            rids: Rids::new(first_rid),
+            timers: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the number of all entries, including session requests.
     pub(super) fn len(&self) -> usize {
         self.slots.len() - self.vacant.len()
     }
 
-    /// Stores an operation and returns its ticket. The limits in the configuration keep the number
-    /// of operations below [`SLOTS_MAX`].
+    /// Returns the number of operations that have not been sent.
+    pub(super) fn held(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Returns the number of operations in flight, without admin requests and session requests.
+    pub(super) const fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Returns the number of admin requests in flight.
+    pub(super) const fn admin_in_flight(&self) -> usize {
+        self.admin_in_flight
+    }
+
+    /// Stores an operation and returns its ticket. The caller then [holds](Self::hold) or
+    /// [starts](Self::start) it. The limits in the configuration keep the number of operations below
+    /// [`SLOTS_MAX`].
     pub(super) fn insert(&mut self, operation: Operation) -> Ticket {
         self.serial += 1;
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
         debug_assert!((slot as usize) < SLOTS_MAX);
         let ticket = Ticket(self.serial << SLOT_BITS | u64::from(slot));
-        let filled = Slot { ticket, operation: Some(operation) };
+        let filled = Slot { ticket, wake: None, operation: Some(operation) };
         match self.slots.get_mut(slot as usize) {
             Some(slot) => *slot = filled,
             None => self.slots.push(filled),
         }
         ticket
+    }
+
+    /// Queues a new operation that cannot be sent yet. Its timer fires at its deadline.
+    pub(super) fn hold(&mut self, ticket: Ticket) {
+        let Some(operation) = self.find(ticket) else { return };
+        self.arm(ticket, operation.deadline());
+        self.held.insert(ticket);
+    }
+
+    /// Returns the held operation that was submitted first.
+    pub(super) fn oldest_held(&self) -> Option<Ticket> {
+        self.held.first().copied()
+    }
+
+    /// Puts a new operation or the oldest held one in flight with `role`, and assigns it a rid.
+    /// `wait` is its first retransmission timeout.
+    pub(super) fn start(&mut self, now: Instant, ticket: Ticket, role: Role, wait: Duration) {
+        let (Some(rid), Some(operation)) = (self.rids.allocate(ticket), self.find_mut(ticket)) else {
+            debug_assert!(false, "at most half of all rids are in flight");
+            return;
+        };
+        operation.start(now, role, rid, wait);
+        match role {
+            Role::Session { .. } | Role::Plain { .. } => self.in_flight += 1,
+            Role::Admin { .. } => self.admin_in_flight += 1,
+            Role::Held | Role::Open { .. } | Role::Update { .. } => {}
+        }
+        if !self.held.is_empty() {
+            self.held.remove(&ticket);
+        }
     }
 
     pub(super) fn find(&self, ticket: Ticket) -> Option<&Operation> {
@@ -177,11 +132,106 @@ impl Operations {
         slot.operation.as_mut()
     }
 
+    /// Returns the operation that is in flight under `rid`.
+    pub(super) fn find_rid(&self, rid: u16) -> Option<(Ticket, Role)> {
+        let ticket = self.rids.find(rid)?;
+        Some((ticket, self.find(ticket)?.role()))
+    }
+
+    /// Returns whether `rid` was ever assigned, in flight or not.
+    pub(super) fn was_issued(&self, rid: u16) -> bool {
+        self.rids.was_issued(rid)
+    }
+
+    /// Takes a free rid for a request that belongs to no operation.
+    pub(super) fn spare_rid(&mut self) -> Option<u16> {
+        self.rids.skip()
+    }
+
+    /// Returns the tickets of the operations for which `wanted` holds, oldest first.
+    pub(super) fn select(&self, wanted: impl Fn(&Operation) -> bool) -> Vec<Ticket> {
+        let mut tickets: Vec<Ticket> =
+            self.iter().filter(|(_, operation)| wanted(operation)).map(|(slot, _)| slot.ticket).collect();
+        tickets.sort_unstable();
+        tickets
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&Slot, &Operation)> {
+        self.slots.iter().filter_map(|slot| Some((slot, slot.operation.as_ref()?)))
+    }
+
+    /// Returns the roles of all operations, in no particular order.
+    pub(super) fn roles(&self) -> impl Iterator<Item = Role> {
+        self.iter().map(|(_, operation)| operation.role())
+    }
+
+    /// Removes an operation with its timer, and frees its rid.
+    #[inline]
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Operation> {
         let slot = self.slots.get_mut(slot_of(ticket)).filter(|slot| slot.ticket == ticket)?;
         let operation = slot.operation.take()?;
         self.vacant.push(slot_of(ticket) as u32);
+        if let Some(wake) = slot.wake.take() {
+            self.timers.remove(&(wake, ticket));
+        }
+        match operation.role() {
+            Role::Held => {
+                self.held.remove(&ticket);
+                return Some(operation);
+            }
+            Role::Session { .. } | Role::Plain { .. } => self.in_flight -= 1,
+            Role::Admin { .. } => self.admin_in_flight -= 1,
+            Role::Open { .. } | Role::Update { .. } => {}
+        }
+        self.rids.release(operation.rid());
         Some(operation)
+    }
+
+    /// Sets the timer of an operation, in place of its previous one.
+    pub(super) fn arm(&mut self, ticket: Ticket, at: Instant) {
+        let slot = self.slots.get_mut(slot_of(ticket));
+        let Some(slot) = slot.filter(|slot| slot.ticket == ticket && slot.operation.is_some()) else { return };
+        if let Some(before) = slot.wake.replace(at) {
+            self.timers.remove(&(before, ticket));
+        }
+        self.timers.insert((at, ticket));
+    }
+
+    /// Returns the operation with the earliest timer, if that timer is due.
+    pub(super) fn due(&self, now: Instant) -> Option<Ticket> {
+        self.timers.first().filter(|(at, _)| *at <= now).map(|(_, ticket)| *ticket)
+    }
+
+    /// Returns the time of the earliest timer, and what the client does then.
+    pub(super) fn next_timer(&self) -> Option<(Instant, &'static str)> {
+        let &(at, ticket) = self.timers.first()?;
+        Some((at, self.find(ticket)?.timer_reason(at)))
+    }
+
+    /// Checks that the timers, the rids, the queue of held operations and the counts describe exactly
+    /// the stored operations.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let (mut held, mut in_flight, mut admin) = (0, 0, 0);
+        for (&Slot { ticket, wake, .. }, operation) in self.iter() {
+            operation.check()?;
+            let has_timer = wake.is_some_and(|at| at <= operation.deadline() && self.timers.contains(&(at, ticket)));
+            ensure!(has_timer, "{ticket:?} has no timer by its deadline");
+            match operation.role() {
+                Role::Held => {
+                    ensure!(self.held.contains(&ticket), "{ticket:?} is held but not queued");
+                    held += 1;
+                    continue;
+                }
+                Role::Session { .. } | Role::Plain { .. } => in_flight += 1,
+                Role::Admin { .. } => admin += 1,
+                Role::Open { .. } | Role::Update { .. } => {}
+            }
+            ensure!(self.rids.find(operation.rid()) == Some(ticket), "{ticket:?} does not own its rid");
+        }
+        let stated = [self.timers.len(), self.rids.len(), self.held.len(), self.in_flight, self.admin_in_flight];
+        let counted = [self.len(), self.len() - held, held, in_flight, admin];
+        ensure!(stated == counted, "timers, rids, held, in flight and admin are {stated:?}, not {counted:?}");
+        Ok(())
     }
 }
 
@@ -198,32 +248,62 @@ const fn slot_of(ticket: Ticket) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
+    use super::super::operation::Path;
+    use super::super::outcome::Kind;
     use super::*;
 
-    fn operation(rid: u16) -> Operation {
-        Operation { rid, ..Operation::new(Role::Held, Kind::Read, Bytes::new(), Instant::ZERO, Instant::FAR_FUTURE) }
+    const PLAIN: Role = Role::Plain { nonce: None, handshake: false };
+
+    fn operation(deadline: u64) -> Operation {
+        Operation::new(Role::Held, Kind::Read, Bytes::new(), Instant::ZERO, Instant::from_nanos(deadline))
+    }
+
+    fn deadline(operation: &Operation) -> u64 {
+        operation.deadline().as_nanos()
     }
 
     #[test]
     fn an_old_ticket_does_not_match_a_reused_slot() {
-        let mut operations = Operations::default();
+        let mut operations = Operations::new(0);
         let first = operations.insert(operation(1));
         let second = operations.insert(operation(2));
         assert!(first < second);
-        assert_eq!(operations.remove(first).map(|operation| operation.rid), Some(1));
+        assert_eq!(operations.remove(first).as_ref().map(deadline), Some(1));
         assert!(operations.remove(first).is_none());
         let third = operations.insert(operation(3));
         assert!(second < third);
         assert!(operations.find(first).is_none());
         assert!(operations.find_mut(first).is_none());
-        assert_eq!(operations.find(third).map(|operation| operation.rid), Some(3));
-        assert_eq!(operations.len(), 2);
+        assert_eq!(operations.find(third).map(deadline), Some(3));
+        assert_eq!((operations.len(), operations.select(|_| true)), (2, vec![second, third]));
     }
 
     #[test]
     fn unknown_tickets_match_no_operation() {
-        let mut operations = Operations::default();
+        let mut operations = Operations::new(0);
         assert!(operations.find(Ticket(0)).is_none());
         assert!(operations.remove(Ticket(u64::MAX)).is_none());
+    }
+
+    #[test]
+    fn the_indexes_follow_an_operation_from_the_queue_to_its_end() {
+        let mut operations = Operations::new(5);
+        let ticket = operations.insert(operation(9));
+        assert!(operations.check().is_err(), "neither held nor in flight");
+        operations.hold(ticket);
+        assert_eq!((operations.oldest_held(), operations.check()), (Some(ticket), Ok(())));
+        assert_eq!(operations.next_timer(), Some((Instant::from_nanos(9), "give up held operation")));
+
+        operations.start(Instant::ZERO, ticket, PLAIN, Duration::ZERO);
+        operations.find_mut(ticket).unwrap().sent(Path::Full, false);
+        operations.arm(ticket, Instant::from_nanos(3));
+        assert_eq!((operations.held(), operations.in_flight(), operations.check()), (0, 1, Ok(())));
+        assert_eq!(operations.find_rid(5), Some((ticket, PLAIN)));
+        assert_eq!([2, 3].map(|now| operations.due(Instant::from_nanos(now))), [None, Some(ticket)]);
+
+        operations.remove(ticket);
+        assert_eq!((operations.find_rid(5), operations.next_timer(), operations.check()), (None, None, Ok(())));
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use crate::wire::Policy;
+use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
 /// Identifies one submitted operation until its [`Completion`]. Tickets are never reused, and later
@@ -81,6 +81,27 @@ pub enum Outcome<R = Bytes> {
     /// The service returned an error, which is the same on all replicas. Contains the error
     /// message.
     ServiceError(Bytes),
+}
+
+impl Outcome {
+    /// Returns the outcome that a reply states, or `None` for NOT LEADER, which ends no operation.
+    #[inline]
+    pub(super) fn of_reply(status: Option<ReplyStatus>, body: Bytes, request_max: usize) -> Option<Self> {
+        Some(match status {
+            None => Self::Ok(body),
+            Some(ReplyStatus::ServiceError) => Self::ServiceError(body),
+            Some(ReplyStatus::Expired) => Self::Expired,
+            Some(ReplyStatus::ReplyGone) => Self::ReplyGone,
+            Some(ReplyStatus::TooLarge) => Self::TooLarge { limit: stated_limit(&body).unwrap_or(request_max) },
+            Some(ReplyStatus::NotLeader) => return None,
+        })
+    }
+}
+
+/// Parses the limit in the body of a TOO LARGE reply: eight bytes in network order.
+fn stated_limit(body: &[u8]) -> Option<usize> {
+    let limit = u64::from_be_bytes(body.try_into().ok()?);
+    Some(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
 impl<R> Outcome<R> {

@@ -9,11 +9,9 @@
 
 use std::time::Duration;
 
-use super::Client;
 use super::config::ClientConfig;
-use super::outcome::Target;
-use crate::message::{MessageHead, write_packets};
-use crate::wire::{Extensions, Header, MessageType, Policy};
+use crate::message::MessageHead;
+use crate::wire::Header;
 use crate::{Address, Instant};
 
 /// Least time between two probes to the group, and the time that a node has to answer one.
@@ -26,33 +24,90 @@ const OPEN_EVERY: Duration = Duration::from_secs(10);
 /// A client's knowledge of the paths to the nodes.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
-    /// The nodes that get copies.
+    /// The nodes that get a copy of each request, because they have answered no multicast.
     unreached: Vec<Address>,
     /// Rid and nonce of the last probe to the group.
     probe: Option<(u16, Option<u64>)>,
-    /// The nodes that have not answered it.
+    /// The nodes that have not answered the last probe to the group.
     awaited: Vec<Address>,
-    /// Requests since that probe.
+    /// Number of requests since the last probe to the group.
     requests: u32,
+    /// Earliest time of the next probe to the group.
     probe_at: Instant,
-    /// Times of the last and of the next probes to each node.
+    /// Time of the last probes to each node.
     opened: Instant,
+    /// Earliest time of the next probes to each node.
     open_at: Instant,
     /// Whether a probe has confirmed `unreached`.
     is_confirmed: bool,
+    /// Whether the log has a warning about an unreached node, and no later all-clear.
     is_reported: bool,
 }
 
+/// The probes that accompany a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct DueProbes {
+    pub(super) to_each_node: bool,
+    pub(super) to_group: bool,
+}
+
 impl Paths {
+    /// Creates the state of a new client, which doubts its paths if the nodes are remote.
+    pub(super) fn new(config: &ClientConfig) -> Self {
+        let mut paths = Self::default();
+        paths.nodes_changed(config);
+        paths
+    }
+
+    /// Returns the nodes that get a copy of each request, because they have answered no multicast.
     pub(super) fn unreached(&self) -> &[Address] {
         &self.unreached
+    }
+
+    /// Returns whether requests to the group are accompanied by probes. A client on the machine of
+    /// the nodes probes only after multicast has failed.
+    pub(super) fn is_probing(&self, config: &ClientConfig) -> bool {
+        config.remote || !self.unreached.is_empty()
+    }
+
+    /// Records that `config` has other nodes, whose paths are unknown.
+    pub(super) fn nodes_changed(&mut self, config: &ClientConfig) {
+        if self.is_probing(config) {
+            self.doubt(config);
+        }
+    }
+
+    /// Counts a request to the group, and returns the probes that the client must send with it.
+    pub(super) fn take_due_probes(&mut self, now: Instant, config: &ClientConfig) -> DueProbes {
+        let to_each_node = config.remote && now >= self.open_at;
+        if to_each_node {
+            (self.opened, self.open_at) = (now, now + OPEN_EVERY);
+        }
+        self.requests = self.requests.saturating_add(config.remote.into());
+        if now < self.probe_at || !config.has_multicast() {
+            return DueProbes { to_each_node, to_group: false };
+        }
+        if !self.awaited.is_empty() {
+            (self.unreached, self.is_confirmed) = (std::mem::take(&mut self.awaited), true);
+        }
+        let to_group = !self.unreached.is_empty() || self.requests >= REQUESTS_MIN;
+        if to_group {
+            self.awaited.clone_from(&config.nodes);
+            (self.requests, self.probe_at) = (0, now + INTERVAL);
+        }
+        DueProbes { to_each_node, to_group }
+    }
+
+    /// Records the head of the probe to the group, or `None` if that probe could not be sent.
+    pub(super) fn group_probed(&mut self, probe: Option<MessageHead>) {
+        self.probe = probe.map(|head| (head.rid, head.extensions.entry_index));
     }
 
     /// Forgets which paths work. Each node gets copies until it answers a probe.
     pub(super) fn doubt(&mut self, config: &ClientConfig) {
         self.is_confirmed = false;
         self.reopen();
-        if config.probing.as_ref().is_some_and(|probing| probing.multicast) {
+        if config.has_multicast() {
             self.awaited.clear();
             self.unreached.clone_from(&config.nodes);
         }
@@ -83,52 +138,62 @@ impl Paths {
             tracing::warn!(%node, "multicast of this client does not reach a node, which gets copies instead");
         }
     }
+
+    /// Checks that only the nodes of `config` get copies.
+    pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
+        let stranger = self.unreached.iter().find(|node| !config.nodes.contains(node));
+        ensure!(stranger.is_none(), "{stranger:?} gets copies but is no node");
+        Ok(())
+    }
 }
 
-impl Client {
-    /// Returns the nodes that get a copy of each request, because they have answered no multicast.
-    pub fn unreached(&self) -> &[Address] {
-        self.paths.unreached()
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::super::config::Probing;
+    use super::*;
+    use crate::message::write_packets;
+    use crate::wire::{Extensions, MessageType, Packet, Policy};
+
+    const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
+
+    fn config(remote: bool) -> ClientConfig {
+        let probing = Some(Probing { request: "status".into(), multicast: true });
+        ClientConfig { nodes: NODES.to_vec(), remote, probing, ..ClientConfig::default() }
     }
 
-    pub(super) fn has_multicast(&self) -> bool {
-        self.config.probing.as_ref().is_some_and(|probing| probing.multicast)
+    #[test]
+    fn a_node_gets_copies_until_it_answers_a_probe_to_the_group() {
+        let config = config(true);
+        let mut paths = Paths::new(&config);
+        assert_eq!(paths.unreached(), NODES);
+        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: true, to_group: true });
+        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: false, to_group: false });
+
+        let head = MessageHead {
+            kind: MessageType::Response,
+            policy: Policy::Fixed,
+            rid: 3,
+            extensions: Extensions::default(),
+        };
+        let mut packets = Vec::new();
+        write_packets(&head, b"", config.packet_max, &mut |packet| packets.push(packet)).unwrap();
+        let answer = Header::parse(&Packet::new_checked(&packets[0][..]).unwrap()).unwrap();
+        assert!(!paths.probe_answered(&answer, NODES[0]), "no probe has this rid");
+        paths.group_probed(Some(head));
+        assert!(paths.probe_answered(&answer, NODES[0]));
+        assert_eq!((paths.unreached(), paths.check(&config)), (&NODES[1..], Ok(())));
+        assert!(paths.check(&ClientConfig::default()).is_err());
     }
 
-    /// Sends the probes that are due, after a request has gone to the group.
-    pub(super) fn probe_paths(&mut self, now: Instant) {
-        if self.config.remote && now >= self.paths.open_at {
-            (self.paths.opened, self.paths.open_at) = (now, now + OPEN_EVERY);
-            for at in 0..self.config.nodes.len() {
-                self.send_probe(Target::Address(self.config.nodes[at]));
-            }
-        }
-        self.paths.requests = self.paths.requests.saturating_add(self.config.remote.into());
-        if now < self.paths.probe_at || !self.has_multicast() {
-            return;
-        }
-        let paths = &mut self.paths;
-        if !paths.awaited.is_empty() {
-            (paths.unreached, paths.is_confirmed) = (std::mem::take(&mut paths.awaited), true);
-        }
-        if !paths.unreached.is_empty() || paths.requests >= REQUESTS_MIN {
-            paths.awaited.clone_from(&self.config.nodes);
-            (paths.requests, paths.probe_at) = (0, now + INTERVAL);
-            self.paths.probe = self.send_probe(Target::Group);
-        }
-    }
-
-    fn send_probe(&mut self, target: Target) -> Option<(u16, Option<u64>)> {
-        let request = &self.config.probing.as_ref()?.request;
-        // Nodes of other clusters may receive the same multicast address.
-        let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
-        let entry_index = self.config.nonce_seed.map(|_| self.nonces.take());
-        let extensions = Extensions { admin: true, cluster, entry_index, ..Extensions::default() };
-        let head =
-            MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: self.rids.skip()?, extensions };
-        write_packets(&head, request, self.config.packet_max, &mut |packet| self.transmits.push_back((target, packet)))
-            .ok()?;
-        self.counters.probes_sent += 1;
-        Some((head.rid, entry_index))
+    #[test]
+    fn a_local_client_probes_only_after_a_doubt() {
+        let config = config(false);
+        let mut paths = Paths::new(&config);
+        assert!(!paths.is_probing(&config));
+        paths.doubt(&config);
+        assert!(paths.is_probing(&config));
+        assert_eq!(paths.take_due_probes(Instant::ZERO, &config), DueProbes { to_each_node: false, to_group: true });
     }
 }

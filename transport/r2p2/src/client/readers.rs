@@ -43,6 +43,11 @@ impl Readers {
         self.nodes = nodes.iter().map(|node| reader(node).unwrap_or_else(|| fresh(*node))).collect();
     }
 
+    /// Returns all nodes, silent or not.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = Address> {
+        self.nodes.iter().map(|reader| reader.node)
+    }
+
     /// Returns the node for the next read, or `None` if all nodes are silent.
     pub(super) fn next(&mut self, now: Instant) -> Option<Address> {
         let able = self.nodes.iter().filter(|reader| reader.spared_until <= now);

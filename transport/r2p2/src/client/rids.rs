@@ -47,6 +47,11 @@ impl Rids {
         self.in_flight.remove(&rid);
     }
 
+    /// Returns the number of rids in flight.
+    pub(super) fn len(&self) -> usize {
+        self.in_flight.len()
+    }
+
     /// Returns the operation for which `rid` is in flight.
     pub(super) fn find(&self, rid: u16) -> Option<Ticket> {
         self.in_flight.get(&rid).copied()

@@ -1,16 +1,12 @@
-//! Sessions: their seqs, their fencing of given-up operations, and how the client opens them.
+//! Sessions: their seqs, their fencing of given-up operations, and which one new operations use.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use bytes::Bytes;
-use rand::Rng;
-
-use super::operations::{Operation, Role};
-use super::outcome::{Kind, Outcome, Ticket};
-use super::{ActsFor, Client};
-use crate::Instant;
-use crate::message::Message;
-use crate::wire;
+use super::config::{ActsFor, ClientConfig};
+use super::operation::Role;
+use super::outcome::Ticket;
+use crate::{Instant, wire};
 
 /// State of the session for new operations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -31,6 +27,7 @@ pub(super) struct Session {
     /// For each seq since `first_unacked`, whether the operation has ended. The length never
     /// exceeds the window, and the first element is always `false`.
     ended: VecDeque<bool>,
+    /// Number of operations that have a seq and have not ended.
     outstanding: usize,
     /// Latest time at which the session was certainly in use. The servers ordered one of its
     /// operations at this time or later.
@@ -51,13 +48,15 @@ struct Unfenced {
 
 impl Session {
     /// Creates the state of the session `client`, which was requested at `asked`.
-    pub(super) const fn new(client: u64, asked: Instant) -> Self {
+    const fn new(client: u64, asked: Instant) -> Self {
         Self { client, first_unacked: 1, ended: VecDeque::new(), outstanding: 0, used: asked, unfenced: None }
     }
 
-    /// Returns the number of operations that have a seq and have not ended.
-    pub(super) const fn outstanding(&self) -> usize {
-        self.outstanding
+    /// Returns whether the session has no operations, and has been unused for so long that it must
+    /// be replaced before the next one.
+    pub(super) fn is_idle(&self, now: Instant, config: &ClientConfig) -> bool {
+        let idle_max = config.session_expiry.map_or(config.session_idle, |own| own.min(config.session_idle));
+        self.outstanding == 0 && now.since(self.used) > idle_max
     }
 
     /// Returns whether the next seq is below first-unacknowledged + `window`.
@@ -66,7 +65,7 @@ impl Session {
     }
 
     /// Returns the next seq. The caller has checked [`has_room`](Self::has_room).
-    pub(super) fn take_seq(&mut self) -> u64 {
+    fn take_seq(&mut self) -> u64 {
         let seq = self.first_unacked + self.ended.len() as u64;
         if let Some(unfenced) = &mut self.unfenced
             && unfenced.by.is_none()
@@ -80,7 +79,7 @@ impl Session {
     }
 
     /// Records that the operation `seq` was answered or given up.
-    pub(super) fn end(&mut self, seq: u64) {
+    fn end(&mut self, seq: u64) {
         let flag = seq
             .checked_sub(self.first_unacked)
             .and_then(|offset| usize::try_from(offset).ok())
@@ -100,25 +99,20 @@ impl Session {
 
     /// Records that the servers have ordered and answered the operation `seq`, first sent at
     /// `sent`.
-    pub(super) fn ordered(&mut self, seq: u64, sent: Instant) {
+    fn ordered(&mut self, seq: u64, sent: Instant) {
         self.used = self.used.max(sent);
         self.unfenced = self.unfenced.filter(|unfenced| unfenced.by.is_none_or(|by| seq < by));
     }
 
     /// Records that the operation `seq` was given up.
-    pub(super) fn gave_up(&mut self, seq: u64) {
+    fn gave_up(&mut self, seq: u64) {
         let given_up = self.unfenced.map_or(seq, |unfenced| unfenced.given_up.max(seq));
         self.unfenced = Some(Unfenced { given_up, by: None });
     }
 
     /// Returns whether the servers may still execute copies of given-up operations.
-    pub(super) const fn is_unfenced(&self) -> bool {
+    const fn is_unfenced(&self) -> bool {
         self.unfenced.is_some()
-    }
-
-    /// Returns the latest time at which the session was certainly in use on the servers.
-    pub(super) const fn used(&self) -> Instant {
-        self.used
     }
 
     /// Returns whether this seq was ever used.
@@ -127,43 +121,179 @@ impl Session {
     }
 
     /// Returns the session extension for the packets of the operation `seq`.
-    pub(super) const fn extension(&self, seq: u64) -> wire::Session {
+    const fn extension(&self, seq: u64) -> wire::Session {
         wire::Session { client: self.client, seq, first_unacked: self.first_unacked }
+    }
+
+    fn is_outstanding(&self, seq: u64) -> bool {
+        seq.checked_sub(self.first_unacked).is_some_and(|offset| self.ended.get(offset as usize) == Some(&false))
+    }
+
+    fn check(&self, window: u64) -> Result<(), String> {
+        let client = self.client;
+        ensure!(self.ended.len() as u64 <= window, "session {client} exceeds its window of {window} seqs");
+        ensure!(self.ended.front() != Some(&true), "first-unacknowledged of session {client} has not advanced");
+        let unended = self.ended.iter().filter(|ended| !**ended).count();
+        ensure!(unended == self.outstanding, "session {client} counts {} of {unended} seqs", self.outstanding);
+        Ok(())
     }
 }
 
-impl Client {
-    pub(super) fn ask_for_session(&mut self, now: Instant) {
-        if self.config.acts_for == ActsFor::OneCaller && self.counters.sessions_opened > 0 {
-            return;
-        }
-        // A caller may give two clients the same seed, to repeat a run.
-        let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
-        // The request ends when no held operation needs the session any longer; see `end`.
-        let operation = Operation::new(role, Kind::Write, Bytes::new(), now, Instant::FAR_FUTURE);
-        let ticket = self.operations.insert(operation);
-        if !self.awaits_answers() {
-            self.heard = now;
-        }
-        self.current = Current::Opening(ticket);
-        self.send_first(now, ticket);
+/// The current session of a client, and earlier ones that still have outstanding operations.
+#[derive(Debug)]
+pub(super) struct Sessions {
+    by_id: BTreeMap<u64, Session>,
+    current: Current,
+}
+
+impl Sessions {
+    pub(super) const fn new() -> Self {
+        Self { by_id: BTreeMap::new(), current: Current::Closed }
     }
 
-    pub(super) fn handle_session_opened(&mut self, ticket: Ticket, answer: &Message) {
-        let client = answer.extensions.session.map_or(0, |session| session.client);
-        if answer.extensions.status.is_some() || client == 0 || self.sessions.contains_key(&client) {
-            self.counters.responses_mismatched += 1;
-            return;
+    /// Returns the state of the session for new operations.
+    pub(super) const fn current(&self) -> Current {
+        self.current
+    }
+
+    /// Returns the id of the open session.
+    pub(super) const fn id(&self) -> Option<u64> {
+        match self.current {
+            Current::Open(client) => Some(client),
+            Current::Closed | Current::Opening(_) => None,
         }
-        let Some(operation) = self.operations.find(ticket) else { return };
-        tracing::debug!(client, attempts = operation.attempts, "session opened");
-        self.counters.sessions_opened += 1;
-        self.sessions.insert(client, Session::new(client, operation.first_sent));
-        if self.upkeep.inbox.is_used() {
-            self.reset_upkeep();
+    }
+
+    /// Returns the ticket of the request for a session, while that request is in flight.
+    pub(super) const fn opening(&self) -> Option<Ticket> {
+        match self.current {
+            Current::Opening(ticket) => Some(ticket),
+            Current::Closed | Current::Open(_) => None,
         }
-        self.current = Current::Open(client);
-        self.end(ticket, Outcome::Ok(Bytes::new()), None, None);
+    }
+
+    /// Returns the session `client`, if it is open or has outstanding operations.
+    pub(super) fn get(&self, client: u64) -> Option<&Session> {
+        self.by_id.get(&client)
+    }
+
+    /// Returns the latest time at which the servers certainly counted the open session as used.
+    pub(super) fn used(&self) -> Option<Instant> {
+        Some(self.get(self.id()?)?.used)
+    }
+
+    /// Records that the request `ticket` asks the servers for a session.
+    pub(super) const fn requested(&mut self, ticket: Ticket) {
+        self.current = Current::Opening(ticket);
+    }
+
+    /// Records that the request `ticket` for a session has ended, with or without success.
+    pub(super) fn request_ended(&mut self, ticket: Ticket) {
+        if self.current == Current::Opening(ticket) {
+            self.current = Current::Closed;
+        }
+    }
+
+    /// Makes `client`, which was requested at `asked`, the session for new operations. Returns
+    /// `false` if that id is 0 or belongs to an earlier session.
+    pub(super) fn open(&mut self, client: u64, asked: Instant) -> bool {
+        let is_new = client != 0 && !self.by_id.contains_key(&client);
+        if is_new {
+            self.by_id.insert(client, Session::new(client, asked));
+            self.current = Current::Open(client);
+        }
+        is_new
+    }
+
+    /// Stops using the session `client` for new operations. Its state stays until its operations
+    /// have ended. Returns `false` if it was not the open session.
+    pub(super) fn leave(&mut self, client: u64) -> bool {
+        let is_open = self.current == Current::Open(client);
+        if is_open {
+            self.current = Current::Closed;
+            if self.get(client).is_some_and(|session| session.outstanding == 0) {
+                self.by_id.remove(&client);
+            }
+        }
+        is_open
+    }
+
+    /// Takes the next seq of the open session, and returns the role of the operation with that seq.
+    pub(super) fn take_seq(&mut self) -> Option<Role> {
+        let client = self.id()?;
+        Some(Role::Session { client, seq: self.by_id.get_mut(&client)?.take_seq() })
+    }
+
+    /// Records that the servers have ordered and answered a request of the session `client` that was
+    /// first sent at `sent`. `seq` is 0 for an update.
+    pub(super) fn ordered(&mut self, client: u64, seq: u64, sent: Instant) {
+        if let Some(session) = self.by_id.get_mut(&client) {
+            session.ordered(seq, sent);
+        }
+    }
+
+    /// Records that the operation `seq` of the session `client` was given up.
+    pub(super) fn gave_up(&mut self, client: u64, seq: u64) {
+        if let Some(session) = self.by_id.get_mut(&client) {
+            session.gave_up(seq);
+        }
+    }
+
+    /// Records the end of the operation `seq` of the session `client`. An earlier session is
+    /// forgotten with its last operation.
+    pub(super) fn end(&mut self, client: u64, seq: u64) {
+        let Some(session) = self.by_id.get_mut(&client) else { return };
+        session.end(seq);
+        if session.outstanding == 0 && self.current != Current::Open(client) {
+            self.by_id.remove(&client);
+        }
+    }
+
+    /// Returns the session extension for the packets of a request with `role`.
+    pub(super) fn extension(&self, role: Role, config: &ClientConfig) -> Option<wire::Session> {
+        match role {
+            Role::Open { nonce } => {
+                let expiry = config.session_expiry.unwrap_or_default();
+                let terms = wire::SessionTerms { expiry, is_anonymous: config.acts_for == ActsFor::Anyone };
+                Some(wire::Session { client: 0, seq: nonce, first_unacked: terms.to_word() })
+            }
+            Role::Update { client, number, .. } => Some(wire::Session { client, seq: 0, first_unacked: number.into() }),
+            Role::Session { client, seq } => Some(self.get(client)?.extension(seq)),
+            Role::Held | Role::Plain { .. } | Role::Admin { .. } => None,
+        }
+    }
+
+    /// Returns whether a read with `role` may be sent as a direct read, which creates no log entry.
+    ///
+    /// Two situations need an entry. The servers expire a session that has had no entry for long, so
+    /// a read is ordered after half of `session_idle`. And only an entry makes the servers ignore
+    /// late copies of given-up operations.
+    pub(super) fn may_skip_log(&self, now: Instant, role: Role, session_idle: Duration) -> bool {
+        let Role::Session { client, .. } = role else { return false };
+        self.get(client).is_some_and(|session| now.since(session.used) <= session_idle / 2 && !session.is_unfenced())
+    }
+
+    /// Checks the sessions against `roles`, the roles of all outstanding operations: each unended seq
+    /// has one operation, and a session is requested by at most one.
+    pub(super) fn check(&self, roles: impl Iterator<Item = Role>, window: u64) -> Result<(), String> {
+        let (mut requests, mut operations) = (0, 0);
+        for role in roles {
+            requests += usize::from(matches!(role, Role::Open { .. }));
+            if let Role::Session { client, seq } = role {
+                let is_known = self.get(client).is_some_and(|session| session.is_outstanding(seq));
+                ensure!(is_known, "seq {seq} of session {client} is in flight but not outstanding");
+                operations += 1;
+            }
+        }
+        ensure!(requests == usize::from(self.opening().is_some()), "{requests} session requests in {:?}", self.current);
+        ensure!(self.id().is_none_or(|client| self.get(client).is_some()), "{:?} has no state", self.current);
+        for (&client, session) in &self.by_id {
+            session.check(window)?;
+            ensure!(session.outstanding > 0 || self.id() == Some(client), "the unused session {client} is kept");
+        }
+        let outstanding: usize = self.by_id.values().map(|session| session.outstanding).sum();
+        ensure!(outstanding == operations, "{outstanding} seqs are outstanding for {operations} operations");
+        Ok(())
     }
 }
 
@@ -175,7 +305,7 @@ mod tests {
     fn seqs_start_at_one_and_count_up() {
         let mut session = Session::new(9, Instant::ZERO);
         assert_eq!((session.take_seq(), session.take_seq(), session.take_seq()), (1, 2, 3));
-        assert_eq!(session.outstanding(), 3);
+        assert_eq!(session.outstanding, 3);
         assert_eq!(session.extension(2), wire::Session { client: 9, seq: 2, first_unacked: 1 });
     }
 
@@ -190,7 +320,7 @@ mod tests {
         session.end(1);
         assert_eq!(session.extension(3).first_unacked, 3);
         session.end(3);
-        assert_eq!(session.outstanding(), 0);
+        assert_eq!(session.outstanding, 0);
         assert_eq!(session.take_seq(), 4);
         assert_eq!(session.extension(4).first_unacked, 4);
     }
@@ -217,7 +347,7 @@ mod tests {
         let mut session = Session::new(9, Instant::from_nanos(5));
         session.ordered(2, Instant::from_nanos(9));
         session.ordered(1, Instant::from_nanos(7));
-        assert_eq!(session.used(), Instant::from_nanos(9));
+        assert_eq!(session.used, Instant::from_nanos(9));
     }
 
     /// An operation sent while an earlier one is outstanding carries a lower first-unacknowledged,
@@ -239,5 +369,29 @@ mod tests {
         assert!(session.extension(fence).first_unacked > given_up && session.is_unfenced());
         session.ordered(fence, Instant::ZERO);
         assert!(!session.is_unfenced());
+    }
+
+    #[test]
+    fn an_earlier_session_is_kept_until_its_last_operation_ends() {
+        let mut sessions = Sessions::new();
+        assert!(!sessions.open(0, Instant::ZERO) && sessions.open(7, Instant::ZERO));
+        let role = sessions.take_seq().unwrap();
+        assert!(!sessions.leave(8) && sessions.leave(7));
+        assert_eq!((sessions.take_seq(), sessions.check([role].into_iter(), 4)), (None, Ok(())));
+        assert!(sessions.check([].into_iter(), 4).is_err(), "a seq without an operation");
+        assert!(!sessions.open(7, Instant::ZERO) && sessions.open(8, Instant::ZERO));
+        sessions.end(7, 1);
+        assert!(sessions.get(7).is_none());
+        assert!(sessions.check([role].into_iter(), 4).is_err(), "an operation without a session");
+    }
+
+    #[test]
+    fn a_read_needs_the_log_if_the_session_is_old_or_unfenced() {
+        let (mut sessions, idle) = (Sessions::new(), Duration::from_nanos(10));
+        sessions.open(7, Instant::ZERO);
+        let role = sessions.take_seq().unwrap();
+        assert_eq!([5, 6].map(|now| sessions.may_skip_log(Instant::from_nanos(now), role, idle)), [true, false]);
+        sessions.gave_up(7, 1);
+        assert!(!sessions.may_skip_log(Instant::ZERO, role, idle));
     }
 }

@@ -60,7 +60,7 @@ fn an_operation_is_cancelled_once() {
 fn a_session_request_cannot_be_cancelled() {
     let mut world = World::new(config());
     world.submit("a");
-    let Current::Opening(opening) = world.client.current else { panic!() };
+    let opening = world.client.sessions.opening().unwrap();
     assert!(!world.client.cancel(world.now, opening));
 }
 
@@ -80,14 +80,14 @@ fn waiting_packets_hold_operations_and_skip_retransmissions() {
     for _ in 0..4 {
         world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
     }
-    assert_eq!((world.client.held(), world.client.transmits.len()), (2, 2));
+    assert_eq!((world.client.held(), world.client.output.packets()), (2, 2));
     assert_eq!(world.sent().len(), 4, "taking packets releases held operations");
 
     world.now += ms(100);
     world.client.handle_timeout(world.now);
-    assert_eq!(world.client.transmits.len(), 2);
+    assert_eq!(world.client.output.packets(), 2);
     assert_eq!(world.client.counters().retransmissions_skipped, 2);
-    assert!(world.client.timers.first().unwrap().0 > world.now);
+    assert!(world.client.operations.next_timer().unwrap().0 > world.now);
 }
 
 #[test]

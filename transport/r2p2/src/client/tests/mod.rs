@@ -9,17 +9,17 @@ mod pair;
 mod recordings;
 mod retransmission;
 mod routing;
+mod session_updates;
 mod sessions;
-mod upkeep;
 mod without_sessions;
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use pair::{Faults, Pair};
 
 use super::*;
-use crate::message::{MessageHead, write_packets};
-use crate::wire::{self, Digest, Extensions, Policy, ReplyStatus, digest};
+use crate::wire::{Digest, digest};
 
 const NODES: [Address; 3] = [
     Address::v4(Ipv4Addr::new(10, 0, 0, 1), 9000),
@@ -28,6 +28,9 @@ const NODES: [Address; 3] = [
 ];
 /// Id of the session in [`World::open`].
 const SESSION: u64 = 100;
+
+/// Number of outstanding operations up to which each step checks the invariants of the client.
+const CHECKED_MAX: usize = 64;
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -126,8 +129,8 @@ impl World {
         world.answer(&held, NODES[0], b"");
         world.done();
         // A new session state makes the first operation of each test use seq 1.
-        let opened = Session::new(SESSION, world.now);
-        world.client.sessions.insert(SESSION, opened);
+        world.client.sessions = Sessions::new();
+        world.client.sessions.open(SESSION, world.now);
         world
     }
 
@@ -201,6 +204,9 @@ impl World {
     }
 
     fn drain(&mut self) {
+        if self.client.outstanding() <= CHECKED_MAX {
+            self.client.check().unwrap();
+        }
         loop {
             match self.client.poll_output(self.now) {
                 ClientOutput::Transmit { target, packet } => self.sent.push(Sent::new(target, packet)),

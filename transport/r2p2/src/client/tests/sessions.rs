@@ -145,7 +145,7 @@ fn expiry_does_not_move_other_operations_to_the_new_session() {
     world.answer(&again, NODES[0], b"B");
     assert_eq!(world.only_done().outcome, Outcome::Ok("B".into()));
     assert_eq!(world.client.session(), Some(200));
-    assert_eq!(world.client.sessions.len(), 1);
+    assert!(world.client.sessions.get(SESSION).is_none());
     assert_eq!(world.client.counters().sessions_expired, 1);
 }
 

@@ -1,0 +1,409 @@
+//! One outstanding request: its packets, and the state of its retransmission.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::Rng;
+
+use super::config::ClientConfig;
+use super::outcome::{Completion, Kind, Outcome, Ticket};
+use crate::message::{MessageHead, write_first_packet, write_later_packets, write_packets};
+use crate::rtt::RttEstimator;
+use crate::wire::{self, Digest, Extensions, MessageType, Policy, digest};
+use crate::{Address, Instant};
+
+/// Kind and state of an operation.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Role {
+    /// Not sent yet. The operation has neither rid nor seq.
+    Held,
+    /// Request for a session. It has no completion.
+    Open { nonce: u64 },
+    /// Update of a session. It has no completion. `number` tells it from the other updates.
+    Update { client: u64, number: u32, acknowledged: u64, closes: bool },
+    /// In flight within a session.
+    Session { client: u64, seq: u64 },
+    /// In flight without a session. `handshake`: the first packet waits for an ACK.
+    Plain { nonce: Option<u64>, handshake: bool },
+    /// Admin request to a single node. The node repeats the nonce in place of an entry index.
+    Admin { node: Address, nonce: u64 },
+}
+
+impl Role {
+    /// Returns whether this is an admin request.
+    pub(super) const fn is_admin(self) -> bool {
+        matches!(self, Self::Admin { .. })
+    }
+
+    /// Returns whether this is an update of a session.
+    pub(super) const fn is_update(self) -> bool {
+        matches!(self, Self::Update { .. })
+    }
+
+    /// Returns whether the request opens, updates or uses a session.
+    pub(super) const fn has_session(self) -> bool {
+        matches!(self, Self::Open { .. } | Self::Update { .. } | Self::Session { .. })
+    }
+
+    /// Returns the nonce of a request that has no session.
+    pub(super) const fn nonce(self) -> Option<u64> {
+        match self {
+            Self::Plain { nonce, .. } => nonce,
+            Self::Admin { nonce, .. } => Some(nonce),
+            Self::Held | Self::Open { .. } | Self::Update { .. } | Self::Session { .. } => None,
+        }
+    }
+
+    /// Returns whether a packet with these extensions names this request. A matching rid is not
+    /// enough: rids recur, so an attacker can have recorded an answer for each rid.
+    #[inline]
+    pub(super) fn is_named_in(self, answer: &Extensions) -> bool {
+        let Some(session) = answer.session else {
+            return match self {
+                Self::Plain { nonce: None, .. } => true,
+                Self::Plain { .. } if mutated!(NoncesIgnored) => true,
+                _ => self.nonce().is_some_and(|nonce| answer.entry_index == Some(nonce)),
+            };
+        };
+        match self {
+            Self::Open { nonce } => session.seq == nonce,
+            Self::Session { client, seq } => (session.client, session.seq) == (client, seq),
+            Self::Update { client, number, .. } => {
+                (session.client, session.seq) == (client, 0)
+                    && (session.first_unacked == u64::from(number) || mutated!(UpdateNumbersIgnored))
+            }
+            Self::Held | Self::Plain { .. } | Self::Admin { .. } => false,
+        }
+    }
+}
+
+/// Destination of a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Path {
+    /// Only the node that sent the latest answer.
+    Sticky(Address),
+    /// Only this node, as a direct read.
+    Reader(Address),
+    /// The group and possibly a single node, or the node of an admin request.
+    Full,
+}
+
+/// An operation, admin request or session request that waits for an answer.
+#[derive(Debug)]
+pub(super) struct Operation {
+    role: Role,
+    kind: Kind,
+    body: Bytes,
+    submitted: Instant,
+    /// Time at which the client gives the operation up.
+    deadline: Instant,
+    /// Rid of the operation. Undefined while the operation is held.
+    rid: u16,
+    /// Digest of the body, computed for the first multi-packet copy.
+    digest: Option<Digest>,
+    first_sent: Instant,
+    attempts: u32,
+    timeouts: u32,
+    /// Current retransmission timeout, without jitter.
+    wait: Duration,
+    /// Destination of the latest copy.
+    path: Path,
+    to_each: bool,
+    to_group: bool,
+    was_direct: bool,
+    is_backing_off: bool,
+}
+
+impl Operation {
+    /// Creates an operation that has not been sent, and that is given up at `deadline`.
+    pub(super) fn new(role: Role, kind: Kind, body: Bytes, now: Instant, deadline: Instant) -> Self {
+        Self {
+            role,
+            kind,
+            body,
+            submitted: now,
+            deadline,
+            rid: 0,
+            digest: None,
+            first_sent: now,
+            attempts: 0,
+            timeouts: 0,
+            wait: Duration::ZERO,
+            path: Path::Full,
+            to_each: false,
+            to_group: false,
+            was_direct: false,
+            is_backing_off: false,
+        }
+    }
+
+    pub(super) const fn role(&self) -> Role {
+        self.role
+    }
+
+    pub(super) const fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// Returns the rid. It is undefined while the operation is held.
+    pub(super) const fn rid(&self) -> u16 {
+        self.rid
+    }
+
+    /// Returns the time at which the client gives the operation up.
+    pub(super) const fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Returns the time at which the first copy was sent.
+    pub(super) const fn first_sent(&self) -> Instant {
+        self.first_sent
+    }
+
+    /// Returns the number of copies sent.
+    pub(super) const fn attempts(&self) -> u32 {
+        self.attempts
+    }
+
+    /// Returns the number of timeouts without an answer.
+    pub(super) const fn timeouts(&self) -> u32 {
+        self.timeouts
+    }
+
+    /// Returns the current retransmission timeout, without jitter.
+    pub(super) const fn wait(&self) -> Duration {
+        self.wait
+    }
+
+    /// Returns the destination of the latest copy.
+    pub(super) const fn path(&self) -> Path {
+        self.path
+    }
+
+    /// Returns whether the first copy went to each node, beside the group.
+    pub(super) const fn went_to_each(&self) -> bool {
+        self.to_each
+    }
+
+    /// Returns whether further copies must go to the group, because the operation has timed out or
+    /// got a NOT LEADER reply.
+    pub(super) const fn needs_group(&self) -> bool {
+        self.to_group
+    }
+
+    /// Returns whether any copy was sent as a direct read.
+    pub(super) const fn was_direct(&self) -> bool {
+        self.was_direct
+    }
+
+    /// Returns whether a DROP or NOT LEADER reply arrived after the latest copy. The operation's
+    /// timer then means a retry, not a missing answer.
+    pub(super) const fn is_backing_off(&self) -> bool {
+        self.is_backing_off
+    }
+
+    /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
+    /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
+    pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
+        let is_sample = self.attempts == 1 && !self.is_backing_off && !self.role.is_admin() && !self.role.is_update();
+        is_sample.then(|| now.since(self.first_sent))
+    }
+
+    /// Prepares the first copy, whose retransmission timeout is `wait`.
+    pub(super) const fn start(&mut self, now: Instant, role: Role, rid: u16, wait: Duration) {
+        (self.role, self.rid, self.first_sent, self.wait) = (role, rid, now, wait);
+    }
+
+    /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
+    ///
+    /// Of a multi-packet request without a session only the first packet is emitted. The others
+    /// follow in [`write_remainder`](Self::write_remainder).
+    #[inline]
+    pub(super) fn write_copy(
+        &mut self,
+        path: Path,
+        session: Option<wire::Session>,
+        cluster: u64,
+        config: &ClientConfig,
+        emit: &mut impl FnMut(Bytes),
+    ) {
+        let admin = self.role.is_admin();
+        let cluster = Some(cluster).filter(|cluster| *cluster != 0 && session.is_some());
+        let mut head = MessageHead {
+            kind: MessageType::Request,
+            policy: if admin || matches!(path, Path::Reader(_)) { Policy::Fixed } else { self.policy(config) },
+            rid: self.rid,
+            extensions: Extensions { session, entry_index: self.role.nonce(), admin, cluster, ..Extensions::default() },
+        };
+        let has_several_packets = head.extensions.header_len() + self.body.len() > config.packet_max;
+        let written = match &mut self.role {
+            Role::Plain { handshake, .. } if has_several_packets => {
+                *handshake = true;
+                write_first_packet(&head, &self.body, config.packet_max, emit)
+            }
+            _ => {
+                if has_several_packets {
+                    let name = session.map(|session| (session.client, session.seq));
+                    head.extensions.no_handshake = true;
+                    head.extensions.digest =
+                        Some(*self.digest.get_or_insert_with(|| digest(&config.digest_key, name, &self.body)));
+                }
+                write_packets(&head, &self.body, config.packet_max, emit)
+            }
+        };
+        debug_assert!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
+    }
+
+    /// Emits all packets but the first, after a server has acknowledged the first. Returns `false`
+    /// if the operation waits for no ACK.
+    pub(super) fn write_remainder(&mut self, config: &ClientConfig, emit: &mut impl FnMut(Bytes)) -> bool {
+        let Role::Plain { nonce, handshake: true } = self.role else { return false };
+        self.role = Role::Plain { nonce, handshake: false };
+        let extensions = Extensions { entry_index: nonce, ..Extensions::default() };
+        let head = MessageHead { kind: MessageType::Request, policy: self.policy(config), rid: self.rid, extensions };
+        let written = write_later_packets(&head, &self.body, config.packet_max, emit);
+        debug_assert!(written.is_ok(), "the first packet was written with the same limits: {written:?}");
+        true
+    }
+
+    fn policy(&self, config: &ClientConfig) -> Policy {
+        config.policy.unwrap_or(self.kind.policy())
+    }
+
+    /// Records that a copy was sent on `path`, and whether it also went to each node.
+    pub(super) const fn sent(&mut self, path: Path, to_each: bool) {
+        self.path = path;
+        self.to_each |= to_each;
+        self.was_direct |= matches!(path, Path::Reader(_));
+        self.is_backing_off = false;
+        self.attempts = self.attempts.saturating_add(1);
+    }
+
+    /// Records that the latest copy got no answer, and doubles the retransmission timeout.
+    pub(super) fn timed_out(&mut self, rtt: &mut RttEstimator) {
+        if !self.role.is_admin() && !self.role.is_update() {
+            rtt.timed_out(self.wait);
+        }
+        self.wait = rtt.doubled(self.wait);
+        self.timeouts = self.timeouts.saturating_add(1);
+        self.to_group = true;
+    }
+
+    /// Records a DROP, and doubles the time until the next copy.
+    pub(super) fn dropped(&mut self, rtt: &RttEstimator) {
+        self.is_backing_off = true;
+        self.wait = rtt.doubled(self.wait);
+    }
+
+    /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
+    /// if the reply changes nothing, because the group has the operation or a retry is scheduled.
+    pub(super) const fn missed_leader(&mut self) -> Option<Address> {
+        let (Path::Sticky(node), false) = (self.path, self.is_backing_off) else { return None };
+        (self.is_backing_off, self.to_group) = (true, true);
+        Some(node)
+    }
+
+    /// Reduces the retransmission timeout to at most `wait`.
+    pub(super) fn limit_wait(&mut self, wait: Duration) {
+        self.wait = self.wait.min(wait);
+    }
+
+    /// Returns the time for the operation's timer: after `wait` and a jitter of up to a quarter of
+    /// it, but not after the deadline. A request without a session is never retransmitted, so its timer
+    /// fires at the deadline.
+    pub(super) fn wake_time(&self, now: Instant, wait: Duration, rng: &mut impl Rng) -> Instant {
+        let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
+        if matches!(self.role, Role::Plain { .. }) { self.deadline } else { self.deadline.min(now + wait + jitter) }
+    }
+
+    /// Says what the client does when the operation's timer fires at `at`.
+    pub(super) fn timer_reason(&self, at: Instant) -> &'static str {
+        match self.role {
+            Role::Held => "give up held operation",
+            _ if at == self.deadline => "give up operation",
+            _ if self.is_backing_off => "retry after refusal",
+            Role::Open { .. } | Role::Update { .. } => "retransmit session request",
+            Role::Session { .. } | Role::Plain { .. } | Role::Admin { .. } => "retransmit request",
+        }
+    }
+
+    /// Returns the completion of the operation. `from` is the node that has answered, if any.
+    pub(super) fn completion(
+        &self,
+        ticket: Ticket,
+        outcome: Outcome,
+        entry_index: Option<u64>,
+        from: Option<Address>,
+    ) -> Completion {
+        Completion { ticket, outcome, entry_index, from, attempts: self.attempts, submitted: self.submitted }
+    }
+
+    /// Checks that exactly the held operations have never been sent.
+    pub(super) fn check(&self) -> Result<(), String> {
+        ensure!((self.role == Role::Held) == (self.attempts == 0), "{:?} was sent {} times", self.role, self.attempts);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use rand::SeedableRng;
+    use rand::rngs::SmallRng;
+
+    use super::*;
+
+    const NODE: Address = Address::v4(Ipv4Addr::LOCALHOST, 1);
+    const WAIT: Duration = Duration::from_millis(20);
+    const PLAIN: Role = Role::Plain { nonce: None, handshake: false };
+    const IN_SESSION: Role = Role::Session { client: 1, seq: 1 };
+
+    fn started(role: Role, len: usize) -> Operation {
+        let mut operation =
+            Operation::new(Role::Held, Kind::Write, vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT);
+        operation.start(Instant::ZERO, role, 7, WAIT);
+        operation
+    }
+
+    #[test]
+    fn only_the_answer_to_a_single_copy_gives_a_round_trip() {
+        let (mut operation, now) = (started(IN_SESSION, 1), Instant::ZERO + WAIT);
+        assert!(operation.check().is_err(), "in flight without a copy");
+        operation.sent(Path::Full, false);
+        assert_eq!((operation.round_trip(now), operation.check()), (Some(WAIT), Ok(())));
+        operation.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
+        assert_eq!((operation.round_trip(now), operation.wait()), (None, 2 * WAIT));
+        operation.sent(Path::Full, false);
+        assert_eq!(operation.round_trip(now), None);
+    }
+
+    #[test]
+    fn not_leader_counts_once_and_only_for_a_copy_to_a_single_node() {
+        let mut operation = started(IN_SESSION, 1);
+        operation.sent(Path::Sticky(NODE), false);
+        assert_eq!([operation.missed_leader(), operation.missed_leader()], [Some(NODE), None]);
+        assert!(operation.needs_group());
+        operation.sent(Path::Full, false);
+        assert_eq!(operation.missed_leader(), None);
+    }
+
+    #[test]
+    fn a_long_request_without_a_session_waits_for_one_ack() {
+        let (mut operation, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
+        operation.write_copy(Path::Full, None, 0, &config, &mut |packet| packets.push(packet));
+        assert_eq!(packets.len(), 1);
+        assert!(operation.write_remainder(&config, &mut |packet| packets.push(packet)));
+        assert!(packets.iter().map(Bytes::len).sum::<usize>() > 4000);
+        assert!(!operation.write_remainder(&config, &mut |_| panic!("the packets were sent twice")));
+    }
+
+    #[test]
+    fn the_timer_fires_by_the_deadline() {
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut wake = |role, wait| started(role, 1).wake_time(Instant::ZERO, wait, &mut rng).since(Instant::ZERO);
+        assert!((WAIT..WAIT * 5 / 4).contains(&wake(IN_SESSION, WAIT)));
+        assert_eq!(wake(IN_SESSION, 20 * WAIT), 10 * WAIT);
+        assert_eq!(wake(PLAIN, WAIT), 10 * WAIT, "a request without a session is not retransmitted");
+    }
+}

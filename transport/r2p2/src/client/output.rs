@@ -1,0 +1,102 @@
+//! Packets and completions that wait for the caller.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::config::ClientConfig;
+use super::counters::ClientCounters;
+use super::outcome::{ClientOutput, Completion, Outcome, Target};
+use super::routing::Destinations;
+
+/// The queues from which the caller takes packets and completions.
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    transmits: VecDeque<(Target, Bytes)>,
+    completions: VecDeque<Completion>,
+}
+
+impl Output {
+    /// Returns the number of packets that wait for the caller.
+    pub(super) fn packets(&self) -> usize {
+        self.transmits.len()
+    }
+
+    /// Returns whether so many packets wait that the client must hold operations and skip
+    /// retransmissions.
+    pub(super) fn is_congested(&self, config: &ClientConfig) -> bool {
+        self.transmits.len() >= config.transmits_max
+    }
+
+    /// Returns whether so many completions wait that the client must refuse operations.
+    pub(super) fn is_neglected(&self, config: &ClientConfig) -> bool {
+        self.completions.len() >= config.outstanding_max + config.held_max
+    }
+
+    /// Queues a packet for one destination.
+    pub(super) fn send(&mut self, target: Target, packet: Bytes) {
+        self.transmits.push_back((target, packet));
+    }
+
+    /// Queues a packet for all its destinations.
+    #[inline]
+    pub(super) fn send_to_all(&mut self, to: &Destinations<'_>, packet: Bytes) {
+        if to.copies.is_empty() && to.in_turn.is_none() {
+            return self.send(to.target, packet);
+        }
+        self.send(to.target, packet.clone());
+        // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore it
+        // as a copy of the packet to all nodes.
+        for node in to.copies.iter().chain(&to.in_turn) {
+            self.send(Target::Address(*node), Bytes::copy_from_slice(&packet));
+        }
+    }
+
+    /// Queues a completion, and counts its outcome.
+    #[inline]
+    pub(super) fn complete(&mut self, completion: Completion, counters: &mut ClientCounters) {
+        *match &completion.outcome {
+            Outcome::Ok(_) => &mut counters.completed_ok,
+            Outcome::NotExecuted(_) => &mut counters.completed_not_executed,
+            Outcome::Unknown => &mut counters.completed_unknown,
+            Outcome::Expired => &mut counters.completed_expired,
+            Outcome::ClusterReplaced => &mut counters.completed_cluster_replaced,
+            Outcome::TooLarge { .. } => &mut counters.completed_too_large,
+            Outcome::ReplyGone => &mut counters.completed_reply_gone,
+            Outcome::ServiceError(_) => &mut counters.completed_service_error,
+        } += 1;
+        self.completions.push_back(completion);
+    }
+
+    /// Takes the next packet, or the next completion if no packet waits.
+    #[inline]
+    pub(super) fn take(&mut self, counters: &mut ClientCounters) -> Option<ClientOutput> {
+        if let Some((target, packet)) = self.transmits.pop_front() {
+            counters.packets_sent += 1;
+            return Some(ClientOutput::Transmit { target, packet });
+        }
+        self.completions.pop_front().map(ClientOutput::Done)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::super::operation::Path;
+    use super::*;
+    use crate::Address;
+
+    #[test]
+    fn each_copy_of_a_packet_has_its_own_memory() {
+        let [a, b] = [1, 2].map(|port| Address::v4(Ipv4Addr::LOCALHOST, port));
+        let to =
+            Destinations { target: Target::Group, path: Path::Full, copies: &[a], to_each: false, in_turn: Some(b) };
+        let mut output = Output::default();
+        output.send_to_all(&to, "packet".into());
+        let (targets, packets): (Vec<_>, Vec<_>) = output.transmits.into_iter().unzip();
+        assert_eq!(targets, [Target::Group, Target::Address(a), Target::Address(b)]);
+        assert!(packets.iter().all(|packet| packet == "packet"));
+        assert!(packets[0].as_ptr() != packets[1].as_ptr() && packets[1].as_ptr() != packets[2].as_ptr());
+    }
+}

@@ -1,0 +1,184 @@
+//! Choice of the destinations for each copy of a request.
+
+use super::config::{ClientConfig, Route};
+use super::group_loss::GroupLoss;
+use super::operation::{Operation, Path, Role};
+use super::outcome::{Kind, Target, Ticket};
+use super::readers::Readers;
+use super::session::Sessions;
+use crate::{Address, Instant};
+
+/// The destinations of one copy of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Destinations<'a> {
+    pub(super) target: Target,
+    /// The reason for `target`.
+    pub(super) path: Path,
+    /// Nodes that get the copy beside the group, because the group may not reach them.
+    pub(super) copies: &'a [Address],
+    /// Whether `copies` are all nodes, because packets for the group have been lost.
+    pub(super) to_each: bool,
+    /// The node whose turn it is to get a retransmission.
+    pub(super) in_turn: Option<Address>,
+}
+
+/// Learns from answers and timeouts where requests should go.
+#[derive(Debug)]
+pub(super) struct Routing {
+    /// Node that sent the latest answer, used with [`Route::Sticky`].
+    sticky: Option<Address>,
+    readers: Readers,
+    group_loss: GroupLoss,
+}
+
+impl Routing {
+    /// Creates the state of a new client. `first_reader` selects the node for its first direct reads.
+    pub(super) fn new(nodes: &[Address], first_reader: usize) -> Self {
+        Self { sticky: None, readers: Readers::new(nodes, first_reader), group_loss: GroupLoss::new() }
+    }
+
+    /// Chooses the destinations of the next copy of `operation`. `unreached` are the nodes that
+    /// multicast does not reach.
+    #[inline]
+    pub(super) fn choose<'a>(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        operation: &Operation,
+        sessions: &Sessions,
+        unreached: &'a [Address],
+        config: &'a ClientConfig,
+    ) -> Destinations<'a> {
+        let (role, is_first) = (operation.role(), operation.attempts() == 0);
+        if let Role::Admin { node, .. } = role {
+            let target = Target::Address(node);
+            return Destinations { target, path: Path::Full, copies: &[], to_each: false, in_turn: None };
+        }
+        let is_direct = config.direct_reads
+            && is_first
+            && operation.kind() == Kind::Read
+            && sessions.may_skip_log(now, role, config.session_idle);
+        let reader = if is_direct { self.readers.next(now) } else { None };
+        let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !operation.needs_group());
+        let (target, path) = match (reader, sticky) {
+            (Some(node), _) => (Target::Address(node), Path::Reader(node)),
+            (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
+            (None, None) => (Target::Group, Path::Full),
+        };
+        let to_each =
+            target == Target::Group && is_first && config.unicast_after < u32::MAX && self.group_loss.takes_copy();
+        let nodes = &config.nodes[..];
+        let copies = match target {
+            Target::Group if to_each => nodes,
+            Target::Group => unreached,
+            Target::Address(_) => &[],
+        };
+        // The ticket varies the first node, so that operations that time out together do not all go
+        // to the same one.
+        let in_turn = (operation.timeouts().checked_sub(config.unicast_after))
+            .and_then(|turn| (ticket.serial() as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
+            .map(|turn| nodes[turn])
+            .filter(|node| !copies.contains(node));
+        Destinations { target, path, copies, to_each, in_turn }
+    }
+
+    /// Records that the node `from` has answered a request of `kind`.
+    pub(super) fn answered(&mut self, now: Instant, from: Address, kind: Kind, config: &ClientConfig) {
+        if config.direct_reads {
+            self.readers.answered(now, from);
+        }
+        // The node that answers a direct read need not be the leader, so it does not become the
+        // sticky node.
+        if !config.direct_reads || kind == Kind::Write {
+            self.sticky = Some(from);
+        }
+    }
+
+    /// Records that `operation` has ended with an answer, which shows whether the group has worked.
+    pub(super) fn completed(&mut self, operation: &Operation, config: &ClientConfig) {
+        if !config.has_multicast() && !operation.went_to_each() && !operation.role().is_admin() {
+            self.group_loss.answered(operation.timeouts() >= config.unicast_after);
+        }
+    }
+
+    /// Records that the latest copy of `operation` got no answer in time.
+    pub(super) fn timed_out(&mut self, now: Instant, operation: &Operation) {
+        match operation.path() {
+            Path::Sticky(node) => self.not_leader(node),
+            Path::Reader(node) => self.readers.timed_out(now, node, operation.first_sent()),
+            Path::Full => {}
+        }
+    }
+
+    /// Stops sending first copies to `node` alone, because it does not seem to be the leader.
+    pub(super) fn not_leader(&mut self, node: Address) {
+        self.sticky = self.sticky.filter(|sticky| *sticky != node);
+    }
+
+    /// Forgets which node seems to be the leader.
+    pub(super) const fn forget_leader(&mut self) {
+        self.sticky = None;
+    }
+
+    /// Replaces the nodes, and keeps the knowledge about those that stay.
+    pub(super) fn set_nodes(&mut self, nodes: &[Address]) {
+        self.readers.set_nodes(nodes);
+        self.sticky = self.sticky.filter(|sticky| nodes.contains(sticky));
+    }
+
+    /// Returns the node that sent the latest answer.
+    #[cfg(test)]
+    pub(super) const fn sticky(&self) -> Option<Address> {
+        self.sticky
+    }
+
+    /// Checks that direct reads go to the nodes of `config`.
+    pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
+        ensure!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::RttEstimator;
+
+    const NODES: [Address; 2] = [Address::v4(Ipv4Addr::LOCALHOST, 1), Address::v4(Ipv4Addr::LOCALHOST, 2)];
+    const NOW: Instant = Instant::ZERO;
+
+    fn write() -> Operation {
+        Operation::new(Role::Session { client: 1, seq: 1 }, Kind::Write, "a".into(), NOW, Instant::FAR_FUTURE)
+    }
+
+    #[test]
+    fn first_copies_follow_the_latest_answer_until_that_node_is_silent() {
+        let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
+        let (mut routing, sessions, mut operation) = (Routing::new(&NODES, 0), Sessions::new(), write());
+        routing.answered(NOW, NODES[1], Kind::Write, &config);
+        let to = routing.choose(NOW, Ticket(0), &operation, &sessions, &NODES[..1], &config);
+        assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
+        operation.sent(to.path, to.to_each);
+        routing.timed_out(NOW, &operation);
+        let to = routing.choose(NOW, Ticket(0), &write(), &sessions, &NODES[..1], &config);
+        assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
+    }
+
+    #[test]
+    fn retransmissions_go_to_the_nodes_in_turn_unless_those_get_a_copy_anyway() {
+        let config = ClientConfig { nodes: NODES.to_vec(), unicast_after: 1, ..ClientConfig::default() };
+        let (mut routing, sessions, mut operation) = (Routing::new(&NODES, 0), Sessions::new(), write());
+        let mut rtt = RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max);
+        let turns = [(); 4].map(|()| {
+            let to = routing.choose(NOW, Ticket(0), &operation, &sessions, &NODES[1..], &config);
+            operation.timed_out(&mut rtt);
+            to.in_turn
+        });
+        assert_eq!(turns, [None, Some(NODES[0]), None, Some(NODES[0])]);
+        assert_eq!(routing.check(&config), Ok(()));
+        routing.set_nodes(&NODES[1..]);
+        assert!(routing.check(&config).is_err());
+    }
+}

@@ -1,0 +1,259 @@
+//! Requests about the session itself: keep-alives, acknowledgements of the service's messages, and
+//! the end of the session (protocol.md §5.10, §5.11).
+//!
+//! All three are *updates*, requests with seq 0. One update is in flight at a time, and it carries
+//! everything that is due.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::contact::Contact;
+use super::inbox::{Event, Inbox};
+use super::operation::Role;
+use super::outcome::Ticket;
+use super::session::Sessions;
+use crate::Instant;
+
+/// Time for which the leader collects updates, which is not part of the round-trip time.
+pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
+
+/// The clocks of two machines count the same duration with a relative difference of at most
+/// 1 / `CLOCK_RATIO`. Clocks that are corrected over the network stay well below half of that.
+const CLOCK_RATIO: u32 = 500;
+
+/// The effect of an update on its session, with its code on the wire.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Fate {
+    Lives = 0,
+    Closed = 1,
+    Abandoned = 2,
+}
+
+/// Decides when a client updates its session, and keeps the events of that session for the
+/// application.
+#[derive(Debug)]
+pub(super) struct SessionUpdates {
+    /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
+    expiry: Option<Duration>,
+    inbox: Inbox,
+    contact: Contact,
+    /// The update in flight, and its effect on the session.
+    in_flight: Option<(Ticket, Fate)>,
+    /// Highest message number whose acknowledgement the servers have confirmed.
+    confirmed: u64,
+    /// Whether the servers have repeated a message that the application has taken, which shows that
+    /// they lack its acknowledgement.
+    is_asked_again: bool,
+    /// Time at which the application asked for a keep-alive, until the servers have confirmed one.
+    renewal: Option<Instant>,
+}
+
+impl SessionUpdates {
+    pub(super) fn new(expiry: Option<Duration>) -> Self {
+        Self {
+            expiry,
+            inbox: Inbox::new(),
+            contact: Contact::default(),
+            in_flight: None,
+            confirmed: 0,
+            is_asked_again: false,
+            renewal: None,
+        }
+    }
+
+    /// Adds the message `number` of the service. The servers no longer have the messages before
+    /// `first`, and `body` is `None` if they did not keep this one. Returns whether the message was
+    /// new and had room.
+    pub(super) fn receive(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
+        let is_new = self.inbox.accept(number, first, body);
+        self.is_asked_again |= !is_new && number <= self.inbox.taken();
+        is_new
+    }
+
+    /// Takes the next event for the application.
+    pub(super) fn take_event(&mut self) -> Option<Event> {
+        self.inbox.take().or_else(|| Some(Event::ContactLost { silence: self.contact.take_report()? }))
+    }
+
+    /// Returns whether an event waits for the application.
+    pub(super) fn has_event(&self) -> bool {
+        self.inbox.is_ready() || self.contact.has_report()
+    }
+
+    /// Returns the ticket of the update in flight.
+    pub(super) const fn in_flight(&self) -> Option<Ticket> {
+        match self.in_flight {
+            Some((ticket, _)) => Some(ticket),
+            None => None,
+        }
+    }
+
+    /// Returns whether the update in flight ends a session.
+    pub(super) fn is_closing(&self) -> bool {
+        self.in_flight.is_some_and(|(_, fate)| fate != Fate::Lives)
+    }
+
+    /// Returns whether an update must acknowledge messages now.
+    pub(super) const fn owes_acknowledgement(&self) -> bool {
+        self.in_flight.is_none() && (self.inbox.taken() > self.confirmed || self.is_asked_again)
+    }
+
+    /// Returns whether the open session needs an acknowledgement or a keep-alive now.
+    pub(super) fn is_due(&self, now: Instant, sessions: &Sessions) -> bool {
+        self.owes_acknowledgement() || self.keep_alive_at(sessions).is_some_and(|at| at <= now)
+    }
+
+    /// Returns when the open session needs a keep-alive, unless an operation uses it before.
+    pub(super) fn keep_alive_at(&self, sessions: &Sessions) -> Option<Instant> {
+        let expiry = self.expiry.filter(|_| self.in_flight.is_none())?;
+        Some(sessions.used()? + expiry / 4)
+    }
+
+    /// Returns the time until which the open session certainly exists on the servers.
+    pub(super) fn alive_until(&self, sessions: &Sessions) -> Option<Instant> {
+        let expiry = self.expiry?;
+        Some(sessions.used()? + (expiry - expiry / CLOCK_RATIO))
+    }
+
+    /// Returns the longest time for which an update may wait for its retransmission.
+    ///
+    /// The retransmission timeout follows the slowest recent answers, and may exceed the expiry time
+    /// of the session. One lost keep-alive would then end the session, and so would a deaf leader,
+    /// to which followers pass only retransmissions.
+    pub(super) fn wait_max(&self) -> Duration {
+        let expiry = self.expiry.filter(|_| !mutated!(KeepAliveBacksOff));
+        expiry.map_or(Duration::MAX, |expiry| (expiry / 8).max(COLLECTED_FOR))
+    }
+
+    /// Returns the role and the body of the next update of the session `client`.
+    pub(super) fn compose(&self, client: u64, number: u32, fate: Fate) -> (Role, Bytes) {
+        let acknowledged = self.inbox.taken();
+        let body = [&acknowledged.to_be_bytes()[..], &[fate as u8]].concat();
+        (Role::Update { client, number, acknowledged, closes: fate != Fate::Lives }, body.into())
+    }
+
+    /// Records that the update `ticket` is sent.
+    pub(super) fn sent(&mut self, now: Instant, ticket: Ticket, fate: Fate) {
+        (self.in_flight, self.is_asked_again) = (Some((ticket, fate)), false);
+        self.contact.ask(now);
+    }
+
+    /// Records that the servers have confirmed an update of the open session, which acknowledged the
+    /// messages up to `acknowledged`.
+    pub(super) fn confirm(&mut self, acknowledged: u64) {
+        self.confirmed = self.confirmed.max(acknowledged);
+        self.contact = Contact::default();
+    }
+
+    /// Records that the update in flight was answered or given up.
+    pub(super) fn ended(&mut self) {
+        // Without an answer to its closing update, the session ends by its expiry.
+        if self.is_closing() {
+            self.session_ended();
+        }
+        self.in_flight = None;
+    }
+
+    /// Records that a session was opened. Its messages are numbered from 1.
+    pub(super) fn session_opened(&mut self) {
+        if self.inbox.is_used() {
+            self.session_ended();
+        }
+    }
+
+    /// Records that the session has ended. An application that has received messages or has chosen
+    /// an expiry time gets [`Event::SessionEnded`].
+    pub(super) fn session_ended(&mut self) {
+        self.inbox.begin(self.expiry.is_some() || self.inbox.is_used());
+        self.contact = Contact::default();
+        (self.confirmed, self.is_asked_again) = (0, false);
+    }
+
+    /// Returns the time at which the application asked for a keep-alive that is not yet confirmed.
+    pub(super) const fn renewal(&self) -> Option<Instant> {
+        self.renewal
+    }
+
+    /// Sets the time at which the application asked for a keep-alive. `None` ends the renewal.
+    pub(super) const fn set_renewal(&mut self, asked: Option<Instant>) {
+        self.renewal = asked;
+    }
+
+    /// Records that the servers have answered a request. That withdraws a waiting
+    /// [`Event::ContactLost`].
+    pub(super) fn heard(&mut self) {
+        self.contact.hear();
+    }
+
+    /// Returns when the next [`Event::ContactLost`] is due, unless the servers confirm the session.
+    pub(super) fn contact_lost_at(&self, sessions: &Sessions) -> Option<Instant> {
+        let expiry = self.expiry?;
+        self.contact.report_at(sessions.used()?, expiry)
+    }
+
+    /// Queues an [`Event::ContactLost`] if one is due, and returns whether it was.
+    pub(super) fn report_lost_contact(&mut self, now: Instant, sessions: &Sessions) -> bool {
+        self.expiry.is_some_and(|expiry| sessions.used().is_some_and(|used| self.contact.report(now, used, expiry)))
+    }
+
+    /// Checks the inbox, and that `roles`, the roles of all outstanding operations, contain an update
+    /// exactly if one is in flight.
+    pub(super) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
+        let updates = roles.filter(|role| role.is_update()).count();
+        ensure!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);
+        self.inbox.check()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EXPIRY: Duration = Duration::from_secs(4);
+
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
+
+    fn open() -> (SessionUpdates, Sessions) {
+        let mut sessions = Sessions::new();
+        sessions.open(7, at(0));
+        (SessionUpdates::new(Some(EXPIRY)), sessions)
+    }
+
+    #[test]
+    fn a_message_is_acknowledged_when_it_is_taken_and_when_it_is_repeated() {
+        let (mut updates, _) = open();
+        assert!(updates.receive(1, 1, Some("a".into())) && !updates.owes_acknowledgement());
+        assert!(updates.take_event().is_some() && updates.owes_acknowledgement());
+        let (role, body) = updates.compose(7, 1, Fate::Lives);
+        assert_eq!(body[..], [0, 0, 0, 0, 0, 0, 0, 1, 0]);
+        assert!(updates.check([role].into_iter()).is_err(), "an update that was not sent");
+        updates.sent(at(0), Ticket(1), Fate::Lives);
+        assert_eq!((updates.owes_acknowledgement(), updates.check([role].into_iter())), (false, Ok(())));
+        updates.confirm(1);
+        updates.ended();
+        assert!(!updates.owes_acknowledgement());
+        assert!(!updates.receive(1, 1, Some("a".into())) && updates.owes_acknowledgement());
+    }
+
+    #[test]
+    fn an_unanswered_keep_alive_is_reported_after_the_expiry_time() {
+        let (mut updates, sessions) = open();
+        assert_eq!([0, 1].map(|now| updates.is_due(at(now), &sessions)), [false, true]);
+        updates.sent(at(1), Ticket(1), Fate::Lives);
+        assert_eq!((updates.keep_alive_at(&sessions), updates.contact_lost_at(&sessions)), (None, Some(at(4))));
+        assert_eq!([3, 4].map(|now| updates.report_lost_contact(at(now), &sessions)), [false, true]);
+        assert_eq!(updates.take_event(), Some(Event::ContactLost { silence: EXPIRY }));
+    }
+
+    #[test]
+    fn the_application_learns_of_the_end_when_the_closing_update_ends() {
+        let (mut updates, _) = open();
+        updates.sent(at(0), Ticket(1), Fate::Closed);
+        assert!(updates.is_closing() && !updates.has_event());
+        updates.ended();
+        assert_eq!((updates.is_closing(), updates.take_event()), (false, Some(Event::SessionEnded)));
+    }
+}
