@@ -14,7 +14,7 @@ use measure::statistics::median;
 use r2p2_udp::Clock;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use simulator::cores::{Costs, Load, Model, Operation};
+use simulator::workers::{Costs, Load, Model, Operation};
 
 /// The network thread and the apply thread have the other two cores.
 const WORKERS: usize = 6;

@@ -6,7 +6,6 @@
 
 pub mod check;
 pub mod checkers;
-pub mod cores;
 mod event;
 pub mod flight;
 pub mod fuzz;
@@ -22,6 +21,7 @@ pub mod schedule;
 pub mod shell;
 pub mod streams;
 pub mod swarm;
+pub mod workers;
 pub mod world;
 
 /// Random numbers, for tests that draw requests.

@@ -15,7 +15,7 @@ use crate::panics;
 pub(crate) struct Observed {
     machine: Box<dyn Machine>,
     plan: Arc<Plan>,
-    /// `None` for a [twin](crate::cores::Twin), which executes calls out of order.
+    /// `None` for a [twin](crate::workers::Twin), which executes calls out of order.
     log: Option<Log>,
     progress: Progress,
 }

@@ -4,6 +4,7 @@
 //! majority must recover and answer all clients. In the last phase the cluster must work as well as
 //! a new one, and survive the end of its leader.
 
+mod background_work;
 pub(crate) mod case;
 pub mod coverage;
 mod description;
@@ -33,7 +34,6 @@ mod reminders;
 mod sessions;
 pub mod shrink;
 mod stragglers;
-mod upkeep;
 mod variation;
 pub(crate) mod verdict;
 mod workload;

@@ -13,7 +13,7 @@ use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::Workload;
-use super::{drill, upkeep};
+use super::{background_work, drill};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
@@ -111,8 +111,8 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     match waits_for {
         Some(what) => Some(format!("{HEAL_BOUND:?} after the last fault, {what}")),
         None if goes_on(world, workload) => {
-            let mut result =
-                drill::meet_again(options, world, workload).and_then(|()| upkeep::finish(options, world, workload));
+            let mut result = drill::meet_again(options, world, workload)
+                .and_then(|()| background_work::finish(options, world, workload));
             if options.drill {
                 result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
             }

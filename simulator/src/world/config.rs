@@ -61,7 +61,7 @@ pub struct WorldConfig {
     /// Maximum number of waiting datagrams that a node reads before it acts.
     pub read_at_once: usize,
     /// Whether each process of a service with partitions draws a number of workers, and gets a
-    /// [`Twin`](crate::cores::Twin) with these. The twin's service is created with the node id 0.
+    /// [`Twin`](crate::workers::Twin) with these. The twin's service is created with the node id 0.
     pub workers: bool,
     /// Whether a violated invariant ends the run ([`World::violation`](crate::World::violation)).
     /// Otherwise it panics.

@@ -21,11 +21,11 @@ use super::disk::{Disk, DiskConfig};
 use super::event::progress;
 use super::network::Datagram;
 use super::{EventKind, ScheduledEvent, World, tally};
-use crate::cores::Twin;
 use crate::event::DiskFault;
 use crate::flight::Party;
 use crate::network::Sockets;
 use crate::streams::{scramble, stream};
+use crate::workers::Twin;
 
 pub(super) struct Host {
     pub(super) id: NodeId,

@@ -7,7 +7,7 @@ use hovercraft_core::applier::Applier;
 use network_roles::aggregator::Counters;
 
 use super::World;
-use crate::cores::Twin;
+use crate::workers::Twin;
 
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;

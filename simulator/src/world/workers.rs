@@ -6,8 +6,8 @@ use rand::seq::IndexedRandom;
 use super::World;
 use super::host::Running;
 use crate::checkers;
-use crate::cores::Twin;
 use crate::streams::stream;
+use crate::workers::Twin;
 
 impl World {
     /// Lets the workers of all nodes finish, and compares their states with those of one thread.

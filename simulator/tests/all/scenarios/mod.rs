@@ -22,8 +22,9 @@
 //!   `clients::an_hour_without_a_leader_expires_no_session`,
 //!   `a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session` in `clocks.rs`
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
-//!   `upkeep::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
-//! - §3.6, the leader's clock is one hour ahead: `upkeep::the_time_of_day_is_that_of_most_clocks`
+//!   `timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
+//! - §3.6, the leader's clock is one hour ahead:
+//!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
@@ -164,6 +165,7 @@ mod bodies;
 mod broken;
 mod callers;
 mod changes;
+mod client_keys;
 mod clients;
 mod clusters;
 mod desk;
@@ -172,7 +174,6 @@ mod elections;
 mod following;
 mod forgers;
 mod forgetful;
-mod keys;
 mod leaders;
 mod leases;
 mod members;
@@ -189,7 +190,7 @@ mod recordings;
 mod routers;
 mod strangers;
 mod time;
-mod upkeep;
+mod timers_and_messages;
 mod workers;
 
 #[cfg(feature = "mutations")]

@@ -14,8 +14,8 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use serde::{Deserialize, Serialize};
-use simulator::cores::Twin;
 use simulator::streams::{scramble, stream};
+use simulator::workers::Twin;
 use simulator::world::client_address;
 
 const TICK: Duration = Duration::from_millis(2);
