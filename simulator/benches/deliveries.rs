@@ -123,7 +123,7 @@ impl Raw {
 impl Run for Raw {
     fn run_to(&mut self, tenth: u64) -> u64 {
         let end = self.deliveries * tenth / 10;
-        while self.world.delivered() < end {
+        while self.world.transit().delivered() < end {
             self.world.step(Instant::FAR_FUTURE);
             for (at, to) in [(RAW[0], RAW[1]), (RAW[1], RAW[0])] {
                 for datagram in self.world.mailbox(at) {
@@ -131,7 +131,7 @@ impl Run for Raw {
                 }
             }
         }
-        self.world.delivered()
+        self.world.transit().delivered()
     }
 }
 
@@ -177,7 +177,7 @@ impl Cluster {
 impl Run for Cluster {
     fn run_to(&mut self, tenth: u64) -> u64 {
         let end = self.deliveries * tenth / 10;
-        while self.world.delivered() < end {
+        while self.world.transit().delivered() < end {
             self.world.step(Instant::FAR_FUTURE);
             if self.world.has_completions() {
                 for client in 0..self.clients {
@@ -187,7 +187,7 @@ impl Run for Cluster {
                 }
             }
         }
-        self.world.delivered()
+        self.world.transit().delivered()
     }
 }
 

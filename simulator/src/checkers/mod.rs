@@ -52,6 +52,8 @@
 //! | 9 | a gateway keeps its limit and refuses nothing that it has admitted | [`admission`] |
 //! | 9 | a router uses live workers within their bound, and never idles with work | [`routing`] |
 //!
+//! [`self_check`] lets each core check the invariants of its own data.
+//!
 //! §6.12 (no bytes from the network make a node panic) has no checker. Every
 //! [`crate::NetworkConfig`] can corrupt datagrams, and a panic ends a run of the [`crate::swarm`]
 //! with a verdict of its own.
@@ -89,6 +91,7 @@ pub mod same_answer;
 pub mod same_log;
 pub mod same_state;
 mod scan;
+pub mod self_check;
 pub mod session_model;
 pub mod stated;
 pub mod verified;

@@ -18,6 +18,9 @@ pub enum Violation {
     /// no reason to log one.
     #[error("the system logged an error: {what}")]
     ErrorLogged { what: String },
+    /// See [`super::self_check`].
+    #[error("the state of {party} is inconsistent: {what}")]
+    InconsistentState { party: Party, what: String },
     /// An invalid message has changed its receiver, or was not counted.
     #[error("invalid messages have no effect (protocol.md §4): {receiver} accepts a message with {what}")]
     InvalidMessageAccepted { receiver: Party, what: &'static str },

@@ -159,7 +159,9 @@ impl Drill<'_> {
         let context = self.workload.sessions.last_context().filter(|_| self.workload.operations.len() > before);
         let (Some(context), Some(members)) = (context, world.members()) else { return Ok(()) };
         // The leader may still count the clock of a dead voter, as it was long ago.
-        let clocks = members.voters().map(|id| world.node(id.node().0).map(|_| world.time_of_day(id.node().0)));
+        let clocks = members
+            .voters()
+            .map(|id| world.node(id.node().0).map(|_| world.host(id.node().0).time_of_day(world.now())));
         let Some(mut clocks) = clocks.collect::<Option<Vec<_>>>() else { return Ok(()) };
         clocks.sort_unstable();
         // A long jump of log time takes the agreed time along, and only an operator takes it back.
@@ -223,7 +225,7 @@ impl Drill<'_> {
         let (Some(leader), Some(members)) = (world.leader(), world.members()) else { return false };
         let lives = |id: MemberId| {
             let node = id.node().0;
-            node != leader && world.member(node) == Some(id) && world.node(node).is_some()
+            node != leader && world.host(node).member() == Some(id) && world.node(node).is_some()
         };
         members.is_quorum(lives) && !members.is_joint()
     }

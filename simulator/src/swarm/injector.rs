@@ -59,7 +59,7 @@ impl Injector {
     pub(super) fn new(options: &Options, world: &mut World) -> Self {
         lasting_rules(options, world);
         if let Some((slow, processing)) = options.slow {
-            world.set_processing(slow, Some(processing));
+            world.host_mut(slow).settings_mut().processing = Some(processing);
         }
         let mut injector = Self {
             due: BTreeMap::new(),
@@ -167,7 +167,7 @@ impl Injector {
                     if rng.random_bool(0.3) {
                         world.resign(id);
                     }
-                    world.crash_after(id, rng.random_range(0..OUTPUTS_MAX));
+                    world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
                 }
             }
             FaultKind::Blackout => {
@@ -185,26 +185,30 @@ impl Injector {
                     world.set_disks(DiskConfig { latency, jitter: latency });
                 } else if let Some(id) = victim(world, rng) {
                     // This disk hangs.
-                    world.set_disk(id, DiskConfig { latency: latency * 100, jitter: Duration::ZERO });
+                    world
+                        .host_mut(id)
+                        .volume_mut()
+                        .set_speed(DiskConfig { latency: latency * 100, jitter: Duration::ZERO });
                 }
             }
             FaultKind::Setting => change_settings(options, world, rng),
             FaultKind::SlowService => {
                 if let Some(id) = victim(world, rng) {
                     self.impaired.insert(fault.id, id);
-                    world.set_service_delay(id, fault.lasts / (1 << rng.random_range(0..8)));
+                    world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
                 }
             }
             FaultKind::ArchiveFull => {
                 if let Some(id) = victim(world, rng) {
                     self.impaired.insert(fault.id, id);
-                    world.set_archive_full(id, true);
+                    world.host_mut(id).volume_mut().set_archive_full(true);
                 }
             }
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {
                     if rng.random_bool(0.5) {
-                        world.set_time_of_day_error(id, rng.random_range(-DATE_ERROR_MAX..=DATE_ERROR_MAX));
+                        world.host_mut(id).settings_mut().time_of_day_error =
+                            rng.random_range(-DATE_ERROR_MAX..=DATE_ERROR_MAX);
                     }
                 }
             }
@@ -294,11 +298,11 @@ impl Injector {
         world.resume_gateway();
         world.start_gateway();
         for id in 1..=world.hosts() {
-            world.set_processing(id, None);
+            world.host_mut(id).settings_mut().processing = None;
             repair(world, id);
             world.resume(id);
             world.set_disk_fault(id, None);
-            world.spare(id);
+            world.host_mut(id).spare();
             // A worker whose crash is still due may have told the router that it leaves. A real
             // process always ends after that.
             let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
@@ -318,10 +322,10 @@ impl Injector {
     /// Restarts a node, even if its scheduled crash has not happened yet.
     fn restart(&mut self, world: &mut World, id: u16) {
         let turned_away = matches!(
-            world.stopped(id),
+            world.host(id).stopped(),
             Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
         );
-        let can_return = world.member(id).is_some() && !world.is_gone(id);
+        let can_return = world.host(id).member().is_some() && !world.is_gone(id);
         if can_return && !turned_away && !self.operator.is_dead(id) && !self.operator.has_rolled_back(id) {
             world.kill(id);
             world.start(id);
@@ -351,8 +355,8 @@ impl Injector {
 
 /// Gives a node a fast service, and room for snapshots.
 fn repair(world: &mut World, id: u16) {
-    world.set_service_delay(id, Duration::ZERO);
-    world.set_archive_full(id, false);
+    world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+    world.host_mut(id).volume_mut().set_archive_full(false);
 }
 
 /// Changes a setting of the cluster, and gives the next process on a host other limits than the log
@@ -364,7 +368,7 @@ fn change_settings(options: &Options, world: &mut World, rng: &mut SmallRng) {
         return;
     }
     let limits = SessionLimits { sessions_max: 1, seq_window: 3, ..SessionLimits::default() };
-    world.set_session_limits(rng.random_range(1..=world.hosts()), limits);
+    world.host_mut(rng.random_range(1..=world.hosts())).settings_mut().sessions = Some(limits);
     let name = if rng.random_bool(0.7) { "limits.sessions_max" } else { "seed" };
     let value = options.clients as u64 + rng.random_range(0..3);
     // The leader may refuse, for example during a leader transfer.

@@ -51,7 +51,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
                 flight.to == Party::Node(one) && matches!(flight.from, Party::Client(_) | Party::Gateway)
             });
         }
-        LastingFault::SlowDisk if options.disk.is_some() => world.set_disk(one, SLOW),
+        LastingFault::SlowDisk if options.disk.is_some() => world.host_mut(one).volume_mut().set_speed(SLOW),
         LastingFault::SlowDisk => return BTreeSet::new(),
         LastingFault::NoMulticast if options.unicast => return BTreeSet::new(),
         LastingFault::NoMulticast => {

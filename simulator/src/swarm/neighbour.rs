@@ -59,7 +59,7 @@ impl Neighbour {
         if let Some(violation) = self.world.violation() {
             return Some(violation.to_string());
         }
-        if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.stopped(id)) {
+        if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.host(id).stopped()) {
             return Some(format!("a node has stopped: {reason}"));
         }
         match self.world.completions(0).pop().map(|(_, completion)| completion.outcome) {

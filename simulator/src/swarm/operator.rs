@@ -195,16 +195,16 @@ impl Operator {
                 if self.dead.contains(&anybody) || !self.can_lose(world, &members, Some(anybody)) {
                     return None;
                 }
-                let member = world.member(anybody)?;
+                let member = world.host(anybody).member()?;
                 world.kill(anybody);
                 world.replace_disk(anybody);
                 // A node refuses a reused identity only if it has heard the first process. A node
                 // that was started as the only voter elects itself without asking other nodes.
                 let knows = |id: u16| match world.node(id) {
                     Some(node) => node.has_heard(member),
-                    None => world.is_gone(id) || world.member(id).is_none(),
+                    None => world.is_gone(id) || world.host(id).member().is_none(),
                 };
-                let refused = !world.began_alone(anybody) && (1..=world.hosts()).all(knows);
+                let refused = !world.host(anybody).began_alone() && (1..=world.hosts()).all(knows);
                 if refused && rng.random_bool(0.5) {
                     world.start(anybody);
                     return Some(Task::ReusesIdentity { id: anybody, until: now + REFUSED_WITHIN });
@@ -212,12 +212,12 @@ impl Operator {
                 Some(Task::Admits { id: anybody, promote: true })
             }
             FaultKind::Rollback => {
-                let number = world.stored(anybody)?.number;
+                let number = world.host(anybody).volume().stored()?.number;
                 // A node that is the only voter by its old data elects itself.
-                if number == 0 || world.began_alone(anybody) || members.voters().count() < 3 {
+                if number == 0 || world.host(anybody).began_alone() || members.voters().count() < 3 {
                     return None;
                 }
-                self.copy = Some(world.copy_data(anybody));
+                self.copy = Some(world.host(anybody).volume().copy());
                 Some(Task::KeepsCopy { id: anybody, number, epoch: members.epoch })
             }
             _ => Some(Task::HandsOver { to: anybody, until: now + LEADS_WITHIN }),
@@ -226,7 +226,9 @@ impl Operator {
 
     /// Restarts a node with the kept copy of its data, if the group can do without the node.
     fn roll_back(&mut self, world: &mut World, id: u16, epoch: u64) -> Option<Task> {
-        if self.settled(world)?.epoch != epoch || !self.is_alive(world, world.member(id)?) || !self.can_spare(world, id)
+        if self.settled(world)?.epoch != epoch
+            || !self.is_alive(world, world.host(id).member()?)
+            || !self.can_spare(world, id)
         {
             return None;
         }
@@ -272,7 +274,10 @@ impl Operator {
     /// Returns whether this member runs or will run again.
     fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
-        world.member(id) == Some(member) && !world.is_gone(id) && !self.dead.contains(&id) && !self.has_rolled_back(id)
+        world.host(id).member() == Some(member)
+            && !world.is_gone(id)
+            && !self.dead.contains(&id)
+            && !self.has_rolled_back(id)
     }
 
     /// Returns whether a majority is alive without this node. That must hold now, and when all
@@ -295,7 +300,7 @@ impl Operator {
     /// one. That includes members that are down and will return with their disks.
     fn settled<'a>(&self, world: &'a World) -> Option<&'a Membership> {
         let members = world.members()?;
-        let later = |id: &u16| world.epoch(*id) > members.epoch && !self.affected.contains(id);
+        let later = |id: &u16| world.host(*id).epoch() > members.epoch && !self.affected.contains(id);
         let returns = members.members.keys().filter(|id| self.is_alive(world, **id)).map(|id| id.node().0);
         let nobody = !world.running().into_iter().chain(returns).any(|id| later(&id));
         (!members.is_joint() && nobody).then_some(members)
@@ -304,9 +309,11 @@ impl Operator {
 
 /// Returns the last batch of a node of which all other members know, even after a crash.
 fn known_batch(world: &World, id: u16) -> Option<u64> {
-    let member = world.member(id)?;
+    let member = world.host(id).member()?;
     let others = world.members()?.members.keys().filter(|other| **other != member);
-    let known = |other: &MemberId| world.stored(other.node().0)?.peers.iter().find(|peer| peer.member == member);
+    let known = |other: &MemberId| {
+        world.host(other.node().0).volume().stored()?.peers.iter().find(|peer| peer.member == member)
+    };
     others.map(|other| known(other).map_or(0, |peer| peer.stored)).min()
 }
 

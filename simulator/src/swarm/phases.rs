@@ -54,10 +54,10 @@ pub(crate) fn run_plan(
         mode: options.mode,
         verdict,
         faults: world.map(World::faults).unwrap_or_default(),
-        traffic: world.map(|world| world.traffic().clone()).unwrap_or_default(),
+        traffic: world.map(|world| world.transit().traffic().clone()).unwrap_or_default(),
         tally: world.map(World::counter_totals).unwrap_or_default(),
-        delivered: world.map_or(0, World::delivered),
-        trace: world.map_or(0, World::trace),
+        delivered: world.map_or(0, |world| world.transit().delivered()),
+        trace: world.map_or(0, |world| world.transit().trace()),
         failovers: world.map_or(Vec::new(), |world| world.failovers().to_vec()),
         time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
         operations: workload.map_or(0, Workload::executed_count),
@@ -152,7 +152,7 @@ fn judge_run(
         return verdict;
     }
     // A node that is not a member is right to stop.
-    let is_member = |id: &u16| match (world.members(), world.member(*id)) {
+    let is_member = |id: &u16| match (world.members(), world.host(*id).member()) {
         (Some(members), Some(me)) => members.get(me).is_some(),
         _ => true,
     };

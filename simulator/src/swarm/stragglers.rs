@@ -50,7 +50,7 @@ struct Held {
 impl Stragglers {
     /// Begins to hold back messages to a node, or copies of them.
     pub(super) fn start(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
-        world.set_seal_delay(node, SEAL_DELAY);
+        world.host_mut(node).volume_mut().set_seal_delay(SEAL_DELAY);
         let shared = Rc::new(RefCell::new(Held { datagrams: Vec::new(), node }));
         let (node, keeps_copies) = (Party::Node(node), rng.random_bool(0.3));
         let mut kinds: Vec<_> = KINDS.iter().filter(|_| rng.random_bool(0.25)).flat_map(|kinds| *kinds).collect();
@@ -77,7 +77,9 @@ impl Stragglers {
 
     /// Delivers held entries while their node checks a snapshot, which is then outdated.
     pub(super) fn act(&mut self, world: &mut World) {
-        while let Some((&id, _)) = self.0.iter().find(|(_, (_, held))| world.is_sealing(held.borrow().node)) {
+        while let Some((&id, _)) =
+            self.0.iter().find(|(_, (_, held))| world.host(held.borrow().node).volume().is_sealing())
+        {
             self.end(world, id);
         }
     }
@@ -93,9 +95,11 @@ impl Stragglers {
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
         world.remove_rule(rule);
-        world.set_seal_delay(held.borrow().node, Duration::ZERO);
+        world.host_mut(held.borrow().node).volume_mut().set_seal_delay(Duration::ZERO);
         for (from, to, packet) in held.take().datagrams {
-            let address = |party| if let Party::Node(id) = party { world.peers_of(id) } else { aggregator_address() };
+            let address = |party| {
+                if let Party::Node(id) = party { world.host(id).addresses().peers } else { aggregator_address() }
+            };
             let (from, to) = (address(from), address(to));
             world.arrive_late(from, to, packet);
         }

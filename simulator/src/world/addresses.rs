@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use hovercraft_core::{Addresses, Incarnation, MemberId, NodeId};
+use hovercraft_core::{Addresses, Incarnation, MemberId, Membership, NodeId};
 use r2p2::Address;
 
 use crate::flight::Party;
@@ -52,8 +52,14 @@ pub(super) fn after_moves(address: Address, moves: u8) -> Address {
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
+/// Returns the identity of the first node on a host.
 pub(super) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
+}
+
+/// Returns the first membership of a group of so many nodes.
+pub(super) fn first_membership(nodes: u16) -> Membership {
+    Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
 /// Returns the party at an address, in a world of so many hosts and clients.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use hovercraft_core::UnixTime;
 use r2p2::Instant;
 use rand::Rng;
 
@@ -18,10 +19,15 @@ pub struct ClockConfig {
     pub start_max: Duration,
 }
 
+/// Returns the true time of day at the moment `now` of a world.
+pub(super) fn true_time_of_day(now: Instant) -> UnixTime {
+    UnixTime::from_nanos(1_800_000_000_000_000_000) + now.since(Instant::ZERO)
+}
+
 /// Rate of a clock without drift, in parts per million.
 const EVEN: u64 = 1_000_000;
 
-/// The clock of a host. See the module.
+/// The monotonic clock of a process. It may drift, jump ahead and stand still.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     /// A moment in the world's time, and the nanoseconds that the clock would show then if it could

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::{Membership, NodeConfig};
+use hovercraft_core::{GroupId, Membership, NodeConfig};
+use network_roles::aggregator::{AggregatorConfig, GroupConfig};
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::RouterConfig;
 use r2p2::client::ClientConfig;
 
-use super::addresses::member;
+use super::addresses::{PEER_GROUP, aggregator_address, gateway_address, member, peer_address};
 use super::clock::ClockConfig;
 use super::disk::DiskConfig;
-use super::ends::ExitDetectionConfig;
+use super::exits::ExitDetectionConfig;
 use crate::NetworkConfig;
 use crate::recording::RecordingConfig;
 
@@ -27,6 +28,9 @@ pub struct WorldConfig {
     pub spares: u16,
     /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
     /// Only mode `hovercraft++` uses aggregators.
+    ///
+    /// All aggregators have the same address, and each receives the datagrams sent there. Several run
+    /// if an operator has started a second process while the first was only cut off or paused.
     pub aggregators: u16,
     /// The gateway, if any; clients then send to it. The world fills in nodes and receivers.
     pub gateway: Option<GatewayConfig>,
@@ -47,7 +51,7 @@ pub struct WorldConfig {
     pub ends: ExitDetectionConfig,
     /// Settings for all nodes. The world fills in identity, seed and voters. Hosts start with the
     /// service version given here; see
-    /// [`World::set_service_version`](crate::World::set_service_version).
+    /// [`HostSettings::service_version`](super::HostSettings::service_version).
     pub node: NodeConfig,
     /// Limits of the session table with which the group begins.
     pub sessions: SessionLimits,
@@ -108,5 +112,35 @@ impl WorldConfig {
     /// Returns the number of hosts, with or without a node.
     pub fn hosts(&self) -> u16 {
         self.nodes + self.spares
+    }
+
+    /// Returns whether clients send to a gateway or to a router.
+    pub(super) fn has_forwarder(&self) -> bool {
+        self.gateway.is_some() || self.router.is_some()
+    }
+
+    /// Returns the number of a node's group. Behind a router, each node is a group of its own.
+    pub(super) fn group_of(&self, id: u16) -> usize {
+        if self.router.is_some() { usize::from(id - 1) } else { 0 }
+    }
+
+    /// Fills in the settings of the nodes that follow from the other fields.
+    pub(super) fn completed(mut self) -> Self {
+        self.node.aggregator = (self.aggregators > 0).then(aggregator_address);
+        self.node.unicast = self.unicast;
+        self.node.forwarders = self.has_forwarder().then(gateway_address).into_iter().collect();
+        self.node.registers = self.router.is_some();
+        self.node.settings.sessions = self.sessions;
+        self
+    }
+
+    /// Returns the configuration of an aggregator that serves all hosts.
+    pub(super) fn aggregator(&self, seed: u64) -> AggregatorConfig {
+        let group = GroupConfig {
+            group: GroupId(self.node.group.0),
+            nodes: (1..=self.hosts()).map(peer_address).collect(),
+            multicast: (!self.unicast).then_some(PEER_GROUP),
+        };
+        AggregatorConfig::new(seed, vec![group])
     }
 }

@@ -38,8 +38,8 @@ pub(super) struct Disk {
     config: DiskConfig,
     rng: SmallRng,
     /// Boot id of this storage. Every process that starts on it has the same boot id for its peers.
-    pub(super) boot_id: u64,
-    pub(super) synced: Stored,
+    boot_id: u64,
+    synced: Stored,
     written: VecDeque<Part>,
     /// Batches that wait for the current sync to end.
     queue: VecDeque<Persist>,
@@ -111,9 +111,14 @@ impl Disk {
         self.syncing = None;
     }
 
-    /// Returns a copy of everything that survives any crash now.
-    pub(super) fn copy(&self) -> Stored {
-        self.synced.clone()
+    /// Returns the boot id that every process on this disk has for its peers.
+    pub(super) fn boot_id(&self) -> u64 {
+        self.boot_id
+    }
+
+    /// Returns everything that survives any crash now.
+    pub(super) fn synced(&self) -> &Stored {
+        &self.synced
     }
 
     /// Replaces the contents by a copy.

@@ -1,96 +1,37 @@
-//! Hosts of nodes: processes that are started, killed and paused.
+//! The host of a node, on which one process after another runs.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::node::StopReason;
+use hovercraft_core::service::Machine;
 use hovercraft_core::session::SessionLimits;
-
 use hovercraft_core::settings::Settings;
-use hovercraft_core::storage::{Storage, Stored};
-use hovercraft_core::{ClusterId, MemberId, Membership, Node, NodeConfig, NodeId, Term};
-use r2p2::Address;
+use hovercraft_core::storage::Stored;
+use hovercraft_core::{
+    Addresses, Class, ClusterId, Destination, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
+};
+use r2p2::{Address, Instant};
 use rand::Rng;
+use rand::seq::IndexedRandom;
 
-use super::alarm::Alarm;
-use super::archive::Archive;
-use super::clock::Clock;
-use super::delays::ServiceDelay;
-use super::disk::{Disk, DiskConfig};
-use super::event::progress;
-use super::network::Datagram;
-use super::{EventKind, ScheduledEvent, World, tally};
-use crate::event::DiskFault;
-use crate::flight::Party;
-use crate::network::Sockets;
+use super::addresses::{addresses, after_moves, octets};
+use super::archive::Job;
+use super::backlog::{Backlog, Notice};
+use super::clock::{Clock, true_time_of_day};
+use super::config::WorldConfig;
+use super::process::{Drained, End, Process};
+use super::timeline::{ScheduledEvent, Timeline};
+use super::timer::Timer;
+use super::transit::Datagram;
+use super::volume::{DataCopy, Volume};
+use crate::checkers::{self, Checkers};
+use crate::event::EventKind;
+use crate::flight::{internal, message};
 use crate::streams::{scramble, stream};
 use crate::workers::Twin;
-
-pub(super) struct Host {
-    pub(super) id: NodeId,
-    /// Identity that ran here last, and the membership with which it was first started.
-    pub(super) member: Option<(MemberId, Membership)>,
-    /// Whether the state of that identity is lost.
-    pub(super) is_gone: bool,
-    /// The cluster that the node was told when it was admitted.
-    pub(super) cluster: ClusterId,
-    pub(super) running: Option<Running>,
-    pub(super) is_paused: bool,
-    /// Whether the node still reads datagrams that have waited during its last pause.
-    pub(super) was_paused: bool,
-    /// Datagrams that have arrived and were not read yet.
-    pub(super) sockets: Sockets<Datagram>,
-    /// Whether the node is processing a datagram.
-    pub(super) reads: bool,
-    /// Number of the process, so that a new process does not continue what an old one began to
-    /// read.
-    pub(super) reads_generation: u64,
-    /// Processing time for each datagram, if it differs from that of the network's configuration.
-    pub(super) processing: Option<Duration>,
-    pub(super) service: ServiceDelay,
-    /// Next wake-up of the process.
-    pub(super) alarm: Alarm,
-    /// Clock of the current process.
-    pub(super) clock: Clock,
-    /// Error of the host's time of day, in nanoseconds.
-    pub(super) time_of_day_error: i64,
-    pub(super) stopped: Option<StopReason>,
-    /// The disk, if the node is durable.
-    pub(super) disk: Option<Disk>,
-    /// Snapshots of the node.
-    pub(super) archive: Archive,
-    /// Whether the data was replaced by a copy since the last process.
-    pub(super) is_put_back: bool,
-    /// Whether a sync ended while the process was paused.
-    pub(super) synced_while_paused: bool,
-    /// Whether an archive job ended while the process was paused.
-    pub(super) archived_while_paused: bool,
-    /// Process exits of which the node was notified while it was paused.
-    pub(super) exits_while_paused: Vec<(MemberId, u64)>,
-    /// Boot id of the current process.
-    pub(super) boot_id: u64,
-    /// Number of processes started here so far.
-    pub(super) process: u64,
-    /// Number of further outputs after which the node crashes, if it is to crash.
-    pub(super) crash_after: Option<u32>,
-    /// Service version of the program on this host, from its next start on.
-    pub(super) service_version: u32,
-    /// Limits of sessions in the configuration of this host, if they differ from the others.
-    pub(super) sessions: Option<SessionLimits>,
-    /// How often the host has got another address.
-    pub(super) moves: u8,
-    /// Number of datagrams that processes here have sent and received.
-    pub(super) packets: Packets,
-    /// Last recorded role and term.
-    pub(super) role: Option<(Role, Term)>,
-    /// Peer addresses of the other members that the process knows. It sends one copy to each if the
-    /// network does not copy datagrams.
-    pub(super) others: Vec<Address>,
-    /// Epoch of the latest membership in the node's log, committed or not. It stays known while the
-    /// node does not run.
-    pub(super) epoch: u64,
-}
 
 /// Datagram counts of a node. A multicast datagram counts once for the sender, and once for each
 /// receiver.
@@ -102,51 +43,99 @@ pub struct Packets {
     pub received: u64,
 }
 
-pub(super) struct Running {
-    pub(super) node: Node,
-    pub(super) applier: Applier,
-    pub(super) twin: Option<Twin>,
+/// The service that all nodes run.
+pub(super) struct Program {
+    /// Creates the service for the node with this id.
+    pub(super) make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
+    pub(super) classify: fn(&[u8]) -> Class,
 }
 
-impl Running {
-    /// Tells the node how far the applier has come.
-    pub(super) fn report_applied(&mut self, now: r2p2::Instant) {
-        self.node.handle_agenda(self.applier.agenda());
-        self.node.handle_applied(now, self.applier.applied());
-    }
+/// The state with which a process has started.
+pub(super) struct Started {
+    /// Whether the process has found data on its disk.
+    pub(super) has_data: bool,
+    /// Whether the promises of the previous process still hold, because its disk is unchanged.
+    pub(super) remembers: bool,
+}
+
+/// A machine for one node, with its clock, its sockets and its storage.
+///
+/// The public methods read the machine and change its settings. None of them makes the node act.
+pub struct Host {
+    id: u16,
+    process: Option<Process>,
+    /// Number of processes started here so far, which is the number of the current one.
+    starts: u64,
+    /// Boot id of the current process.
+    boot_id: u64,
+    /// Identity that ran here last, and the membership with which it was first started.
+    identity: Option<(MemberId, Membership)>,
+    /// Whether the state of the identity that ran here last is lost.
+    is_gone: bool,
+    /// The cluster that the node was told when it was admitted.
+    cluster: ClusterId,
+    stopped: Option<StopReason>,
+    backlog: Backlog,
+    timer: Timer,
+    volume: Volume,
+    /// Whether the data was replaced by a copy since the last process started.
+    is_put_back: bool,
+    settings: HostSettings,
+    /// Number of further outputs after which the node crashes, if it is to crash.
+    crash_after: Option<u32>,
+    /// Whether a report of the slow service is on its way to the node.
+    is_report_pending: bool,
+    /// How often the host has got another address.
+    moves: u8,
+    packets: Packets,
+    /// Role and term in the last event of the current process.
+    role: Option<(Role, Term)>,
+    /// Peer addresses of the other members that the process knows.
+    others: Vec<Address>,
+    /// Epoch of the latest membership in the node's log.
+    epoch: u64,
+}
+
+/// The settings in which a host may differ from the others. They outlast its processes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HostSettings {
+    /// Service version of the program, which the node reads at its next start.
+    ///
+    /// A world has only one program, so the version is at most
+    /// [`StateMachine::VERSION`](hovercraft_core::StateMachine::VERSION). A node with an older
+    /// version behaves as the core does for such a program.
+    pub service_version: u32,
+    /// Limits of sessions, which the node reads at its next start. `None` for those of the world.
+    pub sessions: Option<SessionLimits>,
+    /// Processing time for each datagram. `None` for that of the
+    /// [network's configuration](crate::NetworkConfig::processing).
+    pub processing: Option<Duration>,
+    /// Time after which the node learns that its service has executed an entry, as with a service on
+    /// another thread.
+    pub service_delay: Duration,
+    /// Error of the time of day, in nanoseconds.
+    pub time_of_day_error: i64,
 }
 
 impl Host {
     /// Creates a host on which nothing runs.
-    pub(super) fn new(id: u16, disk: Option<Disk>, archive: Archive, service_version: u32) -> Self {
+    pub(super) fn new(id: u16, world: &WorldConfig) -> Self {
         Self {
-            id: NodeId(id),
-            member: None,
+            id,
+            process: None,
+            starts: 0,
+            boot_id: 0,
+            identity: None,
             is_gone: false,
             cluster: ClusterId::UNKNOWN,
-            running: None,
-            is_paused: false,
-            was_paused: false,
-            sockets: Sockets::default(),
-            reads: false,
-            reads_generation: 0,
-            processing: None,
-            service: ServiceDelay::default(),
-            alarm: Alarm::default(),
-            clock: Clock::default(),
-            time_of_day_error: 0,
             stopped: None,
-            disk,
-            archive,
+            backlog: Backlog::default(),
+            timer: Timer::default(),
+            volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
-            archived_while_paused: false,
-            synced_while_paused: false,
-            exits_while_paused: Vec::new(),
-            boot_id: 0,
-            process: 0,
+            settings: HostSettings { service_version: world.node.service_version, ..HostSettings::default() },
             crash_after: None,
-            service_version,
-            sessions: None,
+            is_report_pending: false,
             moves: 0,
             packets: Packets::default(),
             role: None,
@@ -154,321 +143,493 @@ impl Host {
             epoch: 0,
         }
     }
-}
 
-impl World {
-    /// Kills a node. Its memory is lost, and so is any part of the data that its disk has not
-    /// synced.
-    pub fn kill(&mut self, id: u16) {
-        if self.host(id).running.is_some() && self.host(id).stopped.is_none() {
-            self.faults.kills += 1;
-            let progress = self.progress(id);
-            self.record_event_with(EventKind::Killed(id), || progress);
-        }
-        self.forget(id);
+    /// Returns the id of the host, which is that of its node.
+    pub fn id(&self) -> u16 {
+        self.id
     }
 
-    pub(super) fn forget(&mut self, id: u16) {
-        if self.host(id).running.is_some() {
-            self.begin_failover(id);
-            self.process_ended(id);
-        }
-        let host = &mut self.hosts[usize::from(id - 1)];
-        if let Some(running) = host.running.take() {
-            tally::add(&mut self.ended_totals, &running.node, &running.applier, running.twin.as_ref());
-            host.is_gone |= host.disk.is_none();
-        }
-        host.is_paused = false;
-        host.was_paused = false;
-        host.sockets.clear();
-        host.reads = false;
-        host.reads_generation += 1;
-        host.alarm.clear();
-        host.crash_after = None;
-        host.synced_while_paused = false;
-        host.archived_while_paused = false;
-        host.exits_while_paused.clear();
-        host.archive.crash(host.disk.is_some());
-        if let Some(disk) = &mut host.disk {
-            disk.crash();
-        }
+    /// Returns the node's core, if the node runs.
+    pub fn node(&self) -> Option<&Node> {
+        self.process.as_ref().map(Process::node)
     }
 
-    /// Installs another program version on a host, which takes effect at the next start.
-    ///
-    /// A world has only one program, so `version` is at most [`StateMachine::VERSION`]. A node with
-    /// an older version behaves as the core does for such a program.
-    pub fn set_service_version(&mut self, id: u16, version: u32) {
-        self.host_mut(id).service_version = version;
+    /// Returns why the node stopped by itself, if it did.
+    pub fn stopped(&self) -> Option<&StopReason> {
+        self.stopped.as_ref()
     }
 
-    /// Changes the limits of sessions in the configuration of one node, which it reads at its next
-    /// start.
-    pub fn set_session_limits(&mut self, id: u16, limits: SessionLimits) {
-        self.host_mut(id).sessions = Some(limits);
+    /// Returns whether the node is paused.
+    pub fn is_paused(&self) -> bool {
+        self.backlog.is_paused()
     }
 
-    /// Lets the state of a node differ from that of the others without a violation. This is for
-    /// scenarios in which the replicas have to find the difference themselves.
-    pub fn excuse_state(&mut self, id: u16) {
-        let group = self.group_of(id);
-        self.checkers[group].excuse_state(NodeId(id));
+    /// Returns the identity of the node that runs here, or ran here last.
+    pub fn member(&self) -> Option<MemberId> {
+        self.identity.as_ref().map(|(me, _)| *me)
     }
 
-    /// Asks a node to stop; see [`hovercraft_core::Node::resign`].
-    pub fn resign(&mut self, id: u16) -> bool {
-        let now = self.local_now(Party::Node(id));
-        let resigns = self.host_mut(id).running.as_mut().is_some_and(|running| running.node.resign(now));
-        self.drive_node(id);
-        resigns
+    /// Returns whether the node was first started as the only voter of its group. If it restarts with
+    /// that membership, it elects itself without asking other nodes.
+    pub fn began_alone(&self) -> bool {
+        self.identity.as_ref().is_some_and(|(me, first)| first.voters().eq([*me]))
     }
 
-    /// Makes a node take a snapshot; see [`hovercraft_core::Node::take_snapshot`].
-    pub fn take_snapshot(&mut self, id: u16) -> bool {
-        let takes = self.host_mut(id).running.as_mut().is_some_and(|running| running.node.take_snapshot());
-        self.drive_node(id);
-        takes
+    /// Returns the epoch of the latest membership in the node's log. The membership may be
+    /// uncommitted, and the node need not run.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
     }
 
-    /// Kills a node in the middle of its work: after `outputs` further outputs of its core. A real
+    /// Returns the present addresses of the node.
+    pub fn addresses(&self) -> Addresses {
+        let Addresses { peers, requests, group_requests } = addresses(self.id);
+        let now = |address| self.present(address);
+        Addresses { peers: now(peers), requests: now(requests), group_requests: group_requests.map(now) }
+    }
+
+    /// Returns the number of datagrams that all processes here have sent and received so far.
+    pub fn packets(&self) -> Packets {
+        self.packets
+    }
+
+    /// Returns the host's time of day at the moment `now` of the world. Jumps and stalls of the
+    /// monotonic clock do not change it.
+    pub fn time_of_day(&self, now: Instant) -> UnixTime {
+        UnixTime::from_nanos(true_time_of_day(now).as_nanos().saturating_add_signed(self.settings.time_of_day_error))
+    }
+
+    /// Returns the disk and the snapshot archive.
+    pub fn volume(&self) -> &Volume {
+        &self.volume
+    }
+
+    /// Returns the disk and the snapshot archive, to change their behaviour.
+    pub fn volume_mut(&mut self) -> &mut Volume {
+        &mut self.volume
+    }
+
+    /// Returns the settings, to change them.
+    pub fn settings_mut(&mut self) -> &mut HostSettings {
+        &mut self.settings
+    }
+
+    /// Kills the node in the middle of its work: after `outputs` further outputs of its core. A real
     /// process can die between any two outputs.
-    pub fn crash_after(&mut self, id: u16, outputs: u32) {
-        if self.host(id).running.is_some() {
-            self.host_mut(id).crash_after = Some(outputs);
-        }
+    pub fn crash_after(&mut self, outputs: u32) {
+        self.crash_after = self.process.is_some().then_some(outputs);
     }
 
-    /// Cancels [`World::crash_after`] if the node has not crashed yet.
-    pub fn spare(&mut self, id: u16) {
-        self.host_mut(id).crash_after = None;
+    /// Cancels [`crash_after`](Self::crash_after) if the node has not crashed yet.
+    pub fn spare(&mut self) {
+        self.crash_after = None;
     }
 
-    /// Sets a fault of a node's disk, or repairs the disk. The disk keeps its data.
-    pub fn set_disk_fault(&mut self, id: u16, fault: Option<DiskFault>) {
-        let Some(disk) = &mut self.host_mut(id).disk else { return };
-        if disk.set_fault(fault) == fault {
-            return;
-        }
-        self.faults.disks += u64::from(fault.is_some());
-        self.record_event(EventKind::Disk(id, fault));
+    // Parts and state that only the world uses.
+
+    pub(super) fn process(&self) -> Option<&Process> {
+        self.process.as_ref()
     }
 
-    /// Sets whether a node's archive has no room for new snapshots.
-    pub fn set_archive_full(&mut self, id: u16, is_full: bool) {
-        self.host_mut(id).archive.set_full(is_full);
+    pub(super) fn process_mut(&mut self) -> Option<&mut Process> {
+        self.process.as_mut()
     }
 
-    /// Changes the speed of all disks, including later ones.
-    pub fn set_disks(&mut self, config: DiskConfig) {
-        self.config.disk = config;
-        self.hosts.iter_mut().for_each(|host| host.archive.set_config(config));
-        for disk in self.hosts.iter_mut().filter_map(|host| host.disk.as_mut()) {
-            disk.set_config(config);
-        }
+    pub(super) fn node_mut(&mut self) -> Option<&mut Node> {
+        self.process.as_mut().map(Process::node_mut)
     }
 
-    /// Changes the speed of one node's disk, if it has one.
-    pub fn set_disk(&mut self, id: u16, config: DiskConfig) {
-        let host = self.host_mut(id);
-        host.archive.set_config(config);
-        if let Some(disk) = &mut host.disk {
-            disk.set_config(config);
-        }
+    pub(super) fn backlog(&mut self) -> &mut Backlog {
+        &mut self.backlog
     }
 
-    /// Replaces the disk of a node that does not run with an empty one.
-    pub fn replace_disk(&mut self, id: u16) {
-        assert!(self.host(id).running.is_none(), "the disk of n{id} can be replaced only while the node does not run");
-        let disk = self.new_disk(id);
-        let archive = Archive::new(self.config.disk, id.into());
-        let host = self.host_mut(id);
-        (host.disk, host.archive) = (disk, archive);
-        host.is_gone = true;
-        if let Some((me, _)) = &host.member {
-            let me = *me;
-            self.checkers[0].started(me, false);
-        }
+    pub(super) fn timer(&self) -> &Timer {
+        &self.timer
     }
 
-    /// Returns an empty disk for a node, if nodes have disks.
-    pub(super) fn new_disk(&self, id: u16) -> Option<Disk> {
-        let process = self.hosts.get(usize::from(id - 1)).map_or(0, |host| host.process);
-        let boot_id = stream(self.config.seed, "disk", u64::from(id) << 32 | process).random();
-        self.config.node.durable.then(|| Disk::new(self.config.disk, boot_id))
+    pub(super) fn timer_mut(&mut self) -> &mut Timer {
+        &mut self.timer
     }
 
-    /// Handles the end of a sync, unless the process that requested it has ended.
-    pub(super) fn synced(&mut self, id: u16, process: u64) {
-        let now = self.now;
-        let host = self.host_mut(id);
-        let (Some(running), Some(disk)) = (&mut host.running, &mut host.disk) else { return };
-        if host.process != process {
-            return;
-        }
-        if host.is_paused {
-            host.synced_while_paused = true;
-            return;
-        }
-        match disk.end_sync() {
-            Ok((number, next)) => {
-                running.node.handle_persisted(host.clock.local(now), number);
-                if let Some(wait) = next {
-                    self.schedule(now + wait, ScheduledEvent::Synced { id, process });
-                }
-            }
-            Err(error) => running.node.handle_storage_error(error),
-        }
-        self.drive_node(id);
+    /// Returns the number of processes started here so far, which is the number of the current one.
+    pub(super) fn starts(&self) -> u64 {
+        self.starts
     }
 
-    /// Handles the end of an archive job, unless the process that requested it has ended.
-    pub(super) fn archived(&mut self, id: u16, process: u64) {
-        let now = self.now;
-        let host = self.host_mut(id);
-        let Some(running) = &mut host.running else { return };
-        if host.process != process {
-            return;
-        }
-        if host.is_paused {
-            host.archived_while_paused = true;
-            return;
-        }
-        let fault = host.disk.as_ref().and_then(Disk::fault);
-        match host.archive.end(fault) {
-            Ok((event, next)) => {
-                if let Some(event) = event {
-                    running.node.handle_archive(host.clock.local(now), event);
-                }
-                if let Some(wait) = next {
-                    self.schedule(now + wait, ScheduledEvent::Archived { id, process });
-                }
-            }
-            Err(error) => running.node.handle_storage_error(error),
-        }
-        self.drive_node(id);
+    /// Returns the boot id of the current or last process.
+    pub(super) fn boot_id(&self) -> u64 {
+        self.boot_id
     }
 
-    /// Starts a new process for a node that does not run, under the same identity. With a disk it
-    /// continues from its data. Without a disk it has forgotten its promises; only a careless
-    /// operator does that.
+    /// Returns the identity that ran here last, and the membership with which it was first started.
+    pub(super) fn identity(&self) -> Option<&(MemberId, Membership)> {
+        self.identity.as_ref()
+    }
+
+    /// Returns whether the state of the identity that ran here last is lost.
+    pub(super) fn is_gone(&self) -> bool {
+        self.is_gone
+    }
+
+    /// Returns the peer addresses of the other members that the process knows. It sends one copy to
+    /// each if the network does not copy datagrams.
+    pub(super) fn others(&self) -> &[Address] {
+        &self.others
+    }
+
+    /// Returns the processing time for each datagram, which is `usual` unless the host has its own.
+    pub(super) fn processing(&self, usual: Duration) -> Duration {
+        self.settings.processing.unwrap_or(usual)
+    }
+
+    /// Returns the address that has replaced `first`, one of the host's first addresses.
+    pub(super) fn present(&self, first: Address) -> Address {
+        after_moves(first, self.moves)
+    }
+
+    /// Returns whether the host has moved away from `address`.
+    pub(super) fn has_left(&self, address: Address) -> bool {
+        octets(address)[2] != self.moves
+    }
+
+    /// Gives the host its next address.
+    pub(super) fn move_on(&mut self) {
+        self.moves = self.moves.wrapping_add(1);
+    }
+
+    /// Gives the host its previous address.
+    pub(super) fn move_back(&mut self) {
+        self.moves = self.moves.saturating_sub(1);
+    }
+
+    pub(super) fn count_sent(&mut self) {
+        self.packets.sent += 1;
+    }
+
+    // The life of processes.
+
+    /// Prepares the host for a node that was admitted to `cluster`, which begins with empty storage.
+    pub(super) fn join(&mut self, cluster: ClusterId, world: &WorldConfig) {
+        self.cluster = cluster;
+        self.volume = Volume::new(world, self.id, self.starts, self.id.into());
+    }
+
+    /// Replaces the storage with an empty one.
     ///
     /// # Panics
-    /// If no node has ever run on this host.
-    pub fn start(&mut self, id: u16) {
-        let (me, first) = self.host(id).member.clone().unwrap_or_else(|| panic!("n{id} has never been started"));
-        self.start_as(me, first);
+    /// If the node runs.
+    pub(super) fn replace_disk(&mut self, world: &WorldConfig) {
+        let id = self.id;
+        assert!(self.process.is_none(), "the disk of n{id} can be replaced only while the node does not run");
+        self.volume = Volume::new(world, id, self.starts, id.into());
+        self.is_gone = true;
     }
 
-    /// Starts a process on a host where none runs. `first` is the membership with which this
-    /// identity was first started.
-    pub(super) fn start_as(&mut self, me: MemberId, first: Membership) {
-        let id = me.node().0;
-        let mut rng = stream(self.config.seed, "node", u64::from(id) << 32 | self.host(id).process);
+    /// Replaces the data by a copy.
+    ///
+    /// # Panics
+    /// If the node runs, or has no disk.
+    pub(super) fn put_back(&mut self, copy: DataCopy) {
+        assert!(self.process.is_none(), "the data of n{} can be replaced only while the node does not run", self.id);
+        self.volume.put_back(copy);
+        self.is_put_back = true;
+    }
+
+    /// Starts a process as the member `me`, which was first started with the membership `first`.
+    pub(super) fn start(
+        &mut self,
+        now: Instant,
+        me: MemberId,
+        first: Membership,
+        world: &WorldConfig,
+        program: &Program,
+    ) -> Started {
+        let number = u64::from(self.id) << 32 | self.starts;
+        let mut rng = stream(world.seed, "node", number);
         let (seed, drawn) = (rng.random(), rng.random());
-        let disk = self.host_mut(id).disk.as_mut();
-        let (boot_id, mut stored) = disk.map_or((drawn, Stored::default()), |disk| {
-            (disk.boot_id, disk.load().expect("the synced data of a simulated disk can be read"))
-        });
-        if self.host(id).disk.is_some() {
-            let archive = &mut self.host_mut(id).archive;
-            stored.snapshot = archive.newest().expect("a simulated archive can be read");
-        }
-        self.faults.restarts += u64::from(stored != Stored::default());
-        let service_version = self.host(id).service_version;
-        let mut settings = self.config.node.settings.clone();
-        settings.sessions = self.host(id).sessions.unwrap_or(settings.sessions);
+        let loaded = self.volume.load();
+        let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
+        let (boot_id, stored) = loaded.unwrap_or((drawn, Stored::default()));
+        let started = Started { has_data: stored != Stored::default(), remembers };
+
+        let mut settings = world.node.settings.clone();
+        settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
         let config = NodeConfig {
-            settings: Settings { cluster: self.host(id).cluster, ..settings.clone() },
+            settings: Settings { cluster: self.cluster, ..settings.clone() },
             me,
             boot_id,
             membership: first.clone(),
-            addresses: Some(self.addresses_of(id)),
+            addresses: Some(self.addresses()),
             seed,
-            service_version,
+            service_version: self.settings.service_version,
             feedback_epoch: drawn,
             cluster_seed: scramble(drawn),
-            ..self.config.node.clone()
+            ..world.node.clone()
         };
-        let mut clock_rng = stream(self.config.seed, "clock", u64::from(id) << 32 | self.host(id).process);
-        let clock = Clock::start(self.now, self.config.clocks, &mut clock_rng);
-        let node =
-            Node::restart(clock.local(self.now), config, self.classify, stored).expect("synced data is complete");
-        let applier_config = ApplierConfig {
+        let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
+        let node = Node::restart(clock.local(now), config, program.classify, stored).expect("synced data is complete");
+        let config = ApplierConfig {
             settings,
-            forwarders: self.config.node.forwarders.clone(),
+            forwarders: world.node.forwarders.clone(),
             feedback_epoch: !drawn,
-            ..ApplierConfig::new(NodeId(id))
+            ..ApplierConfig::new(NodeId(self.id))
         };
-        let twin = self.new_twin(&applier_config);
-        let applier = Applier::new((self.make_service)(id), applier_config);
-        let remembers = self.host(id).disk.is_some() && !std::mem::take(&mut self.host_mut(id).is_put_back);
-        let group = self.group_of(id);
-        if self.config.router.is_some() {
-            // A restarted worker is a new service without state.
-            self.checkers[group] = self.new_checkers();
-        }
-        self.checkers[group].started(me, remembers);
-        let host = self.host_mut(id);
-        host.is_gone &= host.member.as_ref().is_some_and(|(last, _)| *last == me);
-        host.member = Some((me, first));
-        host.running = Some(Running { node, applier, twin });
-        host.clock = clock;
-        host.boot_id = boot_id;
-        host.stopped = None;
-        host.process += 1;
-        host.role = None;
-        self.record_event(EventKind::Started(id));
-        self.drive_node(id);
+        let twin = new_twin(number, &config, world, program);
+        self.process = Some(Process::new(node, Applier::new((program.make)(self.id), config), twin));
+
+        self.is_gone &= self.member() == Some(me);
+        self.identity = Some((me, first));
+        self.timer.start(clock);
+        (self.boot_id, self.stopped, self.role) = (boot_id, None, None);
+        self.starts += 1;
+        started
     }
 
-    /// Pauses a node. Datagrams wait in its sockets.
-    pub fn pause(&mut self, id: u16) {
-        let host = self.host_mut(id);
-        if host.running.is_some() && !host.is_paused {
-            host.is_paused = true;
-            self.faults.pauses += 1;
-            let progress = self.progress(id);
-            self.record_event_with(EventKind::Paused(id), || progress);
+    /// Ends the process and returns it. Its input is lost, and so is any part of the data that the
+    /// disk has not synced. `reason` says why the node has stopped, if it has done so by itself.
+    pub(super) fn end_process(&mut self, reason: Option<StopReason>) -> Option<Process> {
+        self.is_gone |= self.process.is_some() && self.volume.disk().is_none();
+        self.stopped = reason.or(self.stopped.take());
+        self.backlog.clear();
+        self.timer.clear();
+        self.crash_after = None;
+        self.volume.crash();
+        self.process.take()
+    }
+
+    // Input of the node.
+
+    /// Hands a datagram to the node, if it runs.
+    pub(super) fn receive(&mut self, now: Instant, datagram: &Datagram) -> checkers::Result {
+        let is_own = datagram.from == self.addresses().peers;
+        let Some(process) = &mut self.process else { return Ok(()) };
+        // A real socket need not deliver the sender's own multicast, so it does not count as received.
+        self.packets.received += u64::from(!is_own);
+        process.receive(self.timer.local(now), datagram)
+    }
+
+    /// Ends a sync or an archive job that the process with the number `started` has requested, and
+    /// schedules the end of the next one. Returns whether the node has learnt of it, which it does not
+    /// if it is paused or if that process has ended.
+    pub(super) fn end_storage_work(&mut self, notice: Notice, started: u64, timeline: &mut Timeline) -> bool {
+        let Some(node) = self.process.as_mut().map(Process::node_mut) else { return false };
+        if started != self.starts || self.backlog.defer(notice) {
+            return false;
+        }
+        let now = self.timer.local(timeline.now());
+        let next = match (notice, self.volume.disk()) {
+            (Notice::Synced, None) => return false,
+            (Notice::Synced, Some(disk)) => disk.end_sync().map(|(number, next)| {
+                node.handle_persisted(now, number);
+                next
+            }),
+            (Notice::Archived, disk) => {
+                let fault = disk.and_then(|disk| disk.fault());
+                self.volume.archive().end(fault).map(|(event, next)| {
+                    event.into_iter().for_each(|event| node.handle_archive(now, event));
+                    next
+                })
+            }
+        };
+        match next {
+            Ok(next) => self.schedule_storage_work(notice, next, timeline),
+            Err(error) => node.handle_storage_error(error),
+        }
+        true
+    }
+
+    /// Schedules the end of a sync or an archive job that takes the time `wait`, if one has begun.
+    pub(super) fn schedule_storage_work(&self, notice: Notice, wait: Option<Duration>, timeline: &mut Timeline) {
+        if let Some(wait) = wait {
+            timeline.schedule_after(wait, ScheduledEvent::Stored { id: self.id, process: self.starts, notice });
         }
     }
 
-    /// Resumes a paused node.
-    pub fn resume(&mut self, id: u16) {
-        if !std::mem::take(&mut self.host_mut(id).is_paused) {
-            return;
+    /// Schedules the report of a slow service, if the node lacks one.
+    pub(super) fn schedule_report(&mut self, timeline: &mut Timeline) {
+        let delay = self.settings.service_delay;
+        if !delay.is_zero() && !self.is_report_pending && self.process.as_ref().is_some_and(Process::owes_report) {
+            self.is_report_pending = true;
+            timeline.schedule_after(delay, ScheduledEvent::Applied { id: self.id });
         }
-        let host = self.host_mut(id);
-        host.was_paused = !host.sockets.is_empty();
-        self.record_event(EventKind::Resumed(id));
-        if std::mem::take(&mut self.host_mut(id).synced_while_paused) {
-            self.synced(id, self.host(id).process);
-        }
-        if std::mem::take(&mut self.host_mut(id).archived_while_paused) {
-            self.archived(id, self.host(id).process);
-        }
-        self.read_on(id);
-        for (member, boot_id) in std::mem::take(&mut self.host_mut(id).exits_while_paused) {
-            self.notify_exit(id, member, boot_id);
-        }
-        self.wake_node(id);
     }
 
-    /// Describes a node's progress, if the run is recorded.
-    fn progress(&self, id: u16) -> String {
-        let wanted = self.recording.is_some();
-        self.node(id).filter(|_| wanted).map(progress).unwrap_or_default()
+    /// Tells the node how far its slow service has come, and returns whether it did. A paused node
+    /// gets a later report.
+    pub(super) fn report_applied(&mut self, now: Instant) -> bool {
+        self.is_report_pending = false;
+        let Some(process) = self.process.as_mut().filter(|_| !self.backlog.is_paused()) else { return false };
+        process.report_applied(self.timer.local(now));
+        true
     }
 
-    /// Returns the number of datagrams that the node on this host has sent and received so far.
-    pub fn packets(&self, id: u16) -> Packets {
-        self.host(id).packets
+    // Output of the node.
+
+    /// Takes the node's outputs until it has none left. Carries out those that stay on the host,
+    /// collects the packets, and runs the checkers for both.
+    pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
+        let mut drained = Drained::new();
+        drained.end = self.take_outputs(now, checkers, &mut drained);
+        if drained.found.is_ok() {
+            // A node that crashes or stops in the middle of its work may leave its queues unsettled.
+            let is_settled = matches!(drained.end, End::Waits(_));
+            drained.found = self
+                .check_state(is_settled, checkers)
+                .and_then(|()| self.check_packets(&drained.sends, &drained.replies, checkers));
+        }
+        drained
     }
 
-    pub(super) fn host(&self, id: u16) -> &Host {
-        &self.hosts[usize::from(id - 1)]
+    fn take_outputs(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut Drained) -> End {
+        let (uptime, time_of_day, now) = (now.since(Instant::ZERO), self.time_of_day(now), self.timer.local(now));
+        let Some(process) = &mut self.process else { return End::Waits(Instant::FAR_FUTURE) };
+        process.node_mut().set_time_of_day(now, uptime, time_of_day);
+        loop {
+            let output = process.node_mut().poll_output(now);
+            if !matches!(output, Output::Timeout(..))
+                && let Some(left) = &mut self.crash_after
+            {
+                let Some(less) = left.checked_sub(1) else { return End::Crashed };
+                *left = less;
+            }
+            match output {
+                Output::Apply(work) => process.apply(now, work, self.volume.archive(), checkers, drained),
+                Output::Archive(work) => {
+                    drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
+                }
+                Output::Persist(batch) => match self.volume.disk().expect("durable nodes have disks").submit(batch) {
+                    Ok(wait) => drained.sync = drained.sync.or(wait),
+                    Err(error) => process.node_mut().handle_storage_error(error),
+                },
+                Output::Members(members) => {
+                    self.epoch = members.epoch;
+                    let all = members.members.values().map(|member| member.addresses.peers);
+                    self.others = all.filter(|at| octets(*at)[3] != self.id as u8).collect();
+                }
+                Output::Admin(request) => {
+                    if process.node_mut().serve_admin(now, &request).is_some() {
+                        process.node_mut().answer_admin(&request, &[]);
+                    }
+                }
+                Output::Stop(reason) => return End::Stopped(reason),
+                Output::Timeout(..) if self.settings.service_delay.is_zero() && process.owes_report() => {
+                    process.report_applied(now);
+                }
+                Output::Timeout(deadline, _) => return End::Waits(deadline),
+                output @ (Output::Peers { .. } | Output::Client { .. }) => {
+                    // The leader may begin a membership change before it has no more outputs.
+                    if let Output::Peers { to: to @ Destination::Aggregator { .. }, packet } = &output
+                        && internal(packet) == "arm"
+                        && let Some((envelope, arm)) = message(packet)
+                    {
+                        drained.judge(checkers.sent(process.node(), *to, &envelope, &arm));
+                    }
+                    drained.sends.push(output);
+                }
+            }
+        }
     }
 
-    pub(super) fn host_mut(&mut self, id: u16) -> &mut Host {
-        &mut self.hosts[usize::from(id - 1)]
+    /// Runs the checkers for the state of the node. `is_settled`: the node has no more outputs.
+    pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
+        let Some(process) = &mut self.process else { return Ok(()) };
+        checkers.acted(process.node())?;
+        if is_settled {
+            checkers.settled(process.node())?;
+        }
+        self.volume.check_persisted(process.node(), process.node().consensus().persisted())
+    }
+
+    /// Runs the checkers for the packets of the node and for the replies of its applier.
+    fn check_packets(
+        &self,
+        sends: &[Output],
+        replies: &[(Address, Bytes)],
+        checkers: &mut Checkers,
+    ) -> checkers::Result {
+        let Some(node) = self.node() else { return Ok(()) };
+        for output in sends {
+            let Output::Peers { to, packet } = output else { continue };
+            let what = internal(packet);
+            if Checkers::inspects(what)
+                && what != "arm"
+                && let Some((envelope, message)) = message(packet)
+            {
+                checkers.sent(node, *to, &envelope, &message)?;
+                self.volume.check_promise(node, *to, &envelope, &message)?;
+            }
+        }
+        replies.iter().try_for_each(|(_, packet)| checkers.answered(NodeId(self.id), packet))
+    }
+
+    /// Returns an event if the node's role or term has changed since the last call.
+    pub(super) fn take_role_change(&mut self) -> Option<EventKind> {
+        let node = self.process.as_ref()?.node();
+        let (role, term) = (node.consensus().role(), node.consensus().term());
+        let has_changed = self.role.replace((role, term)) != Some((role, term));
+        has_changed.then(|| EventKind::Role {
+            id: self.id,
+            role,
+            term,
+            commit: node.consensus().commit(),
+            applied: node.applied(),
+        })
+    }
+
+    /// Describes the progress of the node in a few words, if it runs.
+    pub(super) fn progress(&self) -> String {
+        let Some(node) = self.node() else { return String::new() };
+        let consensus = node.consensus();
+        let (term, log) = (consensus.term(), consensus.log());
+        let (first, last, commit) = (log.first(), log.last(), consensus.commit());
+        format!("term {term}, log {first} to {last}, commit {commit}, applied {}", node.applied())
+    }
+}
+
+/// Draws the number of workers for the process `number`, and creates a twin if it has any.
+fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &Program) -> Option<Twin> {
+    let mut rng = stream(world.seed, "workers", number);
+    let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| world.workers && **count > 0)?;
+    let mut service = (program.make)(0);
+    service.partitions()?;
+    Some(Twin::new(service, ApplierConfig { workers, ..config.clone() }, rng))
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::StateMachine;
+
+    use super::super::addresses::{first_membership, member};
+    use super::*;
+    use crate::Registers;
+
+    fn start(host: &mut Host, world: &WorldConfig) -> Started {
+        let program = Program { make: Box::new(|_| Registers::default().into()), classify: Registers::classify };
+        host.start(Instant::ZERO, member(1), first_membership(3), world, &program)
+    }
+
+    #[test]
+    fn a_node_without_a_disk_is_gone_with_its_process() {
+        let world = WorldConfig::new(0, 3);
+        let mut host = Host::new(1, &world);
+        assert!(!start(&mut host, &world).remembers && !host.is_gone());
+        let boot_id = host.boot_id();
+        assert!(host.end_process(None).is_some() && host.is_gone());
+        start(&mut host, &world);
+        assert!(host.is_gone() && host.boot_id() != boot_id);
+    }
+
+    #[test]
+    fn a_durable_node_remembers_unless_its_data_was_replaced() {
+        let mut world = WorldConfig::new(0, 3);
+        world.node.durable = true;
+        let mut host = Host::new(1, &world);
+        start(&mut host, &world);
+        host.end_process(None);
+        host.put_back(host.volume().copy());
+        assert!(!start(&mut host, &world).remembers);
+        host.end_process(None);
+        assert!(start(&mut host, &world).remembers && !host.is_gone());
+        assert!(!host.end_storage_work(Notice::Synced, 2, &mut Timeline::new()), "the sync of an earlier process");
     }
 }

@@ -9,15 +9,17 @@ use hovercraft_core::message::{
     AppendAck, Armed, ENVELOPE_LEN, Envelope, Installed, Message, NUMBER_MAX, Refusal, Refused,
 };
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
-use r2p2::Address;
+use network_roles::Role;
+use network_roles::aggregator::{Aggregator, Counters};
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{Extensions, MessageType, Policy};
+use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore};
 
-use super::World;
 use super::addresses::{PEER_PORT, peer_address};
-use crate::checkers::Violation;
+use super::config::WorldConfig;
+use crate::checkers::{self, Violation};
 use crate::flight::{Party, internal, message};
 use crate::streams::stream;
 
@@ -32,11 +34,73 @@ const ATTEMPTS: u32 = 6;
 /// Source of invalid messages.
 #[derive(Debug)]
 pub(super) struct Imposter {
+    /// Share of the real messages that invalid ones precede.
     share: f64,
+    /// Number of hosts in the world.
+    hosts: u16,
     rng: SmallRng,
 }
 
 impl Imposter {
+    /// Creates an imposter whose invalid messages precede this share of the real ones.
+    pub(super) fn new(share: f64, world: &WorldConfig) -> Self {
+        Self { share, hosts: world.hosts(), rng: stream(world.seed, "imposter", 0) }
+    }
+
+    /// Perhaps hands invalid messages to a node that is about to receive `packet` from `sender`, and
+    /// checks that they have no effect. `node` is `None` if the node does not run.
+    pub(super) fn deceive_node(
+        &mut self,
+        now: Instant,
+        node: Option<&mut Node>,
+        (sender, from): (Party, Address),
+        packet: &Bytes,
+    ) -> checkers::Result {
+        let attempts = self.attempts(packet);
+        let Some(node) = node else { return Ok(()) };
+        let (receiver, is_node) = (Party::Node(node.me().node().0), matches!(sender, Party::Node(_)));
+        if sender == receiver || !(is_node || matches!(sender, Party::Aggregator(_))) {
+            return Ok(());
+        }
+        for _ in 0..attempts {
+            // A node with an old copy of its data ignores most messages without counting them.
+            if node.old_copy().is_some() {
+                break;
+            }
+            let Some(invalid) = for_node(&mut self.rng, node, (from, is_node), packet, self.hosts) else { continue };
+            let before = (state(node), refused(node));
+            node.handle_peer_packet(now, invalid.from, &invalid.packet);
+            if before.0 != state(node) || invalid.is_counted && before.1 == refused(node) {
+                return Err(Violation::InvalidMessageAccepted { receiver, what: invalid.what });
+            }
+        }
+        Ok(())
+    }
+
+    /// Perhaps hands invalid messages to the aggregator `number`, which is about to receive `packet`,
+    /// and checks that it accepts none.
+    pub(super) fn deceive_aggregator(
+        &mut self,
+        now: Instant,
+        number: u16,
+        core: &mut Aggregator,
+        from: Address,
+        packet: &Bytes,
+    ) -> checkers::Result {
+        let accepted = |counters: &Counters| {
+            (counters.acks_counted, counters.acks_early, counters.arms_accepted, counters.appends_accepted)
+        };
+        for _ in 0..self.attempts(packet) {
+            let Some((from, packet, what)) = for_aggregator(&mut self.rng, from, packet) else { continue };
+            let before = accepted(core.totals());
+            core.handle_packet(now, from, &packet);
+            if accepted(core.totals()) != before {
+                return Err(Violation::InvalidMessageAccepted { receiver: Party::Aggregator(number), what });
+            }
+        }
+        Ok(())
+    }
+
     /// Draws the number of attempts to make an invalid message from a real one. Rare kinds always
     /// have some.
     fn attempts(&mut self, packet: &Bytes) -> u32 {
@@ -49,74 +113,10 @@ impl Imposter {
 struct Invalid {
     from: Address,
     packet: Bytes,
-    /// The mistake in it.
+    /// Description of the mistake in the message.
     what: &'static str,
-    /// Whether the receiver counts it as refused.
+    /// Whether the receiver counts the message as refused.
     is_counted: bool,
-}
-
-impl World {
-    /// Sends invalid messages before this share of the messages that nodes and aggregators
-    /// receive from each other, until [`World::heal`].
-    pub fn impersonate(&mut self, share: f64) {
-        let rng = stream(self.config.seed, "imposter", 0);
-        self.imposter = (share > 0.0).then_some(Imposter { share, rng });
-    }
-
-    /// Perhaps hands an invalid message to a node that is about to receive `packet`.
-    pub(super) fn deceive_node(&mut self, id: u16, from: Address, packet: &Bytes) {
-        for _ in 0..self.imposter.as_mut().map_or(0, |imposter| imposter.attempts(packet)) {
-            self.deceive_node_once(id, from, packet);
-        }
-    }
-
-    fn deceive_node_once(&mut self, id: u16, from: Address, packet: &Bytes) {
-        let sender = self.party(from);
-        let now = self.local_now(Party::Node(id));
-        let hosts = self.config.hosts();
-        let Some(Imposter { rng, .. }) = &mut self.imposter else { return };
-        if sender == Party::Node(id) || !matches!(sender, Party::Node(_) | Party::Aggregator(_)) {
-            return;
-        }
-        let Some(running) = &mut self.hosts[usize::from(id - 1)].running else { return };
-        let node = &mut running.node;
-        // A node with an old copy of its data ignores most messages without counting them.
-        if node.old_copy().is_some() {
-            return;
-        }
-        let Some(invalid) = for_node(rng, node, (from, matches!(sender, Party::Node(_))), packet, hosts) else {
-            return;
-        };
-        let before = (state(node), refused(node));
-        node.handle_peer_packet(now, invalid.from, &invalid.packet);
-        let after = (state(node), refused(node));
-        if before.0 != after.0 || invalid.is_counted && before.1 == after.1 {
-            self.report(Violation::InvalidMessageAccepted { receiver: Party::Node(id), what: invalid.what });
-        }
-    }
-
-    /// Perhaps hands an invalid message to an aggregator that is about to receive `packet`.
-    pub(super) fn deceive_aggregator(&mut self, number: u16, from: Address, packet: &Bytes) {
-        for _ in 0..self.imposter.as_mut().map_or(0, |imposter| imposter.attempts(packet)) {
-            self.deceive_aggregator_once(number, from, packet);
-        }
-    }
-
-    fn deceive_aggregator_once(&mut self, number: u16, from: Address, packet: &Bytes) {
-        let now = self.local_now(Party::Aggregator(number));
-        let Some(Imposter { rng, .. }) = &mut self.imposter else { return };
-        let Some(core) = &mut self.aggregators[usize::from(number)].core else { return };
-
-        let Some((from, packet, what)) = for_aggregator(rng, from, packet) else { return };
-        let accepted = |counters: &network_roles::aggregator::Counters| {
-            (counters.acks_counted, counters.acks_early, counters.arms_accepted, counters.appends_accepted)
-        };
-        let before = accepted(core.totals());
-        network_roles::Role::handle_packet(core, now, from, &packet);
-        if accepted(core.totals()) != before {
-            self.report(Violation::InvalidMessageAccepted { receiver: Party::Aggregator(number), what });
-        }
-    }
 }
 
 /// Makes an invalid message for a node from a real one.

@@ -1,44 +1,61 @@
 //! A virtual world. It runs the real cores of nodes, appliers and clients in virtual time on an
 //! unreliable network. One seed determines everything.
+//!
+//! [`World`] passes events between its parts, which hold the state:
+//!
+//! | part | state |
+//! |---|---|
+//! | `Timeline` | the time, and the scheduled events |
+//! | [`Transit`] | the network, with its rules and partitions |
+//! | [`Host`] | the machine of a node: its `Process`, `Backlog`, `Timer` and [`Volume`] |
+//! | `ClientHost` | a client, its NAT and its results |
+//! | `RoleHost` | an aggregator, the gateway or the router |
+//! | `Outside`, `Imposter` | mail for raw clients and other worlds; invalid messages |
+//! | [`Checkers`], `Observer` | the invariants; the record of the run, with its first violation |
 
 mod addresses;
-mod aggregators;
-mod alarm;
 mod archive;
-mod clients;
+mod backlog;
+mod client_host;
 mod clock;
 mod config;
-mod copies;
-mod delays;
 mod disk;
-mod drive;
-mod ends;
-mod event;
+mod exits;
 mod gateway;
 mod host;
 mod imposter;
-mod members;
-mod moves;
 mod nat;
-mod neighbours;
-mod network;
+mod observer;
+mod outside;
+mod process;
+mod role_host;
 mod tally;
-mod time;
+mod timeline;
+mod timer;
 mod traffic;
-mod workers;
+mod transit;
+mod volume;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
-use hovercraft_core::client::Endpoint;
+use hovercraft_core::client::{
+    self, Completion, Endpoint, EndpointOutput, Kind, Receivers, Recipient, SubmitError, Ticket,
+};
 use hovercraft_core::consensus::Role;
-use hovercraft_core::node::StopReason;
+use hovercraft_core::membership::MemberRole;
+use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::service::Machine;
-use hovercraft_core::{Class, MemberId, Membership, Node, NodeId, StateMachine};
-use r2p2::client::ClientConfig;
+use hovercraft_core::{
+    Class, Destination, Incarnation, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
+};
+use network_roles::aggregator::Aggregator;
+use network_roles::gateway::Gateway;
+use network_roles::router::Router;
+use network_roles::{Output as RoleOutput, Role as _, To};
+use r2p2::server::Via;
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -48,98 +65,58 @@ pub use addresses::{addresses, aggregator_address, client_address, gateway_addre
 pub use clock::ClockConfig;
 pub use config::WorldConfig;
 pub use disk::DiskConfig;
-pub use ends::ExitDetectionConfig;
-pub use event::Faults;
+pub use exits::ExitDetectionConfig;
+pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
+pub use observer::Faults;
 pub use tally::CounterTotals;
 pub use traffic::{Fates, KINDS, Traffic};
+pub use transit::Transit;
+pub use volume::{DataCopy, Volume};
 
-use aggregators::AggregatorHost;
-use alarm::Alarm;
-use archive::Archive;
-use clients::ClientHost;
+use addresses::{GROUP, PEER_GROUP, PEER_PORT, first_membership};
+use backlog::Notice;
+use client_host::ClientHost;
 use clock::Clock;
-use ends::Failovers;
-use gateway::GatewayHost;
-use host::Host;
+use exits::Failovers;
+use gateway::Forwarder;
+use host::Program;
 use imposter::Imposter;
+use observer::Observer;
+use outside::Outside;
+use process::{End, Process};
+use role_host::RoleHost;
+use timeline::{ScheduledEvent, Timeline};
+use timer::Timer;
+use transit::Datagram;
 
-use crate::checkers::{Checkers, Violation};
-use crate::flight::Party;
-use crate::network::Network;
-use crate::recording::Recording;
-use crate::schedule::Schedule;
+use crate::checkers::{self, Checkers, Violation};
+use crate::flight::{Flight, Party, message};
+use crate::network::{Full, NetworkConfig};
+use crate::recording::{Recording, outcome_name};
 use crate::streams::stream;
-pub use copies::DataCopy;
-pub use host::Packets;
-use members::first_membership;
-use network::{Datagram, Rule};
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
 pub struct World {
     config: WorldConfig,
-    make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
-    classify: fn(&[u8]) -> Class,
-    now: Instant,
-    rng: SmallRng,
-    /// Randomness for the detection of process exits.
-    ends: SmallRng,
-    failovers: Failovers,
-    network: Network,
-    events: Schedule<ScheduledEvent>,
-    /// Number of events handled at the current instant.
-    events_now: u64,
+    program: Program,
+    timeline: Timeline,
+    transit: Transit,
     hosts: Vec<Host>,
     clients: Vec<ClientHost>,
-    aggregators: Vec<AggregatorHost>,
-    gateway: GatewayHost,
-    /// Datagrams to addresses outside the world, which tests use as raw clients.
-    mailboxes: BTreeMap<Address, Vec<Bytes>>,
-    /// Datagrams for another world, with source and destination; see [`World::pass_to`].
-    outbound: Option<Vec<(Address, Address, Bytes)>>,
-    rules: Vec<(u64, Rule)>,
-    blocked: BTreeSet<(Party, Party)>,
-    next_rule: u64,
+    aggregators: Vec<RoleHost<Aggregator>>,
+    gateway: RoleHost<Forwarder>,
+    outside: Outside,
     imposter: Option<Imposter>,
-    /// Checkers of the group. Behind a router, each node is a group of its own.
+    /// Decides when nodes learn of the exit of a process.
+    exit_delays: SmallRng,
+    /// Checkers of each group. Behind a router, each node is a group of its own.
     checkers: Vec<Checkers>,
-    violation: Option<Violation>,
-    faults: Faults,
-    traffic: Traffic,
-    /// Counters of nodes and aggregators that have ended.
+    observer: Observer,
+    failovers: Failovers,
+    /// Counters of the nodes and aggregators that have ended.
     ended_totals: CounterTotals,
-    recent: VecDeque<Event>,
-    recording: Option<Box<Recording>>,
-    /// Number of datagrams sent. Each receiver and each copy counts.
-    sent: u64,
-    delivered: u64,
-    lost: u64,
-    /// Running hash of everything delivered. Equal traces have equal hashes.
-    trace: u64,
 }
-
-#[derive(Debug)]
-enum ScheduledEvent {
-    /// A datagram has crossed the network and reaches the receiver's link.
-    Arrive(Datagram),
-    /// A datagram reaches its receiver.
-    Deliver(Datagram),
-    /// A node has finished processing a datagram.
-    Read { node: u16, generation: u64 },
-    /// The alarm of a party may be due.
-    WakeUp { party: Party, number: u64 },
-    /// The operating system tells a process that the process of a member has ended.
-    ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
-    /// A disk has finished a sync for this process of the node.
-    Synced { id: u16, process: u64 },
-    /// The archive has finished a job for this process of the node.
-    Archived { id: u16, process: u64 },
-    /// A slow service reports to its node.
-    Applied { id: u16 },
-}
-
-/// Maximum number of events at one instant. Beyond it, some core asks to be woken at once for ever.
-const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
 impl World {
     /// Creates a world in which all nodes have just started and there is no leader.
@@ -154,198 +131,59 @@ impl World {
 
     /// Creates a world like [`World::with_services`], for services whose type is erased.
     pub(crate) fn with_machines(
-        mut config: WorldConfig,
+        config: WorldConfig,
         classify: fn(&[u8]) -> Class,
         make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
     ) -> Self {
-        let rng = stream(config.seed, "corruption", 0);
-        let seed = stream(config.seed, "network", 0).random();
-        let parties = usize::from(config.hosts() + config.aggregators) + config.clients + 1;
-        let network = Network::new(seed, parties, config.network);
-        config.node.aggregator = (config.aggregators > 0).then(aggregator_address);
-        config.node.unicast = config.unicast;
-        let has_gateway = config.gateway.is_some() || config.router.is_some();
-        config.node.forwarders = has_gateway.then(gateway_address).into_iter().collect();
-        config.node.registers = config.router.is_some();
-        config.node.settings.sessions = config.sessions;
+        let config = config.completed();
+        let program = Program { make: make_service, classify };
         let mut world = Self {
-            make_service,
-            classify,
-            now: Instant::ZERO,
-            rng,
-            ends: stream(config.seed, "ends", 0),
-            failovers: Failovers::default(),
-            network,
-            events: Schedule::default(),
-            events_now: 0,
-            hosts: Vec::new(),
-            clients: Vec::new(),
-            aggregators: Vec::new(),
-            gateway: GatewayHost::default(),
-            mailboxes: BTreeMap::new(),
-            outbound: None,
-            rules: Vec::new(),
-            blocked: BTreeSet::new(),
-            next_rule: 0,
+            timeline: Timeline::new(),
+            transit: Transit::new(&config),
+            hosts: (1..=config.hosts()).map(|id| Host::new(id, &config)).collect(),
+            clients: (0..config.clients).map(|number| ClientHost::new(number, &config)).collect(),
+            aggregators: (0..config.aggregators).map(|_| RoleHost::new()).collect(),
+            gateway: RoleHost::new(),
+            outside: Outside::default(),
             imposter: None,
+            exit_delays: stream(config.seed, "ends", 0),
             checkers: Vec::new(),
-            violation: None,
-            faults: Faults::default(),
-            traffic: Traffic::default(),
+            observer: Observer::new(&config),
+            failovers: Failovers::default(),
             ended_totals: CounterTotals::new(),
-            recent: VecDeque::new(),
-            recording: None,
-            sent: 0,
-            delivered: 0,
-            lost: 0,
-            trace: 0,
             config,
+            program,
         };
-        let groups = if world.config.router.is_some() { world.config.nodes } else { 1 };
-        world.checkers = (0..groups).map(|_| world.new_checkers()).collect();
-        if let Some(recording) = world.config.recording {
-            world.recording = Some(Box::new(Recording::new(recording, world.config.hosts(), world.config.clients)));
-        }
-        world.aggregators.resize_with(world.config.aggregators.into(), AggregatorHost::default);
+        let is_routed = world.config.router.is_some();
+        world.checkers = (0..if is_routed { world.config.nodes } else { 1 }).map(|_| world.new_checkers()).collect();
         if !world.aggregators.is_empty() {
             world.start_aggregator(0);
         }
         world.start_gateway();
         let first = first_membership(world.config.nodes);
-        for id in 1..=world.config.hosts() {
-            let disk = world.new_disk(id);
-            let archive = Archive::new(world.config.disk, world.config.seed ^ u64::from(id));
-            world.hosts.push(Host::new(id, disk, archive, world.config.node.service_version));
-            if let Some((me, member)) = first.of_node(NodeId(id)) {
-                let alone = || Membership::of_voters([(me, member.addresses)]);
-                world.start_as(me, if world.config.router.is_some() { alone() } else { first.clone() });
-            }
+        for (&me, member) in &first.members {
+            world.start_as(me, if is_routed { Membership::of_voters([(me, member.addresses)]) } else { first.clone() });
         }
-        for number in 0..world.config.clients {
-            let seed = stream(world.config.seed, "client", number as u64).random();
-            let sessions = world.config.client.sessions && number >= world.config.plain_clients;
-            let config = ClientConfig { sessions, ..world.config.client.clone() };
-            let contacts = clients::contacts(world.config.nodes, world.config.unicast, has_gateway);
-            let core = Endpoint::new(config, contacts, seed);
-            let mut rng = stream(world.config.seed, "client clock", number as u64);
-            let clock = Clock::start(world.now, world.config.clocks, &mut rng);
-            world.clients.push(ClientHost {
-                core,
-                clock,
-                alarm: Alarm::default(),
-                completions: Vec::new(),
-                events: Vec::new(),
-                ignores_events: false,
-                translation: Default::default(),
-            });
-            world.drive_client(number);
-        }
+        (0..world.clients.len()).for_each(|number| world.drive_client(number));
         world
     }
 
     /// Returns checkers for a new group.
     fn new_checkers(&self) -> Checkers {
-        Checkers::new(&self.config.node, &first_membership(self.config.nodes), self.classify)
+        Checkers::new(&self.config.node, &first_membership(self.config.nodes), self.program.classify)
     }
 
-    /// Returns the index of the checkers that observe a node.
-    fn group_of(&self, id: u16) -> usize {
-        if self.config.router.is_some() { usize::from(id - 1) } else { 0 }
-    }
+    // Running.
 
     /// Returns the virtual time.
     pub fn now(&self) -> Instant {
-        self.now
-    }
-
-    /// Returns the number of datagrams delivered so far.
-    pub fn delivered(&self) -> u64 {
-        self.delivered
-    }
-
-    /// Returns the number of datagrams lost so far.
-    pub fn lost(&self) -> u64 {
-        self.lost
-    }
-
-    /// Returns the first violated invariant, if [`WorldConfig::collect`] is set.
-    pub fn violation(&self) -> Option<&Violation> {
-        self.violation.as_ref()
-    }
-
-    /// Returns the number of faults injected so far.
-    pub fn faults(&self) -> Faults {
-        self.faults
-    }
-
-    /// Returns the statistics of every kind of message so far.
-    pub fn traffic(&self) -> &Traffic {
-        &self.traffic
-    }
-
-    /// Returns the most recent events, oldest first.
-    pub fn recent(&self) -> impl Iterator<Item = &Event> {
-        self.recent.iter()
-    }
-
-    /// Takes the recording, if there is one. The world records nothing afterwards.
-    pub fn take_recording(&mut self) -> Option<Recording> {
-        let mut recording = self.recording.take()?;
-        recording.end = self.now;
-        Some(*recording)
-    }
-
-    /// Returns a hash of everything that was delivered, in order.
-    pub fn trace(&self) -> u64 {
-        self.trace
-    }
-
-    /// Returns a node's core, if the node runs.
-    pub fn node(&self, id: u16) -> Option<&Node> {
-        self.host(id).running.as_ref().map(|running| &running.node)
-    }
-
-    /// Returns a node's applier, if the node runs.
-    pub fn applier(&self, id: u16) -> Option<&Applier> {
-        self.host(id).running.as_ref().map(|running| &running.applier)
-    }
-
-    /// Returns the service of a running node, which must be an `M`.
-    #[track_caller]
-    pub fn service<M: StateMachine>(&self, id: u16) -> &M {
-        self.applier(id).unwrap_or_else(|| panic!("n{id} does not run")).service().downcast()
-    }
-
-    /// Returns why a node stopped by itself, if it did.
-    pub fn stopped(&self, id: u16) -> Option<&StopReason> {
-        self.host(id).stopped.as_ref()
-    }
-
-    /// Returns the ids of all nodes that stopped by themselves.
-    pub fn hosts_stopped(&self) -> Vec<u16> {
-        self.hosts.iter().filter(|host| host.stopped.is_some()).map(|host| host.id.0).collect()
-    }
-
-    /// Returns the ids of all running nodes.
-    pub fn running(&self) -> Vec<u16> {
-        self.hosts.iter().filter(|host| host.running.is_some()).map(|host| host.id.0).collect()
-    }
-
-    /// Returns the leader with the highest term among the nodes that run and are not paused.
-    pub fn leader(&self) -> Option<u16> {
-        self.hosts
-            .iter()
-            .filter(|host| !host.is_paused)
-            .filter_map(|host| Some((host.running.as_ref()?.node.consensus(), host.id.0)))
-            .filter(|(consensus, _)| consensus.role() == Role::Leader)
-            .max_by_key(|(consensus, _)| consensus.term())
-            .map(|(_, id)| id)
+        self.timeline.now()
     }
 
     /// Runs until `done` returns true, or until `limit` of virtual time has passed. Returns whether
     /// it is done.
     pub fn run_until(&mut self, limit: Duration, mut done: impl FnMut(&mut Self) -> bool) -> bool {
-        let end = self.now + limit;
+        let end = self.now() + limit;
         loop {
             if done(self) {
                 return true;
@@ -371,7 +209,7 @@ impl World {
                 node.consensus().commit_is_current()
                     && node.cluster().is_complete()
                     && world.running().iter().all(|id| {
-                        world.host(*id).is_paused || world.node(*id).is_some_and(|node| node.applied() >= commit)
+                        world.host(*id).is_paused() || world.node(*id).is_some_and(|node| node.applied() >= commit)
                     })
             })
         });
@@ -384,78 +222,1219 @@ impl World {
     ///
     /// A world that collects violations stops after the first one.
     pub fn step(&mut self, end: Instant) -> bool {
-        if self.violation.is_some() {
+        if self.observer.violation().is_some() {
             return false;
         }
-        let Some((at, event)) = self.events.pop_until(end) else {
-            self.now = end;
-            return false;
-        };
-        self.events_now = if at == self.now { self.events_now + 1 } else { 0 };
-        assert!(self.events_now < EVENTS_PER_INSTANT_MAX, "virtual time does not advance; last event: {event:?}");
-        self.now = at;
-        self.handle(event);
+        let Some(event) = self.timeline.advance(end) else { return false };
+        let now = self.now();
+        match event {
+            ScheduledEvent::Arrive(datagram) => match self.transit.arrive(now, &datagram) {
+                Some(at) => self.timeline.schedule(at, ScheduledEvent::Deliver(datagram)),
+                None => self.overflowed(&datagram),
+            },
+            ScheduledEvent::Deliver(datagram) => self.deliver(datagram),
+            ScheduledEvent::Read { node, generation } => self.end_read(node, generation),
+            ScheduledEvent::WakeUp { party, number } => self.ring(party, number),
+            ScheduledEvent::ProcessExit { to, process, member, boot_id } => {
+                let is_cut = self.transit.is_blocked(Party::Node(member.node().0), Party::Node(to));
+                let host = self.host_mut(to);
+                // Only the process that had a connection to the member learns that it was closed.
+                if host.starts() == process && !is_cut && !host.backlog().defer_exit(member, boot_id) {
+                    self.notify_exit(to, member, boot_id);
+                }
+            }
+            ScheduledEvent::Stored { id, process, notice } => self.end_storage_work(id, process, notice),
+            ScheduledEvent::Applied { id } => {
+                if self.host_mut(id).report_applied(now) {
+                    self.drive_node(id);
+                }
+            }
+        }
         true
     }
 
-    fn handle(&mut self, event: ScheduledEvent) {
-        match event {
-            ScheduledEvent::Arrive(datagram) => self.arrive(datagram),
-            ScheduledEvent::Deliver(datagram) => match datagram.to {
-                Party::Node(id) => self.receive(id, datagram),
-                _ => self.deliver(datagram),
-            },
-            ScheduledEvent::Read { node, generation } => self.read(node, generation),
-            ScheduledEvent::WakeUp { party, number } => {
-                if self.fired(party, number) {
-                    self.wake(party);
-                }
+    /// Completes the present work of all disks and services now. Its duration was fixed when it
+    /// began, so a repaired disk would still hang.
+    pub fn end_hangs(&mut self) {
+        self.timeline.end_hangs();
+    }
+
+    /// Returns when the last datagram or exit notice arrives that is on its way now.
+    pub fn last_arrival(&self) -> Instant {
+        self.timeline.last_arrival()
+    }
+
+    // Results.
+
+    /// Returns the first violated invariant, if [`WorldConfig::collect`] is set.
+    pub fn violation(&self) -> Option<&Violation> {
+        self.observer.violation()
+    }
+
+    /// Returns the number of faults injected so far.
+    pub fn faults(&self) -> Faults {
+        self.observer.faults()
+    }
+
+    /// Returns the most recent events, oldest first.
+    pub fn recent(&self) -> impl Iterator<Item = &Event> {
+        self.observer.recent()
+    }
+
+    /// Takes the recording, if there is one. The world records nothing afterwards.
+    pub fn take_recording(&mut self) -> Option<Recording> {
+        self.observer.take_recording(self.now())
+    }
+
+    /// Returns the network, which counts the datagrams.
+    pub fn transit(&self) -> &Transit {
+        &self.transit
+    }
+
+    /// Returns the duration of every failover: the time from the exit of a leader until a client
+    /// had the answer to an operation that was committed afterwards.
+    pub fn failovers(&self) -> &[Duration] {
+        self.failovers.durations()
+    }
+
+    /// Returns the summed counters of all nodes, appliers, session tables and clients, and the most
+    /// useful ones of aggregators. Processes that have ended are included. Names of client counters
+    /// start with `client_`.
+    pub fn counter_totals(&self) -> CounterTotals {
+        let mut totals = self.ended_totals.clone();
+        self.hosts.iter().filter_map(Host::process).for_each(|process| process.add_counters(&mut totals));
+        self.clients().for_each(|client| tally::add_client(&mut totals, client.counters()));
+        // The counters of aggregators have their names also in a world without any.
+        tally::add_aggregator(&mut totals, &Default::default());
+        self.aggregators
+            .iter()
+            .filter_map(RoleHost::core)
+            .for_each(|core| tally::add_aggregator(&mut totals, core.totals()));
+        totals
+    }
+
+    /// Lets the workers of all nodes finish, and compares their states with those of one thread.
+    pub fn finish_workers(&mut self) {
+        let found = self.hosts.iter_mut().filter_map(Host::process_mut).try_for_each(Process::finish_workers);
+        self.judge(found);
+    }
+
+    /// Lets the state of a node differ from that of the others without a violation. This is for
+    /// scenarios in which the replicas have to find the difference themselves.
+    pub fn excuse_state(&mut self, id: u16) {
+        self.checkers[self.config.group_of(id)].excuse_state(NodeId(id));
+    }
+
+    /// Ends the run with a violation that a checker outside the world has found.
+    pub(crate) fn report(&mut self, violation: Violation) {
+        self.judge(Err(violation));
+    }
+
+    fn judge(&mut self, found: checkers::Result) {
+        self.observer.judge(self.now(), found);
+    }
+
+    fn record(&mut self, what: EventKind) {
+        self.observer.record(self.now(), what);
+    }
+
+    // Nodes: their state.
+
+    /// Returns the number of hosts, with or without a node.
+    pub fn hosts(&self) -> u16 {
+        self.config.hosts()
+    }
+
+    /// Returns the host of a node.
+    pub fn host(&self, id: u16) -> &Host {
+        &self.hosts[slot(id)]
+    }
+
+    /// Returns the host of a node, to change its settings.
+    pub fn host_mut(&mut self, id: u16) -> &mut Host {
+        &mut self.hosts[slot(id)]
+    }
+
+    /// Returns a node's core, if the node runs.
+    pub fn node(&self, id: u16) -> Option<&Node> {
+        self.host(id).node()
+    }
+
+    /// Returns a node's applier, if the node runs.
+    pub fn applier(&self, id: u16) -> Option<&Applier> {
+        self.host(id).process().map(Process::applier)
+    }
+
+    /// Returns the service of a running node, which must be an `M`.
+    #[track_caller]
+    pub fn service<M: StateMachine>(&self, id: u16) -> &M {
+        self.applier(id).unwrap_or_else(|| panic!("n{id} does not run")).service().downcast()
+    }
+
+    /// Returns the ids of all nodes that stopped by themselves.
+    pub fn hosts_stopped(&self) -> Vec<u16> {
+        self.hosts.iter().filter(|host| host.stopped().is_some()).map(Host::id).collect()
+    }
+
+    /// Returns the ids of all running nodes.
+    pub fn running(&self) -> Vec<u16> {
+        self.hosts.iter().filter(|host| host.node().is_some()).map(Host::id).collect()
+    }
+
+    /// Returns the leader with the highest term among the nodes that run and are not paused.
+    pub fn leader(&self) -> Option<u16> {
+        self.hosts
+            .iter()
+            .filter(|host| !host.is_paused())
+            .filter_map(|host| Some((host.node()?.consensus(), host.id())))
+            .filter(|(consensus, _)| consensus.role() == Role::Leader)
+            .max_by_key(|(consensus, _)| consensus.term())
+            .map(|(_, id)| id)
+    }
+
+    /// Returns whether the node on this host has lost its promises, so that it must return as
+    /// another incarnation.
+    pub fn is_gone(&self, id: u16) -> bool {
+        // A router's workers make no promises.
+        self.host(id).is_gone() && self.config.router.is_none()
+    }
+
+    /// Returns the latest committed membership that the leader knows, if there is a leader.
+    pub fn members(&self) -> Option<&Membership> {
+        Some(self.node(self.leader()?)?.committed_membership())
+    }
+
+    /// Returns whether there is a leader and its latest membership is final: it is committed and
+    /// not joint, and all nodes that are to vote do so.
+    pub fn members_settled(&self) -> bool {
+        let Some(node) = self.leader().and_then(|id| self.node(id)) else { return false };
+        let membership = node.membership();
+        let waits = membership.members.values().any(|member| member.role == MemberRole::Learner { promote: true });
+        !membership.is_joint() && !waits && node.committed_membership() == membership
+    }
+
+    // Nodes: their processes and disks.
+
+    /// Starts a new process for a node that does not run, under the same identity. With a disk it
+    /// continues from its data. Without a disk it has forgotten its promises; only a careless
+    /// operator does that.
+    ///
+    /// # Panics
+    /// If no node has ever run on this host.
+    pub fn start(&mut self, id: u16) {
+        let (me, first) = self.host(id).identity().cloned().unwrap_or_else(|| panic!("n{id} has never been started"));
+        self.start_as(me, first);
+    }
+
+    /// Starts a process on a host where none runs. `first` is the membership with which this
+    /// identity was first started.
+    fn start_as(&mut self, me: MemberId, first: Membership) {
+        let id = me.node().0;
+        let started = self.hosts[slot(id)].start(self.timeline.now(), me, first, &self.config, &self.program);
+        self.observer.faults_mut().restarts += u64::from(started.has_data);
+        let group = self.config.group_of(id);
+        if self.config.router.is_some() {
+            // A restarted worker is a new service without state.
+            self.checkers[group] = self.new_checkers();
+        }
+        self.checkers[group].started(me, started.remembers);
+        self.record(EventKind::Started(id));
+        self.drive_node(id);
+    }
+
+    /// Kills a node. Its memory is lost, and so is any part of the data that its disk has not
+    /// synced.
+    pub fn kill(&mut self, id: u16) {
+        let host = &self.hosts[slot(id)];
+        if host.node().is_some() {
+            self.observer.faults_mut().kills += 1;
+            self.observer.record_with(self.timeline.now(), EventKind::Killed(id), || host.progress());
+        }
+        self.end_process(id, None);
+    }
+
+    /// Ends the process of a node, and schedules the notices of its exit for the other nodes. `reason`
+    /// says why the node has stopped, if it has done so by itself.
+    fn end_process(&mut self, id: u16, reason: Option<StopReason>) {
+        if self.leader() == Some(id) {
+            let commits = self.hosts.iter().filter_map(Host::node).map(|node| node.consensus().commit());
+            self.failovers.leader_ended(self.now(), commits.max().unwrap_or_default());
+        }
+        let Some(ended) = self.host_mut(id).end_process(reason) else { return };
+        ended.add_counters(&mut self.ended_totals);
+        let (member, boot_id) = (ended.node().me(), self.host(id).boot_id());
+        for host in self.hosts.iter().filter(|host| host.id() != id) {
+            if let Some(delay) = self.config.ends.draw_delay(&mut self.exit_delays) {
+                let (to, process) = (host.id(), host.starts());
+                self.timeline.schedule_after(delay, ScheduledEvent::ProcessExit { to, process, member, boot_id });
             }
-            ScheduledEvent::ProcessExit { to, process, member, boot_id } => {
-                self.deliver_exit_notice(to, process, member, boot_id)
-            }
-            ScheduledEvent::Synced { id, process } => self.synced(id, process),
-            ScheduledEvent::Archived { id, process } => self.archived(id, process),
-            ScheduledEvent::Applied { id } => self.report_applied(id),
         }
     }
 
-    fn wake(&mut self, party: Party) {
+    /// Pauses a node. Datagrams wait in its sockets.
+    pub fn pause(&mut self, id: u16) {
+        let host = &mut self.hosts[slot(id)];
+        if host.node().is_some() && host.backlog().pause() {
+            self.observer.faults_mut().pauses += 1;
+            self.observer.record_with(self.timeline.now(), EventKind::Paused(id), || host.progress());
+        }
+    }
+
+    /// Resumes a paused node.
+    pub fn resume(&mut self, id: u16) {
+        if !self.host_mut(id).backlog().resume() {
+            return;
+        }
+        self.record(EventKind::Resumed(id));
+        for notice in [Notice::Synced, Notice::Archived] {
+            if self.host_mut(id).backlog().take_deferred(notice) {
+                self.end_storage_work(id, self.host(id).starts(), notice);
+            }
+        }
+        self.begin_read(id);
+        for (member, boot_id) in self.host_mut(id).backlog().take_exits() {
+            self.notify_exit(id, member, boot_id);
+        }
+        self.wake_node(id);
+    }
+
+    /// Changes how reliably nodes notice the end of other processes from now on.
+    pub fn set_exit_detection(&mut self, config: ExitDetectionConfig) {
+        self.config.ends = config;
+    }
+
+    /// Breaks the connection between two running nodes. Node `to` then believes that the process of
+    /// `about` has ended.
+    pub fn break_connection(&mut self, to: u16, about: u16) {
+        if let (Some(_), Some(member)) = (self.node(to), self.node(about).map(Node::me)) {
+            self.observer.faults_mut().breaks += 1;
+            self.notify_exit(to, member, self.host(about).boot_id());
+        }
+    }
+
+    /// Tells a node that the process of `member` with this boot id has ended.
+    pub fn notify_exit(&mut self, to: u16, member: MemberId, boot_id: u64) {
+        if self.node(to).is_some() {
+            self.record(EventKind::ToldOfEnd { to, about: member.node().0 });
+            self.call_node(to, |node, now| node.handle_peer_gone(now, member, boot_id));
+        }
+    }
+
+    /// Sets a fault of a node's disk, or repairs the disk. The disk keeps its data.
+    pub fn set_disk_fault(&mut self, id: u16, fault: Option<DiskFault>) {
+        if self.host_mut(id).volume_mut().disk().is_some_and(|disk| disk.set_fault(fault) != fault) {
+            self.observer.faults_mut().disks += u64::from(fault.is_some());
+            self.record(EventKind::Disk(id, fault));
+        }
+    }
+
+    /// Changes the speed of all disks, including later ones.
+    pub fn set_disks(&mut self, config: DiskConfig) {
+        self.config.disk = config;
+        self.hosts.iter_mut().for_each(|host| host.volume_mut().set_speed(config));
+    }
+
+    /// Replaces the disk of a node that does not run with an empty one.
+    pub fn replace_disk(&mut self, id: u16) {
+        self.hosts[slot(id)].replace_disk(&self.config);
+        if let Some(me) = self.host(id).member() {
+            self.checkers[0].started(me, false);
+        }
+    }
+
+    /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
+    /// forgotten its later promises.
+    ///
+    /// # Panics
+    /// If the node runs, or has no disk.
+    pub fn put_back_data(&mut self, id: u16, copy: DataCopy) {
+        self.host_mut(id).put_back(copy);
+        self.observer.faults_mut().rollbacks += 1;
+    }
+
+    // Nodes: commands of an operator (protocol.md §7.5, §7.6).
+
+    /// Runs a command on the leader.
+    ///
+    /// # Errors
+    /// The error of the command, or [`CommandError::NotLeader`] if there is no leader.
+    pub fn command<T>(
+        &mut self,
+        command: impl FnOnce(&mut Node, Instant) -> Result<T, CommandError>,
+    ) -> Result<T, CommandError> {
+        let done = self.leader().and_then(|leader| self.call_node(leader, command));
+        done.unwrap_or(Err(CommandError::NotLeader { leader: None }))
+    }
+
+    /// Asks the leader to admit a node on this host, and starts the node once it is admitted. The
+    /// host must run nothing, or a process without state.
+    ///
+    /// The caller repeats this until it returns the identity of the new node. That is the
+    /// incarnation after the last one that ran here.
+    ///
+    /// # Errors
+    /// See [`CommandError`].
+    pub fn admit(&mut self, id: u16, promote: bool) -> Result<Option<MemberId>, CommandError> {
+        let last = self.host(id).member().map_or(Incarnation(0), MemberId::incarnation);
+        let at = self.host(id).addresses();
+        let Some(me) = self.command(|node, now| node.admit(now, NodeId(id), at, promote, last))? else {
+            return Ok(None);
+        };
+        self.judge(self.checkers[0].admitted(me));
+        // An operator may ask any node; this one asks the leader.
+        let leader = self.leader().and_then(|leader| self.node(leader));
+        let told = leader.map(|node| (node.committed_membership().clone(), node.cluster()));
+        let Some((members, cluster)) = told.filter(|(members, _)| members.get(me).is_some()) else { return Ok(None) };
+        self.observer.faults_mut().admissions += 1;
+        self.hosts[slot(id)].join(cluster, &self.config);
+        self.start_as(me, members);
+        Ok(Some(me))
+    }
+
+    /// Asks the leader to remove a node. The caller repeats this until the group does not know the
+    /// node any longer.
+    ///
+    /// # Errors
+    /// See [`CommandError`].
+    pub fn remove(&mut self, id: u16) -> Result<(), CommandError> {
+        self.command(|node, now| node.remove(now, NodeId(id)))
+    }
+
+    /// Asks the leader to transfer leadership to a node, or to the most suitable one.
+    ///
+    /// # Errors
+    /// See [`CommandError`].
+    pub fn request_transfer(&mut self, to: Option<u16>) -> Result<(), CommandError> {
+        self.command(|node, now| node.request_transfer(now, to.map(NodeId)))
+    }
+
+    /// Lets a node continue alone, because the majority of its group is lost.
+    ///
+    /// # Errors
+    /// See [`CommandError`].
+    pub fn recover(&mut self, id: u16) -> Result<(), CommandError> {
+        self.call_node(id, Node::recover).unwrap_or(Err(CommandError::NotLeader { leader: None }))
+    }
+
+    /// Asks a node to stop; see [`Node::resign`].
+    pub fn resign(&mut self, id: u16) -> bool {
+        self.call_node(id, Node::resign).unwrap_or(false)
+    }
+
+    /// Makes a node take a snapshot; see [`Node::take_snapshot`].
+    pub fn take_snapshot(&mut self, id: u16) -> bool {
+        self.call_node(id, |node, _| node.take_snapshot()).unwrap_or(false)
+    }
+
+    /// Confirms the clock of a running node, as `hovercraft cluster accept-time` does.
+    pub fn accept_time(&mut self, id: u16) {
+        self.call_node(id, Node::accept_time);
+    }
+
+    // Nodes: their addresses (protocol.md §7.14).
+
+    /// Gives a host another address. Datagrams to the old one are lost. Its node learns its new
+    /// address, as from the operating system.
+    pub fn move_host(&mut self, id: u16) {
+        self.host_mut(id).move_on();
+        self.observer.faults_mut().moves += 1;
+        self.tell_address(id, id);
+    }
+
+    /// Returns a host to its previous address.
+    pub fn move_host_back(&mut self, id: u16) {
+        self.host_mut(id).move_back();
+        self.tell_address(id, id);
+    }
+
+    /// Tells one node the present address of another one, as a name server does.
+    pub fn tell_address(&mut self, to: u16, of: u16) {
+        let addresses = self.host(of).addresses();
+        if let Some(node) = self.host_mut(to).node_mut() {
+            node.handle_address(NodeId(of), &[addresses]);
+        }
+    }
+
+    /// Tells all running nodes and all clients the present addresses, as a name server does.
+    pub fn publish_addresses(&mut self) {
+        let hosts = 1..=self.config.hosts();
+        for to in hosts.clone() {
+            hosts.clone().for_each(|of| self.tell_address(to, of));
+        }
+        let seeds: Vec<_> = hosts.map(|id| self.host(id).addresses().requests).collect();
+        self.clients.iter_mut().for_each(|client| client.endpoint_mut().set_seeds(seeds.clone()));
+    }
+
+    /// Tells all running nodes the longest datagram of their interfaces, so that they probe their
+    /// paths.
+    pub fn set_packet_limit(&mut self, limit: usize) {
+        self.hosts.iter_mut().filter_map(Host::node_mut).for_each(|node| node.set_packet_limit(limit, 0));
+    }
+
+    // Nodes: their input and output.
+
+    /// Calls a node with the time of its clock, and executes its outputs. Returns `None` if the node
+    /// does not run.
+    fn call_node<T>(&mut self, id: u16, call: impl FnOnce(&mut Node, Instant) -> T) -> Option<T> {
+        let now = self.local_now(Party::Node(id));
+        let result = call(self.host_mut(id).node_mut()?, now);
+        self.drive_node(id);
+        Some(result)
+    }
+
+    fn wake_node(&mut self, id: u16) {
+        self.call_node(id, |node, now| {
+            node.handle_timeout(now);
+            node.probe_paths(now);
+        });
+    }
+
+    fn end_storage_work(&mut self, id: u16, process: u64, notice: Notice) {
+        if self.hosts[slot(id)].end_storage_work(notice, process, &mut self.timeline) {
+            self.drive_node(id);
+        }
+    }
+
+    /// Handles a datagram that reaches a node's socket.
+    fn receive(&mut self, id: u16, datagram: Datagram) {
+        let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
+        let host = self.host_mut(id);
+        if host.node().is_none() || host.processing(processing).is_zero() && host.backlog().is_idle() {
+            self.hand_to_node(id, &datagram, true);
+            return self.drive_node(id);
+        }
+        if let Err(Full(datagram)) = host.backlog().push(datagram, socket_max) {
+            self.overflowed(&datagram);
+        }
+        self.begin_read(id);
+    }
+
+    /// Starts processing the next datagram of a node, unless there is none, or one is in progress.
+    fn begin_read(&mut self, id: u16) {
+        let host = &mut self.hosts[slot(id)];
+        if let Some(generation) = host.backlog().begin_read() {
+            let wait = host.processing(self.transit.config().processing);
+            self.timeline.schedule_after(wait, ScheduledEvent::Read { node: id, generation });
+        }
+    }
+
+    /// Ends the processing of a datagram: the node takes a batch from its sockets, and reacts.
+    fn end_read(&mut self, id: u16, generation: u64) {
+        if !self.host_mut(id).backlog().end_read(generation) {
+            return;
+        }
+        for number in 0..self.config.read_at_once {
+            let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+            let Some((datagram, is_delayed)) = host.backlog().pop() else { break };
+            if is_delayed {
+                let local = host.timer().local(now);
+                host.node_mut().into_iter().for_each(|node| node.note_delayed(local));
+            }
+            if number > 0 {
+                self.observer.judge(now, host.check_state(false, &mut self.checkers[self.config.group_of(id)]));
+            }
+            self.hand_to_node(id, &datagram, number == 0);
+        }
+        self.drive_node(id);
+        self.begin_read(id);
+    }
+
+    /// Hands a datagram to a node, which reacts when it is driven.
+    fn hand_to_node(&mut self, id: u16, datagram: &Datagram, is_first_of_batch: bool) {
+        let is_running = self.node(id).is_some();
+        let sender = self.record_delivery(datagram, is_running);
+        if is_running
+            && sender != Party::Raw
+            && Checkers::inspects(datagram.what)
+            && let Some((envelope, message)) = message(&datagram.packet)
+        {
+            self.checkers[self.config.group_of(id)].received(NodeId(id), &envelope, &message);
+        }
+        let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+        // An earlier datagram of the batch may have stopped the node, which then counts nothing.
+        if let Some(imposter) = &mut self.imposter
+            && datagram.address.port() == PEER_PORT
+            && is_first_of_batch
+        {
+            let (local, from) = (host.timer().local(now), (sender, datagram.from));
+            self.observer.judge(now, imposter.deceive_node(local, host.node_mut(), from, &datagram.packet));
+        }
+        self.observer.judge(now, host.receive(now, datagram));
+    }
+
+    /// Executes all outputs of a node, and schedules its next timeout.
+    fn drive_node(&mut self, id: u16) {
+        let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
+        if host.node().is_none() {
+            return;
+        }
+        let drained = host.drain(now, &mut self.checkers[self.config.group_of(id)]);
+        self.observer.judge(now, drained.found);
+        if let Some(change) = host.take_role_change() {
+            self.observer.record(now, change);
+        }
+        host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
+        host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
+        let replies = drained.replies.into_iter().chain(drained.feedback);
+        for output in drained.sends.into_iter().chain(replies.map(|(to, packet)| Output::Client { to, packet })) {
+            self.send(id, output);
+        }
+        match drained.end {
+            End::Crashed => self.kill(id),
+            End::Stopped(reason) => {
+                self.observer.record_with(now, EventKind::Stopped(id), || reason.to_string());
+                self.end_process(id, Some(reason));
+            }
+            End::Waits(timeout) => {
+                self.set_alarm(Party::Node(id), timeout);
+                self.hosts[slot(id)].schedule_report(&mut self.timeline);
+            }
+        }
+    }
+
+    /// Sends a packet of a node.
+    fn send(&mut self, id: u16, output: Output) {
+        let (me, addresses) = (Party::Node(id), self.host(id).addresses());
+        match output {
+            Output::Peers { to: Destination::Group, packet } if self.config.unicast => {
+                for at in self.host(id).others().to_vec().into_iter().chain(self.config.node.aggregator) {
+                    self.host_mut(id).count_sent();
+                    self.transmit((me, addresses.peers), at, Via::Group, packet.clone());
+                }
+                return;
+            }
+            Output::Peers { to: Destination::Group, packet } => {
+                self.multicast((me, addresses.peers), PEER_GROUP, packet);
+            }
+            Output::Peers { to: Destination::Peer { at, .. } | Destination::Aggregator { at }, packet } => {
+                self.transmit((me, addresses.peers), at, Via::Unicast, packet);
+            }
+            Output::Client { to, packet } => self.transmit((me, addresses.requests), to, Via::Unicast, packet),
+            _ => unreachable!("a host carries out all other outputs itself"),
+        }
+        self.host_mut(id).count_sent();
+    }
+
+    // Clients.
+
+    /// Returns a client's endpoint.
+    pub fn client(&self, client: usize) -> &Endpoint {
+        self.clients[client].endpoint()
+    }
+
+    /// Returns the endpoints of all clients.
+    pub fn clients(&self) -> impl Iterator<Item = &Endpoint> {
+        self.clients.iter().map(ClientHost::endpoint)
+    }
+
+    /// Submits an operation of a client.
+    pub fn submit(&mut self, client: usize, kind: Kind, body: impl Into<Bytes>) -> Ticket {
+        self.try_submit(client, kind, body).expect("the client has not reached its limits")
+    }
+
+    /// Submits an operation of a client that may have reached its limits.
+    ///
+    /// # Errors
+    /// See [`SubmitError`].
+    pub fn try_submit(&mut self, client: usize, kind: Kind, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
+        let body = body.into();
+        let now = self.local_now(Party::Client(client));
+        let submitted = self.clients[client].endpoint_mut().submit(now, kind, body.clone());
+        if let Ok(ticket) = submitted {
+            if let Some(recording) = self.observer.recording() {
+                recording.invoked(self.timeline.now(), client, ticket, kind, body);
+            }
+            self.record(EventKind::Invoked { client, ticket });
+        }
+        self.drive_client(client);
+        submitted
+    }
+
+    /// Makes a client give up an operation.
+    pub fn cancel(&mut self, client: usize, ticket: Ticket) {
+        self.call_client(client, |endpoint, now| _ = endpoint.cancel(now, ticket));
+    }
+
+    /// Makes a client end its session.
+    pub fn close(&mut self, client: usize) {
+        self.call_client(client, Endpoint::close);
+    }
+
+    /// Lets a client end its session, such that the service learns that it has expired.
+    pub fn abandon(&mut self, client: usize) {
+        self.call_client(client, Endpoint::abandon);
+    }
+
+    /// Takes the client's completions since the last call, with their times.
+    pub fn completions(&mut self, client: usize) -> Vec<(Instant, Completion)> {
+        self.clients[client].take_completions()
+    }
+
+    /// Returns whether any client has completions that were not taken yet.
+    pub fn has_completions(&self) -> bool {
+        self.clients.iter().any(ClientHost::has_completions)
+    }
+
+    /// Returns whether this client has completions that were not taken yet.
+    pub fn has_completions_of(&self, client: usize) -> bool {
+        self.clients[client].has_completions()
+    }
+
+    /// Takes the messages and other events of the service for a client since the last call, with
+    /// their times.
+    pub fn events(&mut self, client: usize) -> Vec<(Instant, client::Event)> {
+        self.events_with_sessions(client).into_iter().map(|(at, _, event)| (at, event)).collect()
+    }
+
+    /// Does the same as [`World::events`], and adds the session that was open at each time.
+    pub(crate) fn events_with_sessions(&mut self, client: usize) -> Vec<(Instant, Option<u64>, client::Event)> {
+        self.clients[client].take_events()
+    }
+
+    /// Sets whether the application of a client takes no events. They are then not acknowledged.
+    pub fn ignore_events(&mut self, client: usize, ignores: bool) {
+        self.clients[client].ignore_events(ignores);
+        self.drive_client(client);
+    }
+
+    /// Puts a client behind a new NAT, or behind none. Either way it moves to another address.
+    pub fn set_nat(&mut self, client: usize, nat: Option<Nat>) {
+        self.clients[client].translation().reset(nat);
+    }
+
+    /// Calls a client with the time of its clock, and executes its outputs.
+    fn call_client(&mut self, number: usize, call: impl FnOnce(&mut Endpoint, Instant)) {
+        let now = self.local_now(Party::Client(number));
+        call(self.clients[number].endpoint_mut(), now);
+        self.drive_client(number);
+    }
+
+    /// Executes all outputs of a client, and schedules its next timeout.
+    fn drive_client(&mut self, number: usize) {
+        let (me, address) = (Party::Client(number), client_address(number));
+        let (now, local) = (self.now(), self.local_now(me));
+        loop {
+            match self.clients[number].poll_output(now, local) {
+                EndpointOutput::Transmit { to, packet } => {
+                    // Behind a router no client has a session, and each node has its own checkers.
+                    self.checkers[0].client_sends(address, &packet);
+                    match (to, self.client(number).group()) {
+                        (Recipient::Address(to), _) => self.transmit((me, address), to, Via::Unicast, packet),
+                        (Recipient::Group, Receivers::Unicast(members)) => {
+                            for to in members.clone() {
+                                // The client treats a gateway as a single server.
+                                let via = if to == gateway_address() { Via::Unicast } else { Via::Group };
+                                self.transmit((me, address), to, via, packet.clone());
+                            }
+                        }
+                        (Recipient::Group, _) => self.multicast((me, address), GROUP, packet),
+                    }
+                }
+                EndpointOutput::Done(completion) => {
+                    if let Some(recording) = self.observer.recording() {
+                        recording.ended(now, number, &completion);
+                    }
+                    let (ticket, outcome) = (completion.ticket, outcome_name(&completion.outcome));
+                    self.record(EventKind::Ended { client: number, ticket, outcome });
+                    self.failovers.answered(now, completion.entry_index);
+                    self.clients[number].complete(now, completion);
+                }
+                EndpointOutput::Timeout(at, _) => {
+                    self.observer.judge(now, self.clients[number].check());
+                    return self.set_alarm(me, at);
+                }
+            }
+        }
+    }
+
+    // Aggregators.
+
+    /// Returns the number of hosts for aggregators.
+    pub fn aggregators(&self) -> u16 {
+        self.config.aggregators
+    }
+
+    /// Returns the core of an aggregator, if it runs.
+    pub fn aggregator(&self, number: u16) -> Option<&Aggregator> {
+        self.aggregators.get(usize::from(number))?.core()
+    }
+
+    /// Starts an aggregator on a host where none runs. The new process has no state.
+    pub fn start_aggregator(&mut self, number: u16) {
+        let host = &mut self.aggregators[usize::from(number)];
+        if host.core().is_some() {
+            return;
+        }
+        let mut rng = stream(self.config.seed, "aggregator", u64::from(number) << 32 | host.starts());
+        let core = Aggregator::new(self.config.aggregator(rng.random()));
+        host.start(core, Clock::start(self.timeline.now(), self.config.clocks, &mut rng));
+        self.checkers[0].aggregator_started(number);
+        self.record(EventKind::Aggregator(number, "starts"));
+    }
+
+    /// Kills an aggregator: its state is lost.
+    pub fn kill_aggregator(&mut self, number: u16) {
+        let Some(core) = self.aggregators[usize::from(number)].kill() else { return };
+        tally::add_aggregator(&mut self.ended_totals, core.totals());
+        self.observer.faults_mut().aggregator_kills += 1;
+        self.record(EventKind::Aggregator(number, "is killed"));
+    }
+
+    /// Pauses an aggregator. A limited number of datagrams waits for it.
+    pub fn pause_aggregator(&mut self, number: u16) {
+        if self.aggregators[usize::from(number)].pause() {
+            self.observer.faults_mut().pauses += 1;
+            self.record(EventKind::Aggregator(number, "is paused"));
+        }
+    }
+
+    /// Resumes a paused aggregator, which then processes the waiting datagrams.
+    pub fn resume_aggregator(&mut self, number: u16) {
+        let Some(waiting) = self.aggregators[usize::from(number)].resume() else { return };
+        self.record(EventKind::Aggregator(number, "resumes"));
+        waiting.into_iter().for_each(|(from, packet)| self.hand_to_aggregator(number, from, &packet));
+        self.wake_aggregator(number);
+    }
+
+    fn wake_aggregator(&mut self, number: u16) {
+        let now = self.local_now(Party::Aggregator(number));
+        let Some(core) = self.aggregators[usize::from(number)].active() else { return };
+        core.handle_timeout(now);
+        self.drive_aggregator(number);
+    }
+
+    /// Hands a datagram to an aggregator, which reacts when it is driven.
+    fn hand_to_aggregator(&mut self, number: u16, from: Address, packet: &Bytes) {
+        let (local, sender) = (self.local_now(Party::Aggregator(number)), self.party(from));
+        let Some(core) = self.aggregators[usize::from(number)].active() else { return };
+        if let Some(imposter) = &mut self.imposter {
+            self.observer.judge(self.timeline.now(), imposter.deceive_aggregator(local, number, core, from, packet));
+        }
+        // Addresses outside the world are no members, so their messages acknowledge nothing.
+        if sender != Party::Raw {
+            self.checkers[0].aggregator_received(number, packet);
+        }
+        core.handle_packet(local, from, packet);
+    }
+
+    /// Executes all outputs of an aggregator, and schedules its next timeout.
+    fn drive_aggregator(&mut self, number: u16) {
+        let (me, address) = (Party::Aggregator(number), aggregator_address());
+        let now = self.local_now(me);
+        while let Some(core) = self.aggregators[usize::from(number)].active() {
+            match core.poll_output(now) {
+                RoleOutput::Send { to, packet } => {
+                    self.observer.judge(self.timeline.now(), self.checkers[0].aggregator_sent(number, &packet));
+                    if matches!(to, To::One(PEER_GROUP)) {
+                        self.multicast((me, address), PEER_GROUP, packet);
+                    } else {
+                        to.addresses()
+                            .iter()
+                            .for_each(|to| self.transmit((me, address), *to, Via::Unicast, packet.clone()));
+                    }
+                }
+                RoleOutput::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
+                RoleOutput::Timeout(at) => return self.set_alarm(me, at),
+            }
+        }
+    }
+
+    // The gateway or the router.
+
+    /// Returns the gateway's core, if there is a gateway and it runs.
+    pub fn gateway(&self) -> Option<&Gateway> {
+        self.gateway.core()?.gateway()
+    }
+
+    /// Returns the router's core, if there is a router and it runs.
+    pub fn router(&self) -> Option<&Router> {
+        self.gateway.core()?.router()
+    }
+
+    /// Starts the configured gateway or router if it does not run. The new process has no state.
+    pub fn start_gateway(&mut self) {
+        if self.gateway.core().is_some() {
+            return;
+        }
+        // The first nodes are known from the beginning, and other ones when they have run.
+        let known = self.hosts.iter().filter(|host| host.id() <= self.config.nodes || host.member().is_some());
+        let nodes: Vec<Address> = known.map(|host| host.addresses().requests).collect();
+        let mut rng = stream(self.config.seed, "gateway", self.gateway.starts());
+        let Some(core) = Forwarder::new(&self.config, &nodes, &mut rng) else { return };
+        self.gateway.start(core, Clock::start(self.now(), self.config.clocks, &mut rng));
+        self.record(EventKind::Gateway("starts"));
+    }
+
+    /// Kills the gateway or router: its state is lost.
+    pub fn kill_gateway(&mut self) {
+        if self.gateway.kill().is_some() {
+            self.observer.faults_mut().gateway_kills += 1;
+            self.record(EventKind::Gateway("is killed"));
+        }
+    }
+
+    /// Pauses the gateway or router. A limited number of datagrams waits for it.
+    pub fn pause_gateway(&mut self) {
+        if self.gateway.pause() {
+            self.observer.faults_mut().pauses += 1;
+            self.record(EventKind::Gateway("is paused"));
+        }
+    }
+
+    /// Resumes the gateway or router, which then processes the waiting datagrams.
+    pub fn resume_gateway(&mut self) {
+        let Some(waiting) = self.gateway.resume() else { return };
+        self.record(EventKind::Gateway("resumes"));
+        waiting.into_iter().for_each(|datagram| self.drive_gateway(Some(datagram)));
+        self.drive_gateway(None);
+    }
+
+    /// Hands a datagram with its source to the gateway or router, or a timeout if there is none.
+    /// Executes and checks all outputs, and schedules the next timeout.
+    fn drive_gateway(&mut self, datagram: Option<(Address, Bytes)>) {
+        let (me, now) = (Party::Gateway, self.local_now(Party::Gateway));
+        let is_from_node = datagram.as_ref().is_some_and(|(from, _)| matches!(self.party(*from), Party::Node(_)));
+        let Some(core) = self.gateway.active() else { return };
+        let handled = datagram.map(|(from, packet)| core.handle_packet(now, from, is_from_node, packet));
+        if handled.is_none() {
+            core.handle_timeout(now);
+        }
+        let mut said = Vec::new();
+        while let Some(core) = self.gateway.active() {
+            match core.poll_output(now) {
+                RoleOutput::Send { to, packet } => {
+                    to.addresses().iter().for_each(|to| self.forward(*to, packet.clone()));
+                    said.push((to, packet));
+                }
+                RoleOutput::SendAs { from, to, packet } => self.transmit((me, from), to, Via::Unicast, packet),
+                RoleOutput::Timeout(at) => {
+                    self.observer.judge(self.timeline.now(), core.check(now, handled, &said));
+                    return self.set_alarm(me, at);
+                }
+            }
+        }
+    }
+
+    /// Sends a packet from the address of the gateway or router.
+    fn forward(&mut self, to: Address, packet: Bytes) {
+        let from = (Party::Gateway, gateway_address());
+        if to == GROUP {
+            return self.multicast(from, GROUP, packet);
+        }
+        // A gateway sends to all nodes, a router to one.
+        let to_all = matches!(self.party(to), Party::Node(_)) && self.config.router.is_none();
+        self.transmit(from, to, if to_all && self.config.unicast { Via::Group } else { Via::Unicast }, packet);
+    }
+
+    // Faults of the network.
+
+    /// Drops everything that one party sends to another.
+    pub fn block(&mut self, from: Party, to: Party) {
+        if self.transit.block(from, to) {
+            self.record(EventKind::Blocked { from, to, more: 0 });
+        }
+    }
+
+    /// Cuts a node off from all other nodes, clients and aggregators, except for the nodes in
+    /// `friends`.
+    pub fn isolate(&mut self, id: u16, friends: &[u16]) {
+        let parties: Vec<Party> = self
+            .hosts
+            .iter()
+            .map(|host| Party::Node(host.id()))
+            .chain((0..self.clients.len()).map(Party::Client))
+            .chain((0..self.aggregators()).map(Party::Aggregator))
+            .collect();
+        for other in parties {
+            let friend = matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
+            if !friend {
+                self.block(Party::Node(id), other);
+                self.block(other, Party::Node(id));
+            }
+        }
+    }
+
+    /// Reverts [`World::block`], [`World::isolate`], [`World::lose_when`] and
+    /// [`World::impersonate`].
+    pub fn heal(&mut self) {
+        self.transit.heal();
+        self.imposter = None;
+        self.record(EventKind::Healed);
+    }
+
+    /// Reverts [`World::block`] and [`World::isolate`], but keeps the rules of
+    /// [`World::lose_when`].
+    pub fn reconnect(&mut self) {
+        self.transit.reconnect();
+    }
+
+    /// Drops every datagram for which `rule` returns true. Returns a number for
+    /// [`World::remove_rule`].
+    pub fn lose_when(&mut self, rule: impl FnMut(&Flight<'_>) -> bool + 'static) -> u64 {
+        self.transit.add_rule(Box::new(rule))
+    }
+
+    /// Removes a rule.
+    pub fn remove_rule(&mut self, number: u64) {
+        self.transit.remove_rule(number);
+    }
+
+    /// Changes the network's configuration.
+    pub fn set_network(&mut self, network: NetworkConfig) {
+        self.transit.set_config(network);
+        self.observer.record_with(self.now(), EventKind::NetworkChanged, || network.to_string());
+    }
+
+    /// Sends invalid messages before this share of the messages that nodes and aggregators
+    /// receive from each other, until [`World::heal`].
+    pub fn impersonate(&mut self, share: f64) {
+        self.imposter = (share > 0.0).then(|| Imposter::new(share, &self.config));
+    }
+
+    // Addresses outside the world.
+
+    /// Sends a datagram from an address outside the world to one address.
+    pub fn send_raw(&mut self, from: Address, to: Address, packet: Bytes) {
+        self.transmit((Party::Raw, from), to, Via::Unicast, packet);
+    }
+
+    /// Sends a datagram from an address outside the world to the request group of all nodes.
+    pub fn send_raw_to_group(&mut self, from: Address, packet: Bytes) {
+        self.multicast((Party::Raw, from), GROUP, packet);
+    }
+
+    /// Takes the datagrams that have arrived at an address outside the world.
+    pub fn mailbox(&mut self, address: Address) -> Vec<Bytes> {
+        self.outside.take_mail(address)
+    }
+
+    /// Passes to another world what this one has sent to it since the last call: all multicast, and
+    /// answers to its hosts. The first call only connects the worlds.
+    pub fn pass_to(&mut self, other: &mut Self) {
+        for (from, to, packet) in self.outside.take_exports() {
+            other.observer.faults_mut().of_neighbour += 1;
+            match to {
+                GROUP | PEER_GROUP => other.multicast((Party::Raw, from), to, packet),
+                _ => other.send_raw(from, to, packet),
+            }
+        }
+    }
+
+    // The path of a datagram.
+
+    fn party(&self, address: Address) -> Party {
+        addresses::party(address, self.config.hosts(), self.config.clients)
+    }
+
+    /// Sends a datagram to one address. `from` is the sender, with the source address that it uses.
+    fn transmit(&mut self, from: (Party, Address), address: Address, via: Via, packet: Bytes) {
+        let (now, sender, to) = (self.now(), from.0, self.party(address));
+        let departed = if sender == to { Some(now) } else { self.transit.depart(now, sender, packet.len()) };
+        let datagram = Datagram::new(now, from, (to, address), via, packet);
+        if let Party::Aggregator(_) = to {
+            // All aggregators share one address, so each receives a copy.
+            for number in 1..self.aggregators() {
+                self.cross(departed, sender, datagram.copy_for(Party::Aggregator(number), address));
+            }
+        }
+        self.cross(departed, sender, datagram);
+    }
+
+    /// Sends one datagram to all nodes at the multicast address `group`. Internal messages also reach
+    /// the aggregators. The network decides separately for each receiver whether it is lost.
+    fn multicast(&mut self, from: (Party, Address), group: Address, packet: Bytes) {
+        let (now, sender, is_internal) = (self.now(), from.0, group == PEER_GROUP);
+        self.outside.export(from.1, group, &packet);
+        let departed = self.transit.depart(now, sender, packet.len());
+        let datagram = Datagram::new(now, from, (Party::Raw, group), Via::Group, packet);
+        for id in 1..=self.hosts() {
+            let to = Party::Node(id);
+            if sender == to && !self.config.loopback {
+                continue;
+            }
+            let address = self.host(id).present(if is_internal { peer_address(id) } else { request_address(id) });
+            // A datagram from a host to itself does not use its link.
+            self.cross(if sender == to { Some(now) } else { departed }, sender, datagram.copy_for(to, address));
+        }
+        if is_internal {
+            for number in 0..self.aggregators() {
+                self.cross(departed, sender, datagram.copy_for(Party::Aggregator(number), aggregator_address()));
+            }
+        }
+    }
+
+    /// Takes a datagram through the NAT of its sender or receiver, and through the network.
+    fn cross(&mut self, departed: Option<Instant>, sender: Party, mut datagram: Datagram) {
+        let passes_nat = match (sender, datagram.to) {
+            (Party::Client(number), _) => {
+                let is_multicast = datagram.via == Via::Group && !self.config.unicast;
+                let public = self.clients[number].translation().outbound(datagram.from, datagram.address, is_multicast);
+                if let Some(public) = public.filter(|public| *public != datagram.from) {
+                    datagram.from = public;
+                    self.checkers[0].client_sends(public, &datagram.packet);
+                }
+                public.is_some()
+            }
+            (_, Party::Client(number)) => {
+                self.clients[number].translation().admits(client_address(number), datagram.from, datagram.address)
+            }
+            _ => true,
+        };
+        let has_left = matches!(datagram.to, Party::Node(id) if self.host(id).has_left(datagram.address));
+        self.transit.cross(departed, sender, datagram, passes_nat && !has_left, &mut self.timeline, &mut self.observer);
+    }
+
+    /// Lets a datagram that a rule has held back arrive now. It has crossed the network already.
+    pub(crate) fn arrive_late(&mut self, from: Address, address: Address, packet: Bytes) {
+        let sender = self.party(from);
+        let datagram = Datagram::new(self.now(), (sender, from), (self.party(address), address), Via::Unicast, packet);
+        self.transit.bypass(sender, datagram, &mut self.timeline, &mut self.observer);
+    }
+
+    /// Handles a datagram that reaches its receiver.
+    fn deliver(&mut self, datagram: Datagram) {
+        if let Party::Node(id) = datagram.to {
+            return self.receive(id, datagram);
+        }
+        self.record_delivery(&datagram, true);
+        let Datagram { to, address, from, packet, .. } = datagram;
+        match to {
+            Party::Client(number) => {
+                self.call_client(number, |endpoint, now| endpoint.handle_datagram(now, from, &packet))
+            }
+            Party::Aggregator(number) => {
+                let host = self.aggregators.get_mut(usize::from(number));
+                if let Some(packet) = host.and_then(|host| host.receive(from, packet)) {
+                    self.hand_to_aggregator(number, from, &packet);
+                    self.drive_aggregator(number);
+                }
+            }
+            Party::Gateway => {
+                if let Some(packet) = self.gateway.receive(from, packet) {
+                    self.drive_gateway(Some((from, packet)));
+                }
+            }
+            Party::Node(_) | Party::Raw => self.outside.receive(from, address, packet),
+        }
+    }
+
+    /// Records that a datagram leaves the network, and whether a process hears it. Returns its sender.
+    fn record_delivery(&mut self, datagram: &Datagram, is_heard: bool) -> Party {
+        let Datagram { id, to, what, .. } = *datagram;
+        let (from, len) = (self.party(datagram.from), datagram.packet.len());
+        self.transit.count_delivery(self.now(), from, datagram);
+        self.record(if is_heard {
+            EventKind::Delivered { id, from, to, what, len }
+        } else {
+            EventKind::Unheard { id, from, to, what, len }
+        });
+        from
+    }
+
+    /// Records that the receiver's queue or socket had no room for a datagram.
+    fn overflowed(&mut self, datagram: &Datagram) {
+        self.transit.overflowed(self.timeline.now(), self.party(datagram.from), datagram, &mut self.observer);
+    }
+
+    // Clocks and alarms.
+
+    /// Returns the local time of a party, or the world's time if the party has no clock.
+    pub fn local_now(&self, party: Party) -> Instant {
+        let timer = match party {
+            Party::Node(id) => Some(self.host(id).timer()),
+            Party::Client(number) => Some(self.clients[number].timer()),
+            Party::Aggregator(number) => self.aggregators.get(usize::from(number)).map(RoleHost::timer),
+            Party::Gateway => Some(self.gateway.timer()),
+            Party::Raw => None,
+        };
+        timer.map_or(self.now(), |timer| timer.local(self.now()))
+    }
+
+    /// Returns the true time of day.
+    pub fn true_time_of_day(&self) -> UnixTime {
+        clock::true_time_of_day(self.now())
+    }
+
+    /// Sets the drift of a party's clock in parts per million, until its process restarts. The rate
+    /// is at least half that of the world.
+    pub fn set_drift(&mut self, party: Party, ppm: i64) {
+        self.change_clock(party, |clock, now| clock.set_drift(now, ppm));
+    }
+
+    /// Makes a clock jump ahead.
+    pub fn jump_clock(&mut self, party: Party, by: Duration) {
+        self.observer.faults_mut().clock_jumps += 1;
+        self.record(EventKind::ClockJumped { party, by });
+        self.change_clock(party, |clock, now| clock.jump(now, by));
+    }
+
+    /// Sets a clock back. Because no clock goes back, it stands still until it reaches its old time
+    /// again, or until [`World::let_clocks_run`].
+    pub fn set_clock_back(&mut self, party: Party, by: Duration) {
+        self.observer.faults_mut().clock_stalls += 1;
+        self.record(EventKind::ClockStalled { party, by });
+        self.change_clock(party, |clock, now| clock.set_back(now, by));
+    }
+
+    /// Ends every standstill: all clocks continue from the time that they show.
+    pub fn let_clocks_run(&mut self) {
+        let nodes = self.hosts.iter().map(|host| Party::Node(host.id()));
+        let parties: Vec<Party> = nodes.chain((0..self.clients.len()).map(Party::Client)).collect();
+        for party in parties {
+            self.change_clock(party, Clock::go_on);
+        }
+    }
+
+    /// Changes a clock, and adapts the alarm that depends on it.
+    fn change_clock(&mut self, party: Party, change: impl FnOnce(&mut Clock, Instant)) {
+        let now = self.now();
+        let wake_up = self.timer_mut(party).and_then(|timer| timer.change_clock(now, change));
+        self.timeline.schedule_wake_up(party, wake_up);
+    }
+
+    /// Schedules the next wake-up of a party, at a time on its own clock.
+    fn set_alarm(&mut self, party: Party, deadline: Instant) {
+        let now = self.now();
+        let wake_up = self.timer_mut(party).and_then(|timer| timer.set(deadline, now));
+        self.timeline.schedule_wake_up(party, wake_up);
+    }
+
+    /// Handles the event `number` of a party's alarm, which wakes the party if its deadline has come.
+    fn ring(&mut self, party: Party, number: u64) {
+        let now = self.now();
+        let Some((is_due, wake_up)) = self.timer_mut(party).map(|timer| timer.fired(number, now)) else { return };
+        self.timeline.schedule_wake_up(party, wake_up);
         match party {
+            _ if !is_due => {}
             // A paused node wakes up when it resumes.
-            Party::Node(id) if self.host(id).is_paused => {}
+            Party::Node(id) if self.host(id).is_paused() => {}
             Party::Node(id) => self.wake_node(id),
-            Party::Client(number) => self.wake_client(number),
+            Party::Client(number) => self.call_client(number, Endpoint::handle_timeout),
             Party::Aggregator(number) => self.wake_aggregator(number),
-            Party::Gateway => self.wake_gateway(),
+            Party::Gateway => self.drive_gateway(None),
             Party::Raw => {}
         }
     }
 
-    pub(crate) fn report(&mut self, violation: Violation) {
-        assert!(self.config.collect, "{violation}");
-        if self.violation.is_none() {
-            self.record_event_with(EventKind::Violated, || violation.to_string());
-            self.violation = Some(violation);
+    fn timer_mut(&mut self, party: Party) -> Option<&mut Timer> {
+        match party {
+            Party::Node(id) => Some(self.host_mut(id).timer_mut()),
+            Party::Client(number) => Some(self.clients[number].timer_mut()),
+            Party::Aggregator(number) => self.aggregators.get_mut(usize::from(number)).map(RoleHost::timer_mut),
+            Party::Gateway => Some(self.gateway.timer_mut()),
+            Party::Raw => None,
         }
-    }
-
-    fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
-        self.events.push(at.max(self.now), event);
-    }
-
-    fn party(&self, address: Address) -> Party {
-        addresses::party(address, self.config.hosts(), self.config.clients)
     }
 }
 
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes: Vec<&Node> = self.hosts.iter().filter_map(|host| Some(&host.running.as_ref()?.node)).collect();
-        f.debug_struct("World").field("now", &self.now).field("nodes", &nodes).finish_non_exhaustive()
+        let nodes: Vec<&Node> = self.hosts.iter().filter_map(Host::node).collect();
+        f.debug_struct("World").field("now", &self.now()).field("nodes", &nodes).finish_non_exhaustive()
     }
 }
 
-fn mix(hash: u64, word: u64) -> u64 {
-    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
+/// Returns the position of a node's host among all hosts.
+fn slot(id: u16) -> usize {
+    usize::from(id - 1)
 }

@@ -5,42 +5,26 @@ use std::collections::BTreeMap;
 use hovercraft_core::Node;
 use hovercraft_core::applier::Applier;
 use network_roles::aggregator::Counters;
+use r2p2::client::ClientCounters;
 
-use super::World;
 use crate::workers::Twin;
 
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
 
-impl World {
-    /// Returns the summed counters of all nodes, appliers, session tables and clients, and the most
-    /// useful ones of aggregators. Processes that have ended are included. Names of client counters
-    /// start with `client_`.
-    pub fn counter_totals(&self) -> CounterTotals {
-        let mut totals = self.ended_totals.clone();
-        add_aggregator(&mut totals, &Counters::default());
-        for running in self.hosts.iter().filter_map(|host| host.running.as_ref()) {
-            add(&mut totals, &running.node, &running.applier, running.twin.as_ref());
-        }
-        for client in &self.clients {
-            let counters = client.core.counters();
-            for (name, count) in [
-                ("client_timeouts", counters.timeouts),
-                ("client_sessions_opened", counters.sessions_opened),
-                ("client_sessions_expired", counters.sessions_expired),
-                ("client_completed_unknown", counters.completed_unknown),
-                ("client_completed_expired", counters.completed_expired),
-                ("client_completed_too_large", counters.completed_too_large),
-                ("client_completed_reply_gone", counters.completed_reply_gone),
-                ("client_completed_not_executed", counters.completed_not_executed),
-            ] {
-                *totals.entry(name).or_default() += count;
-            }
-        }
-        for core in self.aggregators.iter().filter_map(|host| host.core.as_ref()) {
-            add_aggregator(&mut totals, core.totals());
-        }
-        totals
+/// Adds the most useful counters of a client, with names that start with `client_`.
+pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
+    for (name, count) in [
+        ("client_timeouts", counters.timeouts),
+        ("client_sessions_opened", counters.sessions_opened),
+        ("client_sessions_expired", counters.sessions_expired),
+        ("client_completed_unknown", counters.completed_unknown),
+        ("client_completed_expired", counters.completed_expired),
+        ("client_completed_too_large", counters.completed_too_large),
+        ("client_completed_reply_gone", counters.completed_reply_gone),
+        ("client_completed_not_executed", counters.completed_not_executed),
+    ] {
+        *totals.entry(name).or_default() += count;
     }
 }
 
@@ -62,7 +46,7 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
 }
 
 /// Adds the counters of a node.
-pub(super) fn add(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
+pub(super) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();
     let more = [

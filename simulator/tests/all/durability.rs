@@ -91,7 +91,7 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
             let victim = if leads { leader } else { leader % 3 + 1 };
             call(&mut world, 0, Request::Add(1, 1));
             call(&mut world, 1, Request::Add(1, 1));
-            world.crash_after(victim, step);
+            world.host_mut(victim).crash_after(step);
             for _ in 0..14 {
                 world.submit(0, Kind::Write, Request::Add(1, 1).encode());
                 world.submit(1, Kind::Write, Request::Add(1, 1).encode());
@@ -142,7 +142,7 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
         world.set_disk_fault(victim, Some(DiskFault::Full));
         assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
         assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 3);
-        let reason = world.stopped(victim).expect("a node with a full disk stops");
+        let reason = world.host(victim).stopped().expect("a node with a full disk stops");
         assert!(matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"), "{reason}");
         world.set_disk_fault(victim, None);
         world.start(victim);
@@ -182,8 +182,8 @@ fn a_replaced_disk_is_refused() {
     world.kill(victim);
     world.replace_disk(victim);
     world.start(victim);
-    assert!(world.run_until(Duration::from_secs(2), |world| world.stopped(victim).is_some()));
-    assert!(matches!(world.stopped(victim), Some(StopReason::OtherProcess { .. })));
+    assert!(world.run_until(Duration::from_secs(2), |world| world.host(victim).stopped().is_some()));
+    assert!(matches!(world.host(victim).stopped(), Some(StopReason::OtherProcess { .. })));
     assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
 }
 
@@ -242,7 +242,10 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     });
     let leader = world.elect();
     call(&mut world, 0, Request::Add(1, 1));
-    world.set_disk(leader, DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
+    world
+        .host_mut(leader)
+        .volume_mut()
+        .set_speed(DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
     for n in 2..=20 {
         assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
     }
@@ -263,7 +266,7 @@ pub(crate) fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     for is_alone in [true, false] {
         let mut world = durable(1, 3, |config| config.node.limits.window_entries_max = 1);
         let leader = world.elect();
-        (1..=3).filter(|id| *id == leader || !is_alone).for_each(|id| world.set_disk(id, slow));
+        (1..=3).filter(|id| *id == leader || !is_alone).for_each(|id| world.host_mut(id).volume_mut().set_speed(slow));
         for n in 1..=10 {
             assert_eq!(call(&mut world, 0, Request::Add(1, 1)), n);
         }
@@ -293,7 +296,10 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         world.submit(0, Kind::Write, large(1));
         drain(&mut world, 0, 1);
     }
-    world.set_disk(hangs, DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
+    world
+        .host_mut(hangs)
+        .volume_mut()
+        .set_speed(DiskConfig { latency: Duration::from_secs(10_000), jitter: Duration::ZERO });
     let mut most = 0;
     for _ in 0..200 {
         world.submit(0, Kind::Write, large(1));

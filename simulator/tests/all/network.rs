@@ -80,7 +80,7 @@ fn a_burst_overflows_a_short_queue_and_ends_all_the_same() {
     burst(&mut world, 500);
     assert!(world.faults().overflowed > 0);
     assert_eq!(world.faults().lost + world.faults().cut, 0, "what found no room is a loss of its own kind");
-    assert_eq!(world.lost(), world.faults().overflowed);
+    assert_eq!(world.transit().lost(), world.faults().overflowed);
     converge(&mut world);
 }
 
@@ -110,11 +110,11 @@ fn a_slow_node_does_not_slow_down_the_others() {
     let leader = world.elect();
     let fast = burst(&mut world, 300);
     let slow = (1..=3).find(|id| *id != leader).unwrap();
-    world.set_processing(slow, Some(100 * US));
+    world.host_mut(slow).settings_mut().processing = Some(100 * US);
     let behind = burst(&mut world, 300);
     assert!(last(&world, slow) <= last(&world, leader));
     assert!(behind < 20 * fast + Duration::from_millis(40), "{fast:?} and {behind:?}");
-    world.set_processing(slow, None);
+    world.host_mut(slow).settings_mut().processing = None;
     converge(&mut world);
 }
 
@@ -160,7 +160,7 @@ fn every_kind_of_latency_is_survived() {
             world.elect();
             burst(&mut world, 200);
             converge(&mut world);
-            assert_eq!(world.lost(), 0, "{network}");
+            assert_eq!(world.transit().lost(), 0, "{network}");
         }
     }
 }

@@ -174,8 +174,8 @@ fn a_restarted_in_memory_node_is_refused_and_says_why() {
     world.kill(victim);
     world.run_for(Duration::from_millis(50));
     world.start(victim);
-    assert!(world.run_until(Duration::from_secs(2), |world| world.stopped(victim).is_some()));
-    let reason = world.stopped(victim).unwrap().to_string();
+    assert!(world.run_until(Duration::from_secs(2), |world| world.host(victim).stopped().is_some()));
+    let reason = world.host(victim).stopped().unwrap().to_string();
     assert!(reason.contains("forgotten its vote"), "{reason}");
     assert_eq!(call(&mut world, 0, Request::Add(1, 1)), 2);
 }
@@ -315,7 +315,7 @@ fn the_same_seed_gives_the_same_trace() {
             }
         }
         drain(&mut world, 0, 50);
-        (world.trace(), world.delivered(), world.now())
+        (world.transit().trace(), world.transit().delivered(), world.now())
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));

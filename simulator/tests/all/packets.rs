@@ -45,7 +45,10 @@ fn measure(mode: Mode, unicast: bool, nodes: u16) -> Cost {
     let leader = world.elect();
     write(&mut world, 100);
     let counts = |world: &World| {
-        (1..=nodes).map(|id| world.packets(id)).map(|packets| (packets.sent, packets.received)).collect::<Vec<_>>()
+        (1..=nodes)
+            .map(|id| world.host(id).packets())
+            .map(|packets| (packets.sent, packets.received))
+            .collect::<Vec<_>>()
     };
     let (before, began) = (counts(&world), world.now());
     write(&mut world, PAIRS);

@@ -212,10 +212,10 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         leave_behind(&mut world, behind);
         world.heal();
         assert!(world.run_until(Duration::from_secs(5), |world| counters(world, behind).snapshot_chunks_received > 0));
-        world.crash_after(behind, outputs);
+        world.host_mut(behind).crash_after(outputs);
         world.run_for(Duration::from_millis(20));
         if world.node(behind).is_some() {
-            world.spare(behind);
+            world.host_mut(behind).spare();
             world.kill(behind);
         }
         world.start(behind);
@@ -332,13 +332,13 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     let mut world = short_log(1, 3, |_| {});
     let leader = world.elect();
     fill(&mut world, 0, 30);
-    world.set_archive_full(leader, true);
+    world.host_mut(leader).volume_mut().set_archive_full(true);
     assert!(world.take_snapshot(leader));
     world.run_for(Duration::from_millis(20));
     let node = world.node(leader).unwrap();
     assert_eq!((node.counters().snapshots_out_of_space, node.snapshots().count()), (1, 0));
     assert_eq!(call(&mut world, 0, Request::Add(1000, 1)), 2, "the node still works");
-    world.set_archive_full(leader, false);
+    world.host_mut(leader).volume_mut().set_archive_full(false);
     assert!(world.take_snapshot(leader));
     world.run_for(Duration::from_millis(20));
     assert_eq!(world.node(leader).unwrap().snapshots().count(), 1);

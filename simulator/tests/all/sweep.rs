@@ -162,7 +162,7 @@ fn disturb(rng: &mut SmallRng, world: &mut Cluster, nodes: u16, paused: &mut Vec
             world.kill(id);
             paused.retain(|paused| *paused != id);
         }
-        2..5 => world.crash_after(id, rng.random_range(0..40)),
+        2..5 => world.host_mut(id).crash_after(rng.random_range(0..40)),
         5 => {
             for id in 1..=nodes {
                 world.kill(id);
@@ -175,7 +175,7 @@ fn disturb(rng: &mut SmallRng, world: &mut Cluster, nodes: u16, paused: &mut Vec
                 paused.retain(|paused| *paused != leader);
             }
         }
-        9..14 => world.set_disk(id, disk(rng)),
+        9..14 => world.host_mut(id).volume_mut().set_speed(disk(rng)),
         14..40 if world.node(id).is_none() => world.start(id),
         _ => {}
     }
@@ -244,7 +244,7 @@ fn sweep(seed: u64, durable: bool) {
     let (mut killed, mut paused, mut cut) = (0, Vec::<u16>::new(), Vec::<u16>::new());
     if durable {
         for id in 1..=nodes {
-            world.set_disk(id, disk(&mut disks));
+            world.host_mut(id).volume_mut().set_speed(disk(&mut disks));
         }
     }
     for _ in 0..rng.random_range(50..250) {

@@ -53,9 +53,9 @@ fn roll(seed: u64) {
         upgrade.run_for(A_WHILE);
         // A node crashes between two of its outputs, and restarts with the program it had.
         let victim = (id + seed as u16) % nodes + 1;
-        upgrade.world.crash_after(victim, 20 + seed as u32 % 17);
+        upgrade.world.host_mut(victim).crash_after(20 + seed as u32 % 17);
         upgrade.run_for(A_WHILE);
-        upgrade.world.spare(victim);
+        upgrade.world.host_mut(victim).spare();
         if upgrade.world.node(victim).is_none() {
             upgrade.world.start(victim);
         }
@@ -103,8 +103,8 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     upgrade.run_for(5 * A_WHILE);
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
-    upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.stopped(old).is_some());
-    assert_eq!(upgrade.world.stopped(old), Some(&StopReason::ServiceTooOld { has: 1, needed: 2 }));
+    upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.host(old).stopped().is_some());
+    assert_eq!(upgrade.world.host(old).stopped(), Some(&StopReason::ServiceTooOld { has: 1, needed: 2 }));
     // The new program can continue with the same data.
     upgrade.install(old, 2);
     upgrade.run_for(A_WHILE);

@@ -319,7 +319,9 @@ pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
     begin(&mut s);
     // One follower is cut off, the other one is fast, and the leader's disk is slow.
     s.isolate(other, &[]);
-    s.set_disk(leader, DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
+    s.host_mut(leader)
+        .volume_mut()
+        .set_speed(DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
     let commit = s.commit(f);
     begin_pair(&mut s, 0, Set(1, 7));
     let last = s.last(f);
@@ -442,7 +444,7 @@ pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let mut s = cluster(3).with(|config| config.node.durable = true).registers();
     let [_, next, _] = s.cast::<3>();
     begin(&mut s);
-    s.set_disk(next, DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
+    s.host_mut(next).volume_mut().set_speed(DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
     lead(&mut s, next);
     let arm =
         |world: &simulator::World| world.node(next).expect("the process runs").counters().aggregator_arms_confirmed > 0;

@@ -20,7 +20,7 @@ pub(crate) fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
             let mut s = durable(group(3, 1)).seed(u64::from(outputs)).registers();
             let [leader, other, _] = s.cast();
             assert_eq!(s.client(0).value(Add(1, 1)), 1);
-            s.crash_after(leader, outputs);
+            s.host_mut(leader).crash_after(outputs);
             s.client(0).begin_many(5, Add(1, 1));
             if joins {
                 s.repeat("the node is admitted", |world| {
@@ -34,7 +34,7 @@ pub(crate) fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
                 });
             }
             start_if_down(&mut s, leader);
-            s.spare(leader);
+            s.host_mut(leader).spare();
             settle(&mut s);
             s.client(0).end(5);
             assert_eq!(s.client(0).value(Get(1)), 6, "{outputs}");
@@ -51,13 +51,13 @@ pub(crate) fn a_new_leader_completes_or_discards_a_membership_change() {
         let mut s = group(3, 1).seed(u64::from(outputs)).registers();
         let [leader, _, _] = s.cast();
         assert_eq!(s.client(0).value(Add(1, 1)), 1);
-        s.crash_after(leader, outputs);
+        s.host_mut(leader).crash_after(outputs);
         _ = s.admit(4, true);
         s.run_for(Duration::from_millis(1));
         s.kill(leader);
         s.until_another_leads(leader);
         s.client(0).begin_many(5, Add(1, 1));
-        if s.member(4).is_none() {
+        if s.host(4).member().is_none() {
             admit(&mut s, 4);
         }
         settle(&mut s);
@@ -216,7 +216,7 @@ pub(crate) fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     remove(&mut s, leader);
     s.kill(leader);
     s.heal();
-    s.until("the removed node stops", |world| matches!(world.stopped(leaves), Some(StopReason::Removed { .. })));
+    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
 }
 
@@ -251,7 +251,7 @@ pub(crate) fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
     s.repeat("the node is admitted", |world| world.admit(4, false));
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.converge();
-    s.set_disk(hangs, DiskConfig { latency: Duration::from_secs(60), jitter: Duration::ZERO });
+    s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: Duration::from_secs(60), jitter: Duration::ZERO });
     s.client(0).begin_many(10, Add(1, 1));
     s.until_another_leads(hangs);
     s.client(0).end(10);

@@ -34,7 +34,7 @@ pub(crate) fn a_refusal_of_another_cluster_stops_no_node() {
     assert_eq!(s.counters(leader).peer_messages_ignored_other_cluster, 1);
     assert_eq!(s.client(0).value(Get(1)), 2);
     send(&mut s, other, leader, &Envelope { term: 0, ..theirs }, &refused);
-    assert!(s.stopped(leader).is_some());
+    assert!(s.host(leader).stopped().is_some());
 }
 
 /// §3.4: a client asks for the cluster first, and then names it in every request.
@@ -67,7 +67,7 @@ pub(crate) fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).with(|config| config.node.durable = true).registers();
     let [_, other, _] = s.cast();
     s.kill(other);
-    s.set_session_limits(other, SessionLimits { sessions_max: 1, ..SessionLimits::default() });
+    s.host_mut(other).settings_mut().sessions = Some(SessionLimits { sessions_max: 1, ..SessionLimits::default() });
     s.start(other);
     for round in 1..=3 {
         for client in 0..3 {
@@ -96,7 +96,11 @@ fn a_node_that_has_executed_a_skipped_entry_stops() {
     // The last node commits nothing alone, so it never learns of the decision.
     s.until("a majority has stopped", |world| world.hosts_stopped().len() == 2);
     for id in s.hosts_stopped() {
-        assert!(matches!(s.stopped(id), Some(StopReason::HasExecuted { .. })), "n{id}: {:?}", s.stopped(id));
+        assert!(
+            matches!(s.host(id).stopped(), Some(StopReason::HasExecuted { .. })),
+            "n{id}: {:?}",
+            s.host(id).stopped()
+        );
     }
 }
 

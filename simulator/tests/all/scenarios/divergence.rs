@@ -143,7 +143,7 @@ pub(super) fn other_versions_of_the_service_are_not_compared() {
     let mut s = setup.of(Buggy::default);
     let [_, upgraded, _] = s.cast();
     s.kill(upgraded);
-    s.set_service_version(upgraded, 2);
+    s.host_mut(upgraded).settings_mut().service_version = 2;
     s.start(upgraded);
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);

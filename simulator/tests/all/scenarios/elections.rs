@@ -106,7 +106,7 @@ pub(crate) fn the_end_of_an_earlier_process_causes_no_election() {
     let [leader, n2, n3] = s.cast();
     s.run_for(Duration::from_millis(10));
     let before = leader_and_term(&s);
-    let member: MemberId = s.member(leader).unwrap();
+    let member: MemberId = s.host(leader).member().unwrap();
     for id in [n2, n3] {
         s.notify_exit(id, member, 7);
         assert_eq!((s.counters(id).process_exits_outdated, s.counters(id).leader_suspected_process_ended), (1, 0));

@@ -35,7 +35,7 @@ pub(crate) fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         });
         let [deposed, forgets, other] = s.cast();
         s.run_for(Duration::from_millis(100));
-        let (shared, copy) = (s.last(deposed), is_durable.then(|| s.copy_data(forgets)));
+        let (shared, copy) = (s.last(deposed), is_durable.then(|| s.host(forgets).volume().copy()));
         for id in [forgets, other] {
             s.lose("*").from(deposed).to(id);
             s.lose("*").from(id).to(deposed);
@@ -78,7 +78,7 @@ pub(crate) fn an_old_copy_does_not_count_through_the_aggregator() {
     s.start(forgets);
     s.run_for(Duration::from_millis(100));
     s.kill(forgets);
-    let copy = s.copy_data(forgets);
+    let copy = s.host(forgets).volume().copy();
     s.start(forgets);
     s.run_for(Duration::from_millis(100));
     s.kill(forgets);
@@ -100,7 +100,7 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     let mut s = Scenario::cluster(3).with(|config| config.node.durable = is_durable).registers();
     let [leader, forgets, other] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let copy = is_durable.then(|| s.copy_data(forgets));
+    let copy = is_durable.then(|| s.host(forgets).volume().copy());
     for id in [other, leader] {
         s.move_host(id);
         s.until("the log states the new address", states_addresses);
@@ -119,8 +119,8 @@ pub(crate) fn a_forgetful_process_learns_from_moved_members_that_it_is_refused()
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
         s.start(forgets);
-        s.until("the process stops", |world| world.stopped(forgets).is_some());
-        match s.stopped(forgets) {
+        s.until("the process stops", |world| world.host(forgets).stopped().is_some());
+        match s.host(forgets).stopped() {
             Some(StopReason::OldCopy { .. }) => assert!(is_durable),
             reason => assert!(matches!(reason, Some(StopReason::OtherProcess { .. })) && !is_durable, "{reason:?}"),
         }

@@ -105,7 +105,7 @@ pub(crate) fn a_restarted_in_memory_node_does_not_vote_again() {
     s.heal();
     s.isolate(third, &[]);
     s.start(voter);
-    s.until("the voter is refused, because its process is a new one", |world| world.stopped(voter).is_some());
+    s.until("the voter is refused, because its process is a new one", |world| world.host(voter).stopped().is_some());
     s.run_for(Duration::from_millis(500));
     assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
 }
@@ -144,7 +144,9 @@ pub(crate) fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
         s.heal();
         s.isolate(leader, &[]);
         s.start(forgets);
-        s.until("the follower is refused, because its process is a new one", |world| world.stopped(forgets).is_some());
+        s.until("the follower is refused, because its process is a new one", |world| {
+            world.host(forgets).stopped().is_some()
+        });
         s.run_for(Duration::from_millis(500));
         assert_ne!(
             s.node(other).unwrap().consensus().role(),

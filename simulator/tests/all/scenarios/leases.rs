@@ -54,7 +54,7 @@ pub(crate) fn an_idle_session_survives_a_pause_of_all_services() {
     let mut s = cluster.registers();
     let leader = s.elect();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    (1..=3).for_each(|id| s.set_service_delay(id, EXPIRY * 2));
+    (1..=3).for_each(|id| s.host_mut(id).settings_mut().service_delay = EXPIRY * 2);
     s.run_for(EXPIRY * 3);
     assert_eq!(s.applier(leader).map(|applier| applier.sessions().len()), Some(1));
 }

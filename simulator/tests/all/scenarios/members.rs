@@ -71,7 +71,7 @@ pub(crate) fn a_removed_follower_is_told_and_stops() {
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, leaves);
     s.client(0).end(20);
-    s.until("the removed node stops", |world| matches!(world.stopped(leaves), Some(StopReason::Removed { .. })));
+    s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
     let term = s.term(leader);
     s.run_for(Duration::from_secs(1));
     assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
@@ -92,12 +92,14 @@ pub(crate) fn a_node_removed_while_cut_off_causes_no_election() {
         s.run_for(Duration::from_millis(300));
         let term = s.term(leader);
         s.heal();
-        s.until("the removed node stops", |world| matches!(world.stopped(leaves), Some(StopReason::Removed { .. })));
+        s.until("the removed node stops", |world| {
+            matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. }))
+        });
         s.run_for(Duration::from_millis(300));
         assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
         if is_durable {
             s.start(leaves);
-            s.until("the removed node stops again", |world| world.stopped(leaves).is_some());
+            s.until("the removed node stops again", |world| world.host(leaves).stopped().is_some());
         }
         assert_eq!(s.client(0).value(Get(1)), 1);
     }
@@ -119,7 +121,9 @@ pub(crate) fn a_leader_that_forgot_a_removal_can_complete_it() {
         s.repeat("a learner is admitted", |world| world.admit(3, false));
         assert_eq!(s.client(0).value(Add(1, 1)), 1);
         s.converge();
-        s.set_disk(leader, DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
+        s.host_mut(leader)
+            .volume_mut()
+            .set_speed(DiskConfig { latency: Duration::from_millis(20), jitter: Duration::ZERO });
         s.repeat("the removal is in the leader's log", |world| {
             _ = world.remove(leaves);
             let members = world.node(leader).expect("the node runs").membership();
@@ -149,7 +153,7 @@ pub(crate) fn a_leader_transfers_leadership_before_it_is_removed() {
     remove(&mut s, old);
     s.client(0).end(20);
     assert_eq!(voters(&s), [n2, n3]);
-    s.until("the removed node stops", |world| world.stopped(old).is_some());
+    s.until("the removed node stops", |world| world.host(old).stopped().is_some());
     assert_eq!(s.client(0).value(Get(1)), 21);
     assert_eq!(s.counters(s.leader().unwrap()).elections_won, 1, "the only election is the requested one");
 }
@@ -311,7 +315,9 @@ pub(crate) fn a_majority_that_lost_its_state_decides_nothing() {
     // The two nodes start under their old identities. The third node must refuse them.
     s.start(n2);
     s.start(n3);
-    s.until("both nodes are refused and stop", |world| world.stopped(n2).is_some() && world.stopped(n3).is_some());
+    s.until("both nodes are refused and stop", |world| {
+        world.host(n2).stopped().is_some() && world.host(n3).stopped().is_some()
+    });
     assert_eq!(outstanding(&s), 1);
 }
 

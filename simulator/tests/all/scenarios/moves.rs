@@ -142,12 +142,12 @@ fn a_process_without_state_is_refused_at_a_new_address() {
     s.move_host(follower);
     s.start(follower);
     s.publish_addresses();
-    s.until("the process is refused", |world| world.stopped(follower).is_some());
+    s.until("the process is refused", |world| world.host(follower).stopped().is_some());
     assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }
 
 pub(super) fn states_addresses(world: &World) -> bool {
     let Some(leader) = world.leader().and_then(|leader| world.node(leader)) else { return false };
     let members = &leader.committed_membership().members;
-    members.iter().all(|(id, member)| member.addresses == world.addresses_of(id.node().0))
+    members.iter().all(|(id, member)| member.addresses == world.host(id.node().0).addresses())
 }

@@ -14,7 +14,7 @@ fn cluster() -> Scenario {
 
 fn is_outdated(s: &Scenario, id: u16) -> bool {
     s.node(id).is_some_and(|node| node.old_copy().is_some())
-        || matches!(s.stopped(id), Some(StopReason::OldCopy { .. }))
+        || matches!(s.host(id).stopped(), Some(StopReason::OldCopy { .. }))
 }
 
 /// An old copy under a running cluster: the node joins as a new member and receives everything.
@@ -25,7 +25,7 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.converge();
     s.kill(other);
-    let copy = s.copy_data(other);
+    let copy = s.host(other).volume().copy();
     s.start(other);
     // The copy lacks this one write.
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
@@ -33,7 +33,7 @@ fn a_node_with_an_old_copy_joins_as_a_new_member() {
     s.kill(other);
     s.put_back_data(other, copy);
     s.start(other);
-    s.until("the node stops", |world| matches!(world.stopped(other), Some(StopReason::OldCopy { .. })));
+    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::OldCopy { .. })));
     let me = s.repeat("the node is admitted", |world| world.admit(other, true));
     assert_eq!(me.incarnation().0, 2);
     s.until("it votes again", |world| {
@@ -64,9 +64,9 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
     let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
     let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
-    let running = s.copy_data(forgets);
+    let running = s.host(forgets).volume().copy();
     s.kill(forgets);
-    let copy = if copying.while_running { running } else { s.copy_data(forgets) };
+    let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
     let welcomes: Vec<Rule> = absent.iter().map(|id| s.watch("welcome").from(*id).to(forgets)).collect();
     s.start(forgets);
     s.until("the minority welcomes the process", |_| welcomes.iter().all(|welcome| welcome.hits() > 0));
@@ -88,7 +88,9 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
     s.until("the old copy is noticed", |world| world.node(forgets).is_some_and(|node| node.old_copy().is_some()));
     (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
     assert_eq!(s.client(0).value(Get(1)), 2);
-    s.until("the old copy is given up", |world| matches!(world.stopped(forgets), Some(StopReason::OldCopy { .. })));
+    s.until("the old copy is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    });
 }
 
 /// §7.5 [the cluster is idle between the copy and the next start]
@@ -187,7 +189,7 @@ pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {
     let mut s = cluster();
     let [first, forgets, second] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
-    let copy = s.copy_data(forgets);
+    let copy = s.host(forgets).volume().copy();
     for id in [first, second] {
         s.kill(id);
         s.start(id);
@@ -197,7 +199,9 @@ pub(crate) fn an_old_copy_hears_members_that_have_restarted_since() {
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     s.put_back_data(forgets, copy);
     s.start(forgets);
-    s.until("the old copy is given up", |world| matches!(world.stopped(forgets), Some(StopReason::OldCopy { .. })));
+    s.until("the old copy is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::OldCopy { .. }))
+    });
 }
 
 /// A node that was away for more starts of another node than the data keeps still accepts it.
@@ -228,7 +232,7 @@ pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
     let [leader, forgets, absent] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.converge();
-    let copy = s.copy_data(forgets);
+    let copy = s.host(forgets).volume().copy();
     s.kill(absent);
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
     s.kill(forgets);
@@ -248,7 +252,7 @@ pub(crate) fn a_node_with_an_old_copy_elects_no_leader() {
 #[test]
 pub(crate) fn a_node_with_an_old_copy_inherits_no_votes() {
     let mut s = cluster();
-    let copy = s.copy_data(1);
+    let copy = s.host(1).volume().copy();
     s.lose("vote").not_from(1);
     s.lose("refused");
     let votes = s.hold("vote_reply").to(1);
@@ -270,7 +274,7 @@ fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
     let [leader, forgets, witness] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.converge();
-    let copy = s.copy_data(forgets);
+    let copy = s.host(forgets).volume().copy();
     // The witness learns how much the other follower has stored, but not the write itself.
     let appends = s.lose("append|bodies").to(witness);
     assert_eq!(s.client(0).value(Add(1, 1)), 2);
@@ -286,7 +290,7 @@ fn an_old_copy_is_found_after_a_restart_of_all_nodes() {
     assert!(is_outdated(&s, forgets) && s.leader().is_none());
     s.start(leader);
     assert_eq!(s.client(0).value(Get(1)), 2);
-    s.until("the old copy is given up", |world| world.stopped(forgets).is_some());
+    s.until("the old copy is given up", |world| world.host(forgets).stopped().is_some());
 }
 
 /// With durability `os`, a power failure takes the end of every log. If no majority is beyond
@@ -299,7 +303,7 @@ fn after_a_power_failure_an_operator_decides() {
     for (id, n) in all.into_iter().zip(1..) {
         assert_eq!(s.client(0).value(Add(1, 1)), n);
         s.run_for(Duration::from_millis(300));
-        copies.push((id, s.copy_data(id)));
+        copies.push((id, s.host(id).volume().copy()));
     }
     for (id, copy) in copies {
         s.kill(id);
@@ -338,7 +342,7 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
     s.release(&held);
     s.run_for(Duration::from_millis(300));
     assert!(s.counters(leader).peer_messages_ignored_unintroduced > 0);
-    assert_eq!((s.stopped(other), is_outdated(&s, other)), (None, false));
+    assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
     s.converge();
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn a_second_process_with_a_known_node_id_is_refused() {
     // The refusal names the boot id that it is meant for, so the process that the group knows
     // continues.
     s.run_for(Duration::from_millis(50));
-    assert_eq!(s.stopped(twin), None);
+    assert_eq!(s.host(twin).stopped(), None);
     s.converge();
 }
 

@@ -26,7 +26,7 @@ fn started(seed: u64, error_s: i64) -> Office {
 }
 
 fn set_clocks(world: &mut Office, error_s: i64) {
-    (1..=3).for_each(|id| world.set_time_of_day_error(id, error_s * 1_000_000_000));
+    (1..=3).for_each(|id| world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000);
 }
 
 fn restart_all(world: &mut Office, down: Duration) {
@@ -142,7 +142,7 @@ pub(crate) fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
 #[test]
 pub(crate) fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
     let mut world = started(5, 0);
-    world.set_time_of_day_error(2, YEAR_S * 1_000_000_000);
+    world.host_mut(2).settings_mut().time_of_day_error = YEAR_S * 1_000_000_000;
     restart(&mut world, 2);
     set_clocks(&mut world, 0);
     world.run_for(100 * MS);
@@ -181,7 +181,7 @@ pub(crate) fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back()
     (1..=3).for_each(|id| world.kill(id));
     set_clocks(&mut world, 0);
     // The next leader knows the clocks before it knows the agreed time.
-    (1..=3).for_each(|id| world.set_service_delay(id, 20 * MS));
+    (1..=3).for_each(|id| world.host_mut(id).settings_mut().service_delay = 20 * MS);
     (1..=3).for_each(|id| world.start(id));
     call(&mut world, 0, &Request::Time);
     world.run_for(3 * SECOND);
@@ -223,7 +223,7 @@ fn one_wrong_clock_does_not_decide_the_first_token() {
     let right = token(&mut started(12, 0), 0).0;
     for (id, error_s) in (1..=3).flat_map(|id| [(id, YEAR_S), (id, -YEAR_S)]) {
         let mut world = durable(12);
-        world.set_time_of_day_error(id, error_s * 1_000_000_000);
+        world.host_mut(id).settings_mut().time_of_day_error = error_s * 1_000_000_000;
         restart_all(&mut world, Duration::ZERO);
         assert!(token(&mut world, 0).0.abs_diff(right) < 1_000_000, "n{id} is {error_s} s ahead");
     }

@@ -212,7 +212,7 @@ pub(crate) fn the_time_of_day_is_that_of_most_clocks() {
     let error = 20_000_000_000;
     let mut world = office(10, |_| ());
     let leader = world.elect();
-    world.set_time_of_day_error(leader, error);
+    world.host_mut(leader).settings_mut().time_of_day_error = error;
     world.run_for(50 * MS);
     let (agreed, right) = time_of_day(&mut world);
     assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
@@ -228,7 +228,7 @@ pub(crate) fn the_time_of_day_never_goes_back() {
     let mut world = office(11, |_| ());
     world.elect();
     let (first, _) = time_of_day(&mut world);
-    (1..=3).for_each(|id| world.set_time_of_day_error(id, -2_000_000_000));
+    (1..=3).for_each(|id| world.host_mut(id).settings_mut().time_of_day_error = -2_000_000_000);
     world.run_for(100 * MS);
     let (second, _) = time_of_day(&mut world);
     assert!(second >= first, "{second:?} after {first:?}");

@@ -160,7 +160,7 @@ impl Upgrade {
     /// Installs another program on a host and restarts the node.
     pub(super) fn install(&mut self, id: u16, version: u32) {
         self.world.kill(id);
-        self.world.set_service_version(id, version);
+        self.world.host_mut(id).settings_mut().service_version = version;
         self.programs.insert(id, version);
         self.world.start(id);
     }

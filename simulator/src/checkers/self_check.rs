@@ -1,0 +1,47 @@
+//! The invariants that a core states about its own data, in its method `check`.
+
+use super::{Result, Violation};
+use crate::flight::Party;
+
+/// A core checks itself at every so many steps. A check reads all of the core's state, which takes
+/// longer than a step, and broken state stays broken for longer than that.
+const EVERY: u32 = 32;
+
+/// Decides when one core checks itself.
+#[derive(Debug)]
+pub struct SelfCheck {
+    party: Party,
+    steps: u32,
+}
+
+impl SelfCheck {
+    /// Creates the checker for a new core of `party`.
+    pub fn new(party: Party) -> Self {
+        Self { party, steps: 0 }
+    }
+
+    /// Counts a step of the core, and calls `check` if that is due.
+    ///
+    /// # Errors
+    /// `check` has found an invariant that does not hold.
+    pub fn run(&mut self, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
+        self.steps = (self.steps + 1) % EVERY;
+        if self.steps != 0 {
+            return Ok(());
+        }
+        check().map_err(|what| Violation::InconsistentState { party: self.party, what })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broken_state_is_found_within_the_interval() {
+        let mut checker = SelfCheck::new(Party::Client(0));
+        assert!((0..2 * EVERY).all(|_| checker.run(|| Ok(())).is_ok()));
+        let found: Vec<Violation> = (0..EVERY).filter_map(|_| checker.run(|| Err("a leak".into())).err()).collect();
+        assert_eq!(found, [Violation::InconsistentState { party: Party::Client(0), what: "a leak".into() }]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Input that waits for a node, because the node is busy or paused.
+
+use std::mem::take;
+
+use hovercraft_core::MemberId;
+
+use super::addresses::PEER_PORT;
+use super::transit::Datagram;
+use crate::network::{Full, Socket, Sockets};
+
+/// A notice that reaches a node from its own host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Notice {
+    /// The disk has finished a sync.
+    Synced,
+    /// The archive has finished a job.
+    Archived,
+}
+
+/// The sockets of a node, and the notices that have arrived during its pause.
+#[derive(Default)]
+pub(super) struct Backlog {
+    is_paused: bool,
+    /// Whether the sockets still hold datagrams that have waited during the last pause.
+    was_paused: bool,
+    sockets: Sockets<Datagram>,
+    /// Whether the node is processing a datagram.
+    is_reading: bool,
+    /// Changes with each process, so that a new process does not finish a read of an old one.
+    generation: u64,
+    /// For each kind of [`Notice`], whether one waits.
+    notices: [bool; 2],
+    /// Members whose processes have ended, with the boot ids of those processes.
+    exits: Vec<(MemberId, u64)>,
+}
+
+impl Backlog {
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    /// Pauses the node. Returns `false` if it is paused already.
+    pub(super) fn pause(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_paused, true)
+    }
+
+    /// Resumes the node. Returns `false` if it was not paused.
+    pub(super) fn resume(&mut self) -> bool {
+        if self.is_paused {
+            self.was_paused = !self.sockets.is_empty();
+        }
+        take(&mut self.is_paused)
+    }
+
+    /// Discards everything, because the process has ended.
+    pub(super) fn clear(&mut self) {
+        self.sockets.clear();
+        *self = Self { sockets: take(&mut self.sockets), generation: self.generation + 1, ..Self::default() };
+    }
+
+    /// Returns whether a datagram that arrives now need not wait for a pause or for other datagrams.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.is_paused && self.sockets.is_empty()
+    }
+
+    /// Puts a datagram into its socket, which holds `bytes_max`.
+    pub(super) fn push(&mut self, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
+        let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
+        self.sockets.push(socket, datagram.packet.len(), datagram, bytes_max)
+    }
+
+    /// Begins a read, if the node is ready and a datagram waits. Returns the argument for
+    /// [`end_read`](Self::end_read).
+    pub(super) fn begin_read(&mut self) -> Option<u64> {
+        let begins = !self.is_paused && !self.is_reading && !self.sockets.is_empty();
+        self.is_reading |= begins;
+        begins.then_some(self.generation)
+    }
+
+    /// Ends a read. Returns whether the node takes datagrams now. A paused node begins another read
+    /// when it resumes.
+    pub(super) fn end_read(&mut self, generation: u64) -> bool {
+        let is_current = generation == self.generation;
+        self.is_reading &= !is_current;
+        is_current && !self.is_paused
+    }
+
+    /// Takes the next datagram, and returns with it whether it may have waited during a pause.
+    pub(super) fn pop(&mut self) -> Option<(Datagram, bool)> {
+        let (datagram, is_delayed) = (self.sockets.pop()?, self.was_paused);
+        self.was_paused &= !self.sockets.is_empty();
+        Some((datagram, is_delayed))
+    }
+
+    /// Keeps a notice if the node is paused, and returns whether it is.
+    pub(super) fn defer(&mut self, notice: Notice) -> bool {
+        self.notices[notice as usize] |= self.is_paused;
+        self.is_paused
+    }
+
+    /// Takes a notice that has arrived during a pause, and returns whether there was one.
+    pub(super) fn take_deferred(&mut self, notice: Notice) -> bool {
+        take(&mut self.notices[notice as usize])
+    }
+
+    /// Keeps the notice of a member's exit if the node is paused, and returns whether it is.
+    pub(super) fn defer_exit(&mut self, member: MemberId, boot_id: u64) -> bool {
+        self.exits.extend(self.is_paused.then_some((member, boot_id)));
+        self.is_paused
+    }
+
+    /// Takes the exits of which the node was notified during a pause, as members with boot ids.
+    pub(super) fn take_exits(&mut self) -> Vec<(MemberId, u64)> {
+        take(&mut self.exits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::Instant;
+    use r2p2::server::Via;
+
+    use super::super::addresses::{member, peer_address};
+    use super::*;
+    use crate::flight::Party;
+
+    fn push(backlog: &mut Backlog) {
+        let end = (Party::Node(1), peer_address(1));
+        assert!(backlog.push(Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into()), usize::MAX).is_ok());
+    }
+
+    #[test]
+    fn input_waits_during_a_pause() {
+        let mut backlog = Backlog::default();
+        assert!(!backlog.defer(Notice::Synced) && !backlog.resume() && backlog.pause() && !backlog.pause());
+        push(&mut backlog);
+        assert!(backlog.defer(Notice::Archived) && backlog.defer_exit(member(2), 7));
+        assert_eq!(backlog.begin_read(), None);
+        assert!(backlog.resume() && backlog.take_deferred(Notice::Archived) && !backlog.take_deferred(Notice::Synced));
+        assert_eq!(backlog.take_exits(), [(member(2), 7)]);
+        assert!(matches!(backlog.pop(), Some((_, true))));
+        push(&mut backlog);
+        assert!(matches!(backlog.pop(), Some((_, false))));
+    }
+
+    #[test]
+    fn a_new_process_does_not_finish_the_read_of_an_old_one() {
+        let mut backlog = Backlog::default();
+        push(&mut backlog);
+        let old = backlog.begin_read().unwrap();
+        backlog.clear();
+        assert!(backlog.is_idle());
+        push(&mut backlog);
+        let new = backlog.begin_read().unwrap();
+        assert!(!backlog.end_read(old) && backlog.begin_read().is_none() && backlog.end_read(new));
+    }
+}

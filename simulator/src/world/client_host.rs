@@ -1,0 +1,125 @@
+//! The host of a client: its endpoint, its NAT, and the results that its application has received.
+
+use hovercraft_core::NodeId;
+use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Event, Receivers};
+use r2p2::Instant;
+use r2p2::client::ClientConfig;
+use rand::Rng;
+
+use super::addresses::{GROUP, gateway_address, request_address};
+use super::clock::Clock;
+use super::config::WorldConfig;
+use super::nat::Translation;
+use super::timer::Timer;
+use crate::checkers;
+use crate::checkers::self_check::SelfCheck;
+use crate::flight::Party;
+use crate::streams::stream;
+
+/// A host with one client, which runs as long as the world.
+pub(super) struct ClientHost {
+    endpoint: Endpoint,
+    timer: Timer,
+    translation: Translation,
+    completions: Vec<(Instant, Completion)>,
+    /// Events that the application has taken, each with the session that was open then.
+    events: Vec<(Instant, Option<u64>, Event)>,
+    /// Whether the application takes no events.
+    ignores_events: bool,
+    self_check: SelfCheck,
+}
+
+impl ClientHost {
+    /// Creates the client `number` of a new world.
+    pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
+        let seed = stream(world.seed, "client", number as u64).random();
+        let sessions = world.client.sessions && number >= world.plain_clients;
+        let mut timer = Timer::default();
+        timer.start(Clock::start(Instant::ZERO, world.clocks, &mut stream(world.seed, "client clock", number as u64)));
+        Self {
+            endpoint: Endpoint::new(ClientConfig { sessions, ..world.client.clone() }, contacts(world), seed),
+            timer,
+            translation: Translation::default(),
+            completions: Vec::new(),
+            events: Vec::new(),
+            ignores_events: false,
+            self_check: SelfCheck::new(Party::Client(number)),
+        }
+    }
+
+    pub(super) fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    pub(super) fn endpoint_mut(&mut self) -> &mut Endpoint {
+        &mut self.endpoint
+    }
+
+    pub(super) fn timer(&self) -> &Timer {
+        &self.timer
+    }
+
+    pub(super) fn timer_mut(&mut self) -> &mut Timer {
+        &mut self.timer
+    }
+
+    /// Returns the NAT in front of the host. Without a NAT it changes no datagram.
+    pub(super) fn translation(&mut self) -> &mut Translation {
+        &mut self.translation
+    }
+
+    /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of the
+    /// world. Before a timeout the application takes all events, unless it ignores them.
+    pub(super) fn poll_output(&mut self, now: Instant, local: Instant) -> EndpointOutput {
+        loop {
+            let output = self.endpoint.poll_output(local);
+            let takes_event = matches!(output, EndpointOutput::Timeout(..)) && !self.ignores_events;
+            let Some(event) = takes_event.then(|| self.endpoint.poll_event()).flatten() else { return output };
+            self.events.push((now, self.endpoint.core().session(), event));
+        }
+    }
+
+    /// Keeps a completion until [`take_completions`](Self::take_completions).
+    pub(super) fn complete(&mut self, now: Instant, completion: Completion) {
+        self.completions.push((now, completion));
+    }
+
+    pub(super) fn has_completions(&self) -> bool {
+        !self.completions.is_empty()
+    }
+
+    pub(super) fn take_completions(&mut self) -> Vec<(Instant, Completion)> {
+        std::mem::take(&mut self.completions)
+    }
+
+    /// Takes the events since the last call, each with its time and the session that was open then.
+    pub(super) fn take_events(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub(super) fn ignore_events(&mut self, ignores: bool) {
+        self.ignores_events = ignores;
+    }
+
+    /// Lets the client check its own invariants, if that is due.
+    pub(super) fn check(&mut self) -> checkers::Result {
+        self.self_check.run(|| self.endpoint.core().check())
+    }
+}
+
+/// Returns the addresses that a client knows at first.
+fn contacts(world: &WorldConfig) -> Contacts {
+    let group = if world.has_forwarder() {
+        Receivers::Unicast(vec![gateway_address()])
+    } else if world.unicast {
+        Receivers::Unicast((1..=world.nodes).map(request_address).collect())
+    } else {
+        Receivers::Multicast(GROUP)
+    };
+    Contacts {
+        epoch: 1,
+        nodes: (1..=world.nodes).map(|id| (NodeId(id), request_address(id))).collect(),
+        group,
+        group_stays: world.has_forwarder(),
+    }
+}

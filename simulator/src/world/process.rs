@@ -1,0 +1,189 @@
+//! The process of a node: its cores, and the execution of their outputs.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, Work};
+use hovercraft_core::node::StopReason;
+use hovercraft_core::snapshot::{ArchiveEvent, SnapshotInfo};
+use hovercraft_core::{Node, Output};
+use r2p2::{Address, Instant};
+
+use super::addresses::PEER_PORT;
+use super::archive::{Archive, Job};
+use super::tally::{self, CounterTotals};
+use super::transit::Datagram;
+use crate::checkers::notices::{self, Knowledge};
+use crate::checkers::{self, Checkers};
+use crate::workers::Twin;
+
+/// The collected outputs of a node.
+pub(super) struct Drained {
+    /// Packets of the node itself, for other nodes and for clients.
+    pub(super) sends: Vec<Output>,
+    /// Packets of the applier for clients.
+    pub(super) replies: Vec<(Address, Bytes)>,
+    /// FEEDBACK for gateways and routers.
+    pub(super) feedback: Vec<(Address, Bytes)>,
+    /// Duration of a sync that has begun.
+    pub(super) sync: Option<Duration>,
+    /// Duration of an archive job that has begun.
+    pub(super) archive: Option<Duration>,
+    /// The first violation that the outputs show.
+    pub(super) found: checkers::Result,
+    pub(super) end: End,
+}
+
+impl Drained {
+    pub(super) fn new() -> Self {
+        Self {
+            sends: Vec::new(),
+            replies: Vec::new(),
+            feedback: Vec::new(),
+            sync: None,
+            archive: None,
+            found: Ok(()),
+            end: End::Waits(Instant::FAR_FUTURE),
+        }
+    }
+
+    /// Adds the result of a checker.
+    pub(super) fn judge(&mut self, found: checkers::Result) {
+        if self.found.is_ok() {
+            self.found = found;
+        }
+    }
+}
+
+/// Reason why a node has no more outputs.
+pub(super) enum End {
+    /// The node waits, at most until this time.
+    Waits(Instant),
+    Stopped(StopReason),
+    /// The process has crashed between two outputs, so the next ones are lost.
+    Crashed,
+}
+
+/// The memory of a node's process.
+pub(super) struct Process {
+    node: Node,
+    applier: Applier,
+    /// A second applier with workers, which must agree with the first.
+    twin: Option<Twin>,
+}
+
+impl Process {
+    pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>) -> Self {
+        Self { node, applier, twin }
+    }
+
+    pub(super) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    pub(super) fn node_mut(&mut self) -> &mut Node {
+        &mut self.node
+    }
+
+    pub(super) fn applier(&self) -> &Applier {
+        &self.applier
+    }
+
+    /// Hands a datagram to the node.
+    pub(super) fn receive(&mut self, now: Instant, datagram: &Datagram) -> checkers::Result {
+        let Datagram { address, via, from, what, ref packet, .. } = *datagram;
+        if address.port() != PEER_PORT {
+            self.node.handle_client_packet(now, via, from, packet);
+            return Ok(());
+        }
+        let before = Knowledge::at(what, self.node.consensus());
+        self.node.handle_peer_packet(now, from, packet);
+        if let Some(before) = before
+            && let Some(after) = Knowledge::at(what, self.node.consensus())
+        {
+            notices::check(self.node.me().node(), before, after)?;
+        }
+        Ok(())
+    }
+
+    /// Carries out work for the applier, and checks its results.
+    pub(super) fn apply(
+        &mut self,
+        now: Instant,
+        work: Work,
+        archive: &mut Archive,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) {
+        let mut entry = None;
+        match work {
+            Work::Snapshot(wanted) => {
+                let wait = archive.push(Job::Take(wanted, Box::new(self.applier.freeze())));
+                drained.archive = drained.archive.or(wait);
+                return;
+            }
+            Work::Install(info) => return drained.judge(self.install(now, info, archive, checkers)),
+            Work::Apply(ref committed) => entry = Some((committed.index, committed.entry, committed.body.clone())),
+            Work::Query { ref request, .. } => drained.judge(checkers.read_directly(&self.node, request)),
+            _ => {}
+        }
+        let (twin, earlier) = (self.twin.as_mut().map(|twin| (twin, work.clone())), drained.replies.len());
+        let effect = self
+            .applier
+            .handle(work, &mut |to, packet| drained.replies.push((to, packet)))
+            .expect("simulated services do not panic");
+        self.applier.flush_feedback(&mut |to, packet| drained.feedback.push((to, packet)));
+        let checkpoint = self.applier.take_checkpoint();
+        if let Some(checkpoint) = checkpoint {
+            self.node.handle_checkpoint(now, checkpoint);
+        }
+        if let Some((index, entry, body)) = entry {
+            drained.judge(checkers.applied(&self.node, index, (&entry, &body), effect, &self.applier));
+        }
+        if let Some((twin, work)) = twin {
+            let agrees = twin.follow(work, &drained.replies[earlier..], checkpoint);
+            drained.judge(agrees);
+        }
+    }
+
+    /// Replaces the state of the applier by a snapshot from the archive.
+    fn install(
+        &mut self,
+        now: Instant,
+        info: SnapshotInfo,
+        archive: &mut Archive,
+        checkers: &mut Checkers,
+    ) -> checkers::Result {
+        let mut opened = archive
+            .open(&info)
+            .expect("an archive keeps its snapshots intact")
+            .expect("an archive keeps a snapshot until it is installed");
+        let finished = self.finish_workers();
+        self.applier.restore(&mut opened.state).expect("a frozen state can be restored");
+        self.twin.iter_mut().for_each(|twin| twin.install(&self.applier));
+        let installed = checkers.installed(&self.node, info.index, &self.applier);
+        self.node.handle_archive(now, ArchiveEvent::Installed(info));
+        finished.and(installed)
+    }
+
+    /// Returns whether the applier has executed entries of which the node does not know yet.
+    pub(super) fn owes_report(&self) -> bool {
+        self.applier.applied() > self.node.applied()
+    }
+
+    /// Tells the node how far the applier has come.
+    pub(super) fn report_applied(&mut self, now: Instant) {
+        self.node.handle_agenda(self.applier.agenda());
+        self.node.handle_applied(now, self.applier.applied());
+    }
+
+    /// Lets the twin's workers finish, and compares their state with that of the applier.
+    pub(super) fn finish_workers(&mut self) -> checkers::Result {
+        self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
+    }
+
+    /// Adds the counters of the process to `totals`.
+    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+        tally::add_node(totals, &self.node, &self.applier, self.twin.as_ref());
+    }
+}

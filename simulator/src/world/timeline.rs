@@ -1,0 +1,128 @@
+//! Virtual time, and the events that are scheduled in it.
+
+use std::time::Duration;
+
+use hovercraft_core::MemberId;
+use r2p2::Instant;
+
+use super::backlog::Notice;
+use super::timer::WakeUp;
+use super::transit::Datagram;
+use crate::flight::Party;
+use crate::schedule::Schedule;
+
+/// Something that happens at a later time.
+#[derive(Debug)]
+pub(super) enum ScheduledEvent {
+    /// A datagram has crossed the network and reaches the receiver's link.
+    Arrive(Datagram),
+    /// A datagram reaches its receiver.
+    Deliver(Datagram),
+    /// A node has finished processing a datagram.
+    Read { node: u16, generation: u64 },
+    /// The alarm of a party may be due.
+    WakeUp { party: Party, number: u64 },
+    /// The operating system tells a process that the process of a member has ended.
+    ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
+    /// The disk or the archive of a node has finished work for the process with this number.
+    Stored { id: u16, process: u64, notice: Notice },
+    /// A slow service reports to its node.
+    Applied { id: u16 },
+}
+
+/// Maximum number of events at one instant. Beyond that number, some core
+/// asks to be woken at once for ever.
+const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
+
+/// The time of a world, and its future events.
+#[derive(Debug)]
+pub(super) struct Timeline {
+    now: Instant,
+    events: Schedule<ScheduledEvent>,
+    /// Number of events taken at the current instant.
+    events_now: u64,
+}
+
+impl Timeline {
+    pub(super) fn new() -> Self {
+        Self { now: Instant::ZERO, events: Schedule::default(), events_now: 0 }
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.now
+    }
+
+    /// Schedules an event for the time `at`, or for now if that time has passed.
+    pub(super) fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
+        self.events.push(at.max(self.now), event);
+    }
+
+    pub(super) fn schedule_after(&mut self, wait: Duration, event: ScheduledEvent) {
+        self.events.push(self.now + wait, event);
+    }
+
+    /// Schedules the event that the timer of `party` has asked for, if any.
+    pub(super) fn schedule_wake_up(&mut self, party: Party, wake_up: Option<WakeUp>) {
+        if let Some(WakeUp { at, number }) = wake_up {
+            self.schedule(at, ScheduledEvent::WakeUp { party, number });
+        }
+    }
+
+    /// Advances to the next event and returns it. If none is due until `end`, advances to `end`.
+    ///
+    /// # Panics
+    /// If the time has not advanced for [`EVENTS_PER_INSTANT_MAX`] events.
+    pub(super) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
+        let Some((at, event)) = self.events.pop_until(end) else {
+            self.now = end;
+            return None;
+        };
+        self.events_now = if at == self.now { self.events_now + 1 } else { 0 };
+        assert!(self.events_now < EVENTS_PER_INSTANT_MAX, "virtual time does not advance; last event: {event:?}");
+        self.now = at;
+        Some(event)
+    }
+
+    /// Makes the present work of all disks, archives and services end now.
+    pub(super) fn end_hangs(&mut self) {
+        use ScheduledEvent::{Applied, Stored};
+        self.events.bring_forward(self.now, |event| matches!(event, Stored { .. } | Applied { .. }));
+    }
+
+    /// Returns when the last datagram or exit notice arrives that is on its way now.
+    pub(super) fn last_arrival(&self) -> Instant {
+        use ScheduledEvent::{Arrive, Deliver, ProcessExit};
+        let arrivals =
+            self.events.iter().filter(|(_, event)| matches!(event, Arrive(_) | Deliver(_) | ProcessExit { .. }));
+        arrivals.map(|(at, _)| at).max().unwrap_or(self.now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const END: Instant = Instant::from_nanos(100);
+
+    #[test]
+    fn only_work_is_brought_forward() {
+        let mut timeline = Timeline::new();
+        timeline.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
+        timeline.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
+        assert!(timeline.advance(END).is_none());
+        timeline.end_hangs();
+        assert!(matches!(timeline.advance(END), Some(ScheduledEvent::Applied { id: 1 })));
+        assert!(timeline.advance(END).is_none());
+        assert_eq!((timeline.now(), timeline.last_arrival()), (END, END));
+    }
+
+    #[test]
+    #[should_panic(expected = "virtual time does not advance")]
+    fn endless_events_at_one_instant_are_found() {
+        let mut timeline = Timeline::new();
+        for _ in 0..EVENTS_PER_INSTANT_MAX {
+            timeline.schedule(Instant::ZERO, ScheduledEvent::Applied { id: 1 });
+            timeline.advance(END);
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Datagrams on their way: rules, partitions, corruption and queues. [`crate::network`] decides
+//! latency and random loss.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use r2p2::server::Via;
+use r2p2::{Address, Instant};
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use super::config::WorldConfig;
+use super::observer::Observer;
+use super::timeline::{ScheduledEvent, Timeline};
+use super::traffic::Traffic;
+use crate::event::EventKind;
+use crate::flight::{Flight, Party, describe, internal};
+use crate::network::{Crossing, Network, NetworkConfig};
+use crate::recording::Sent;
+use crate::streams::stream;
+
+/// Returns whether a datagram is lost.
+type Rule = Box<dyn FnMut(&Flight<'_>) -> bool>;
+
+/// A datagram in flight.
+#[derive(Debug)]
+pub(super) struct Datagram {
+    /// Number of the datagram in its run; 0 until it has crossed the network.
+    pub(super) id: u64,
+    pub(super) to: Party,
+    pub(super) address: Address,
+    pub(super) via: Via,
+    pub(super) from: Address,
+    /// Name of the kind of message; see [`Flight::what`].
+    pub(super) what: &'static str,
+    pub(super) packet: Bytes,
+    /// Whether the network flipped a bit.
+    pub(super) is_corrupt: bool,
+}
+
+impl Datagram {
+    /// Creates a datagram that `sender` sends from the address `from` to the party `to` at `address`.
+    pub(super) fn new(
+        now: Instant,
+        (sender, from): (Party, Address),
+        (to, address): (Party, Address),
+        via: Via,
+        packet: Bytes,
+    ) -> Self {
+        let what = describe(now, sender, to, via, &packet).what;
+        Self { id: 0, to, address, via, from, what, packet, is_corrupt: false }
+    }
+
+    /// Returns a copy for another receiver.
+    pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
+        Self { to, address, packet: self.packet.clone(), ..*self }
+    }
+}
+
+/// The network of a world. It decides whether and when each datagram arrives, and counts them.
+pub struct Transit {
+    network: Network,
+    seed: u64,
+    /// Decides which datagrams get a flipped bit.
+    corruption: SmallRng,
+    /// Number of the first link of a client. The links of the nodes come before it.
+    client_links: usize,
+    /// Number of the first link of an aggregator.
+    aggregator_links: usize,
+    rules: Vec<(u64, Rule)>,
+    last_rule: u64,
+    /// Pairs of a sender and a receiver between which every datagram is lost.
+    blocked: BTreeSet<(Party, Party)>,
+    traffic: Traffic,
+    /// Number of datagrams sent. Each receiver and each copy counts.
+    sent: u64,
+    delivered: u64,
+    lost: u64,
+    trace: u64,
+}
+
+impl Transit {
+    pub(super) fn new(config: &WorldConfig) -> Self {
+        let client_links = usize::from(config.hosts());
+        let aggregator_links = client_links + config.clients;
+        let links = aggregator_links + usize::from(config.aggregators) + 1;
+        Self {
+            network: Network::new(stream(config.seed, "network", 0).random(), links, config.network),
+            seed: config.seed,
+            corruption: stream(config.seed, "corruption", 0),
+            client_links,
+            aggregator_links,
+            rules: Vec::new(),
+            last_rule: 0,
+            blocked: BTreeSet::new(),
+            traffic: Traffic::default(),
+            sent: 0,
+            delivered: 0,
+            lost: 0,
+            trace: 0,
+        }
+    }
+
+    /// Returns the number of datagrams delivered so far.
+    pub fn delivered(&self) -> u64 {
+        self.delivered
+    }
+
+    /// Returns the number of datagrams lost so far.
+    pub fn lost(&self) -> u64 {
+        self.lost
+    }
+
+    /// Returns the statistics of every kind of message so far.
+    pub fn traffic(&self) -> &Traffic {
+        &self.traffic
+    }
+
+    /// Returns a hash of everything that was delivered, with its time. Equal runs have equal hashes.
+    pub fn trace(&self) -> u64 {
+        self.trace
+    }
+
+    pub(super) fn config(&self) -> &NetworkConfig {
+        self.network.config()
+    }
+
+    pub(super) fn set_config(&mut self, config: NetworkConfig) {
+        self.network.set_config(config);
+    }
+
+    /// Drops everything that one party sends to another. Returns `false` if it did so before.
+    pub(super) fn block(&mut self, from: Party, to: Party) -> bool {
+        self.blocked.insert((from, to))
+    }
+
+    pub(super) fn is_blocked(&self, from: Party, to: Party) -> bool {
+        self.blocked.contains(&(from, to))
+    }
+
+    /// Ends all partitions.
+    pub(super) fn reconnect(&mut self) {
+        self.blocked.clear();
+    }
+
+    /// Drops every datagram for which `rule` returns true. Returns the number of the rule.
+    pub(super) fn add_rule(&mut self, rule: Rule) -> u64 {
+        self.last_rule += 1;
+        self.rules.push((self.last_rule, rule));
+        self.last_rule
+    }
+
+    pub(super) fn remove_rule(&mut self, number: u64) {
+        self.rules.retain(|(other, _)| *other != number);
+    }
+
+    /// Ends all partitions, and removes all rules.
+    pub(super) fn heal(&mut self) {
+        self.blocked.clear();
+        self.rules.clear();
+    }
+
+    /// Returns when a datagram of `len` bytes has left its host, or `None` if the queue was full.
+    pub(super) fn depart(&mut self, now: Instant, from: Party, len: usize) -> Option<Instant> {
+        self.link_of(from).map_or(Some(now), |link| self.network.depart(now, link, len))
+    }
+
+    /// Decides the fate of a datagram that has [departed](Self::depart), and schedules its arrival
+    /// unless it is lost. `is_reachable` is false if a NAT or a changed address is in its way.
+    pub(super) fn cross(
+        &mut self,
+        departed: Option<Instant>,
+        from: Party,
+        mut datagram: Datagram,
+        is_reachable: bool,
+        timeline: &mut Timeline,
+        observer: &mut Observer,
+    ) {
+        let (now, kind, corrupt) = (timeline.now(), datagram.what, self.network.config().corrupt);
+        self.traffic.sent(kind);
+        if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
+            observer.faults_mut().corrupted += 1;
+            self.traffic.corrupted(kind);
+            datagram.packet = flip_a_bit(datagram.packet, &mut stream(self.seed, "bit", self.sent));
+            datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
+            datagram.is_corrupt = true;
+        }
+        let Datagram { to, via, address, from: source, what, ref packet, is_corrupt, .. } = datagram;
+        let (flight, len) = (Flight { at: now, from, to, via, what, packet }, packet.len());
+        let how = Sent { corrupted: is_corrupt, ..Sent::default() };
+        let id = self.number(&flight, [source, address], how, observer);
+        // Every random value is drawn whatever the rules decide, so that a rule changes nothing
+        // else in the run.
+        let Crossing { lost, at, copy_at } =
+            self.network.cross(departed.unwrap_or(now), self.link_of(from), self.link_of(to));
+        let is_ruled_out = self.rules.iter_mut().any(|(_, rule)| rule(&flight));
+        let faults = observer.faults_mut();
+        let loss = if departed.is_none() {
+            Some((&mut faults.overflowed, EventKind::Overflowed { id, from, to, what, len }))
+        } else if lost && from != to {
+            Some((&mut faults.lost, EventKind::Lost { id, from, to, what, len }))
+        } else if is_ruled_out || !is_reachable || self.is_blocked(from, to) {
+            Some((&mut faults.cut, EventKind::Cut { id, from, to, what, len }))
+        } else {
+            None
+        };
+        if let Some((count, event)) = loss {
+            *count += 1;
+            self.lost += 1;
+            self.traffic.lost(kind);
+            return observer.record(now, event);
+        }
+        let has_link = from != to && self.network.has_links() && self.link_of(to).is_some();
+        let event = if has_link { ScheduledEvent::Arrive } else { ScheduledEvent::Deliver };
+        if let Some(copy_at) = copy_at {
+            observer.faults_mut().duplicated += 1;
+            self.traffic.duplicated(kind);
+            let id = self.number(&flight, [source, address], Sent { copy_of: Some(id), ..how }, observer);
+            timeline.schedule(copy_at, event(Datagram { id, ..datagram.copy_for(to, address) }));
+        }
+        timeline.schedule(at, event(Datagram { id, ..datagram }));
+    }
+
+    /// Schedules the delivery of a datagram for now, without any fault.
+    pub(super) fn bypass(&mut self, from: Party, datagram: Datagram, timeline: &mut Timeline, observer: &mut Observer) {
+        let Datagram { to, via, what, ref packet, .. } = datagram;
+        let flight = Flight { at: timeline.now(), from, to, via, what, packet };
+        let id = self.number(&flight, [datagram.from, datagram.address], Sent::default(), observer);
+        self.traffic.sent(what);
+        timeline.schedule(timeline.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
+    }
+
+    /// Returns when a datagram has passed the link of its receiver, or `None` if the queue is full.
+    pub(super) fn arrive(&mut self, now: Instant, datagram: &Datagram) -> Option<Instant> {
+        let link = self.link_of(datagram.to).expect("only datagrams to parties with a link arrive here");
+        self.network.arrive(now, link, datagram.packet.len())
+    }
+
+    /// Records that the receiver's queue or socket had no room for a datagram of the party `from`.
+    pub(super) fn overflowed(&mut self, now: Instant, from: Party, datagram: &Datagram, observer: &mut Observer) {
+        let Datagram { id, to, what, ref packet, .. } = *datagram;
+        self.lost += 1;
+        self.traffic.lost(what);
+        observer.faults_mut().overflowed += 1;
+        observer.record(now, EventKind::Overflowed { id, from, to, what, len: packet.len() });
+    }
+
+    /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the trace.
+    pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
+        let (words, rest) = datagram.packet.as_chunks::<8>();
+        let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());
+        let body = words.iter().fold(head, |hash, word| mix(hash, u64::from_be_bytes(*word)));
+        self.trace = mix(body, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+        self.delivered += 1;
+        let what = if datagram.is_corrupt { "garbage" } else { datagram.what };
+        self.traffic.delivered(from, datagram.to, datagram.id, what);
+    }
+
+    /// Assigns the next number to a datagram, and records the datagram.
+    fn number(&mut self, flight: &Flight<'_>, addresses: [Address; 2], how: Sent, observer: &mut Observer) -> u64 {
+        self.sent += 1;
+        if let Some(recording) = observer.recording() {
+            recording.sent(self.sent, flight, addresses, how);
+        }
+        self.sent
+    }
+
+    /// Returns the number of a party's link. Addresses outside the world have none.
+    fn link_of(&self, party: Party) -> Option<usize> {
+        match party {
+            Party::Node(id) => Some(usize::from(id) - 1),
+            Party::Client(number) => Some(self.client_links + number),
+            Party::Aggregator(number) => Some(self.aggregator_links + usize::from(number)),
+            // The gateway has the last link, after those of nodes, clients and aggregators.
+            Party::Gateway => Some(self.network.hosts() - 1),
+            Party::Raw => None,
+        }
+    }
+}
+
+fn mix(hash: u64, word: u64) -> u64 {
+    (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23)
+}
+
+/// Flips one bit; see [`NetworkConfig::corrupt`].
+fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
+    const MAGIC: std::ops::Range<usize> = 0..8;
+    const KIND: std::ops::Range<usize> = 16..20;
+    const ACK: u8 = 3;
+    const INTERNAL: u8 = 7;
+    const ENVELOPE_END: usize = 8 * (8 + hovercraft_core::message::ENVELOPE_LEN);
+    if packet.len() < 8 {
+        return packet;
+    }
+    let fetched = packet[2] >> 4 == INTERNAL && matches!(internal(&packet), "fetch" | "bodies" | "hint");
+    let bit = match rng.random_range(0..3) {
+        0 if fetched && packet.len() * 8 > ENVELOPE_END => rng.random_range(ENVELOPE_END..packet.len() * 8),
+        1 => rng.random_range(MAGIC),
+        // With that bit flipped, an ACK *is* a valid response: nothing in the published format
+        // distinguishes them.
+        _ if packet[2] >> 4 == ACK => rng.random_range(MAGIC),
+        // The upper half of the byte; bits are counted from the left.
+        _ => rng.random_range(KIND),
+    };
+    let mut bytes = packet.to_vec();
+    bytes[bit / 8] ^= 0x80 >> (bit % 8);
+    bytes.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::addresses::peer_address;
+    use super::*;
+
+    const A: Party = Party::Node(1);
+    const B: Party = Party::Node(2);
+
+    fn datagram(packet: &'static str) -> Datagram {
+        Datagram::new(Instant::ZERO, (A, peer_address(1)), (B, peer_address(2)), Via::Unicast, packet.into())
+    }
+
+    /// Returns the time at which a datagram from `A` reaches `B`, if it does.
+    fn arrival(transit: &mut Transit, is_reachable: bool) -> Option<Instant> {
+        let (mut timeline, mut observer) = (Timeline::new(), Observer::new(&WorldConfig::new(0, 2)));
+        transit.cross(Some(Instant::ZERO), A, datagram("a"), is_reachable, &mut timeline, &mut observer);
+        timeline.advance(Instant::FAR_FUTURE).map(|_| timeline.now())
+    }
+
+    #[test]
+    fn a_cut_loses_datagrams_and_changes_no_later_one() {
+        let [mut cut, mut whole] = [(); 2].map(|()| Transit::new(&WorldConfig::new(0, 2)));
+        assert_eq!(arrival(&mut cut, false), None);
+        assert!(cut.block(A, B) && !cut.block(A, B) && !cut.is_blocked(B, A));
+        assert_eq!(arrival(&mut cut, true), None);
+        cut.reconnect();
+        let rule = cut.add_rule(Box::new(|flight| flight.to == B));
+        assert_eq!((arrival(&mut cut, true), cut.lost()), (None, 3));
+        cut.remove_rule(rule);
+        assert!((0..3).all(|_| arrival(&mut whole, true).is_some()));
+        assert_eq!(arrival(&mut cut, true), arrival(&mut whole, true));
+    }
+
+    #[test]
+    fn the_trace_depends_on_time_and_contents() {
+        let traces =
+            [(0, "0123456789"), (1, "0123456789"), (0, "x123456789"), (0, "012345678x")].map(|(at, packet)| {
+                let mut transit = Transit::new(&WorldConfig::new(0, 2));
+                transit.count_delivery(Instant::from_nanos(at), A, &datagram(packet));
+                transit.trace()
+            });
+        assert_eq!(BTreeSet::from(traces).len(), traces.len());
+    }
+}
