@@ -359,8 +359,8 @@ impl Checkers {
         let limits = sessions.limits();
         memory::within(id, "sessions", sessions.len(), limits.sessions_max)?;
         memory::within(id, "bytes of cached replies", sessions.cached_bytes(), limits.cache_bytes_max)?;
-        if index.is_multiple_of(APPLIER_CHECKED_EVERY) {
-            consistent(id, applier)?;
+        if index.is_multiple_of(self_check::EVERY) {
+            self_check::applier(id, applier)?;
         }
         // If the service has no state hash, compare at least the session tables.
         self.same_state.applied(id, index, applier.state_hash().unwrap_or_else(|| sessions.hash()))
@@ -369,7 +369,7 @@ impl Checkers {
     /// Checks a node that has replaced its state with a snapshot of everything up to `index`.
     pub fn installed(&mut self, node: &Node, index: LogIndex, applier: &Applier) -> Result {
         let id = node.me().node();
-        consistent(id, applier)?;
+        self_check::applier(id, applier)?;
         self.same_log.installed(id, index);
         self.read_only.started(id);
         self.same_state.applied(id, index, applier.state_hash().unwrap_or_else(|| applier.sessions().hash()))
@@ -380,15 +380,6 @@ impl Checkers {
         self.same_answer.ordered(&Entry { read_only: true, request: *request, ..Entry::term_start() });
         self.stated.reads(node.me().node(), node.consensus().commit(), request)
     }
-}
-
-/// Number of entries between two checks of an applier's invariants. A check reads all sessions and
-/// cached replies, which would slow a swarm down if it came with every entry.
-const APPLIER_CHECKED_EVERY: LogIndex = 32;
-
-/// Checks the invariants of an applier's parts.
-pub(crate) fn consistent(node: NodeId, applier: &Applier) -> Result {
-    applier.check().map_err(|invariant| Violation::ApplierInconsistent { node, index: applier.applied(), invariant })
 }
 
 /// Returns the memberships in a log from `index` on.

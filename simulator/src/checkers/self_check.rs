@@ -1,17 +1,31 @@
 //! The invariants that a core states about its own data, in its method `check`.
 
+use hovercraft_core::NodeId;
+use hovercraft_core::applier::Applier;
+
 use super::{Result, Violation};
 use crate::flight::Party;
 
-/// A core checks itself at every so many steps. A check reads all of the core's state, which takes
-/// longer than a step, and broken state stays broken for longer than that.
-const EVERY: u32 = 32;
+/// Number of steps of a node or client between two checks, and of entries for an applier. A check
+/// reads all of the core's state, which would slow a swarm down if it came with every step.
+pub const EVERY: u64 = 32;
 
-/// Decides when one core checks itself.
+/// Lets the applier of `node` check itself.
+///
+/// # Errors
+/// An invariant of the applier does not hold.
+pub fn applier(node: NodeId, applier: &Applier) -> Result {
+    applier.check().map_err(|invariant| Violation::InconsistentState {
+        party: Party::Node(node.0),
+        what: format!("{invariant}: not so in the applier after entry {}", applier.applied()),
+    })
+}
+
+/// Decides when one node or client checks itself.
 #[derive(Debug)]
 pub struct SelfCheck {
     party: Party,
-    steps: u32,
+    steps: u64,
 }
 
 impl SelfCheck {

@@ -416,9 +416,6 @@ pub enum Violation {
     /// See [`crate::workers::Twin`].
     #[error("workers change no result (protocol.md §5.12): {node} differs with {workers} workers: {what}")]
     WorkersDiffer { node: NodeId, workers: usize, what: String },
-    /// See [`Applier::check`](hovercraft_core::applier::Applier::check).
-    #[error("{invariant}: not so in the applier of {node} after entry {index}")]
-    ApplierInconsistent { node: NodeId, index: LogIndex, invariant: &'static str },
     /// A session has begun or ended at the wrong time.
     #[error("sessions begin and end as the log demands (protocol.md §5.11): {what}")]
     WrongSession { what: String },

@@ -10,7 +10,7 @@ use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::checkers::{Result, Violation, consistent};
+use crate::checkers::{Result, Violation, self_check};
 
 /// An applier with workers, which gets the same work as an original without.
 ///
@@ -66,7 +66,7 @@ impl Twin {
             self.advance(self.haste);
         }
         if checkpoint.is_some() {
-            consistent(self.expected.node, &self.applier)?;
+            self_check::applier(self.expected.node, &self.applier)?;
         }
         self.expected.verdict(self.workers)
     }

@@ -533,6 +533,7 @@ impl Host {
     /// Runs the checkers for the state of the node. `is_settled`: the node has no more outputs.
     pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
         let Some(process) = &mut self.process else { return Ok(()) };
+        process.check()?;
         checkers.acted(process.node())?;
         if is_settled {
             checkers.settled(process.node())?;

@@ -14,7 +14,9 @@ use super::archive::{Archive, Job};
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::checkers::notices::{self, Knowledge};
+use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers};
+use crate::flight::Party;
 use crate::workers::Twin;
 
 /// The collected outputs of a node.
@@ -70,11 +72,13 @@ pub(super) struct Process {
     applier: Applier,
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
+    self_check: SelfCheck,
 }
 
 impl Process {
     pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>) -> Self {
-        Self { node, applier, twin }
+        let self_check = SelfCheck::new(Party::Node(node.me().node().0));
+        Self { node, applier, twin, self_check }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -180,6 +184,11 @@ impl Process {
     /// Lets the twin's workers finish, and compares their state with that of the applier.
     pub(super) fn finish_workers(&mut self) -> checkers::Result {
         self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
+    }
+
+    /// Lets the node check its own invariants, if that is due.
+    pub(super) fn check(&mut self) -> checkers::Result {
+        self.self_check.run(|| self.node.check())
     }
 
     /// Adds the counters of the process to `totals`.
