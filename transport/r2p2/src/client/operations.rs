@@ -235,11 +235,9 @@ impl Operations {
     }
 }
 
-impl Ticket {
-    /// Returns the serial number, counted from 1.
-    pub(super) const fn serial(self) -> u64 {
-        self.0 >> SLOT_BITS
-    }
+/// Returns the serial number of a ticket, counted from 1.
+pub(super) const fn serial_of(ticket: Ticket) -> u64 {
+    ticket.0 >> SLOT_BITS
 }
 
 const fn slot_of(ticket: Ticket) -> usize {

@@ -3,6 +3,7 @@
 use super::config::{ClientConfig, Route};
 use super::group_loss::GroupLoss;
 use super::operation::{Operation, Path, Role};
+use super::operations::serial_of;
 use super::outcome::{Kind, Target, Ticket};
 use super::readers::Readers;
 use super::session::Sessions;
@@ -76,7 +77,7 @@ impl Routing {
         // The ticket varies the first node, so that operations that time out together do not all go
         // to the same one.
         let in_turn = (operation.timeouts().checked_sub(config.unicast_after))
-            .and_then(|turn| (ticket.serial() as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
+            .and_then(|turn| (serial_of(ticket) as usize).wrapping_add(turn as usize).checked_rem(nodes.len()))
             .map(|turn| nodes[turn])
             .filter(|node| !copies.contains(node));
         Destinations { target, path, copies, to_each, in_turn }
