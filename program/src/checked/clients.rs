@@ -49,8 +49,8 @@ pub struct Plan {
     /// Average number of waits for completions after which a client abandons its operations in
     /// flight and is replaced by a new one. `None` for never.
     pub crash_once_in: Option<u32>,
-    /// Whether a new client sends the final reads. Otherwise client 0 does, which knows the
-    /// present members and keys even if those of its options are outdated.
+    /// Whether each [`read`](Clients::read) gets a new client. Otherwise client 0 sends the reads. It
+    /// knows the present members and keys even if those of its options are outdated.
     pub reads_with_new_client: bool,
 }
 

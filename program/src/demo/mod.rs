@@ -187,7 +187,9 @@ impl Run {
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(may_submit),
             crash_once_in: None,
-            reads_with_new_client: true,
+            // The nodes may record each new session, so new clients would never read that record to
+            // its end.
+            reads_with_new_client: false,
         });
         progress.tell(format_args!(
             "load: {} with {} in flight each ({})",
