@@ -21,22 +21,21 @@
 //! still counts acknowledgements. In state Probe it sends one Append at a time, which is how it
 //! finds the point up to which two logs match.
 
-use raft::eraftpb::Entry as RaftEntry;
-use rand::{Rng, SeedableRng};
-
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType};
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry as RaftEntry, Message, MessageType,
+};
 use raft::{INVALID_ID, Raft, StateRole};
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 use crate::config::{NodeConfig, Timing};
+use crate::entry::Entry;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::{Log, LogRecord};
 use crate::membership::{MemberRole, Membership};
 use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
 use crate::settings::Settings;
 use crate::storage::HardState;
-
-use crate::entry::Entry;
 
 /// Maximum number of times that the election timeout is doubled: once for each successive term
 /// without a leader after the second.
@@ -71,7 +70,7 @@ pub struct Consensus {
     drawn: (Term, StateRole, usize),
     /// Number of successive terms in which no leader became known.
     leaderless: u32,
-    /// Term and verified index; see protocol.md §1.
+    /// A term, and the highest index known to match the log of that term's leader (protocol.md §1).
     verified: (Term, LogIndex),
     /// Contents of the entries of the last step, and the index of the first of them.
     staged: (LogIndex, Vec<AppendEntry>),
@@ -295,6 +294,7 @@ impl Consensus {
         }
     }
 
+    /// Draws an election timeout for a new term or role, and keeps the crate from using its own.
     fn after_step(&mut self) {
         let (term, role) = (self.raft.term, self.raft.state);
         if self.raft.leader_id != INVALID_ID {
@@ -395,8 +395,8 @@ impl Consensus {
         self.raft.prs().get(peer.raft()).map(|progress| progress.next_idx)
     }
 
-    /// Ends the probing of a peer that has acknowledged again what it already had, so its log
-    /// matches.
+    /// Ends the probing of a peer that has repeated its acknowledgement of `matched`, which shows
+    /// that its log matches.
     ///
     /// The crate waits for a *new* acknowledgement before it changes the peer to state Replicate.
     /// In an idle group that would never arrive.
@@ -446,8 +446,8 @@ impl Consensus {
         self.commit_to(commit.min(verified), None)
     }
 
-    /// Commits what this node and the leader have both persisted. Only valid with exactly three
-    /// voters.
+    /// Commits the entries that this node and the leader have both persisted. Only valid with
+    /// exactly three voters.
     ///
     /// Two of three voters then hold the entries, so an entry of *this term* among them is
     /// committed (§5.6). Returns whether the commit index rose.
@@ -469,6 +469,8 @@ impl Consensus {
         self.raft.raft_log.commit_to(commit);
     }
 
+    /// Raises the commit index to `index`, if the log has that entry, with `only_in_term` only one
+    /// of that term. Returns whether the commit index rose.
     fn commit_to(&mut self, index: LogIndex, only_in_term: Option<Term>) -> bool {
         // Beyond the end of the log the crate accepts any term as a match, and panics. See
         // `tests/raft_traps/commit.rs`.
@@ -495,7 +497,7 @@ impl Consensus {
 impl Consensus {
     /// Whether this node would win an election at once, although its log is not yet persisted. The
     /// crate panics in that case. It cannot occur with several voters, because their votes arrive
-    /// after that.
+    /// only after the log is persisted.
     fn would_win_unpersisted(&self) -> bool {
         let alone = self.membership.voters().all(|voter| voter == self.me);
         alone && !self.is_leader() && self.persisted() < self.log().last()
@@ -733,6 +735,7 @@ impl Consensus {
         self.raft.raft_log.persisted = index;
     }
 
+    /// Becomes a follower without a leader in `term`, if that is later than the current term.
     fn catch_up_with_term(&mut self, term: Term) {
         if term > self.term() {
             self.raft.become_follower(term, INVALID_ID);

@@ -1,6 +1,6 @@
-//! Decides on changes of the membership, the settings and the leader (protocol.md §7.5, §7.6, §7.11,
-//! §7.12), whether an operator commands them or the leader begins them itself. Nothing here changes
-//! the node: each decision is a [`Change`], which the node carries out.
+//! Decides on changes of the membership, the settings and the leader (protocol.md §7.5, §7.6,
+//! §7.11, §7.12), whether an operator commands them or the leader begins them itself. Nothing here
+//! changes the node: each decision is a [`Change`], which the node carries out.
 //!
 //! [`crate::membership`] says what the next membership of a change is; this module decides when a
 //! leader proposes it.
@@ -66,7 +66,7 @@ pub enum CommandError {
     CannotSkip {
         /// Index of the entry.
         index: LogIndex,
-        /// The reason.
+        /// The reason, as a sentence for the operator.
         reason: String,
     },
     /// The group still has a majority.
@@ -83,27 +83,25 @@ pub enum CommandError {
     Unreplicated,
 }
 
-/// What a node does about a command, or of its own accord.
+/// The action that a node takes for a command, or of its own accord.
 #[derive(Debug)]
 pub(super) enum Change {
-    /// Nothing, because the demanded state has been reached or is on its way.
+    /// No action, because the demanded state has been reached or is on its way.
     None,
-    /// Nothing, because the group has added the node as this member.
+    /// No action, because the group has added the joining node as this member.
     Admitted(MemberId),
-    /// It proposes this membership entry.
-    Membership(AppendEntry),
-    /// It proposes this settings entry.
-    Settings(AppendEntry),
-    /// It transfers leadership to this member.
+    /// The leader proposes this membership entry or settings entry.
+    Propose(AppendEntry),
+    /// The leader transfers leadership to this member.
     Transfer(MemberId),
-    /// It transfers leadership, if there is a successor, and refuses the command for now. A leader
-    /// does not remove itself.
+    /// The leader transfers leadership, if there is a successor, and refuses the command for now. A
+    /// leader does not remove itself.
     StepDown(Option<MemberId>),
-    /// It appends this membership without any other member, and continues alone.
+    /// The node appends this membership without any other member, and continues alone.
     Recover(LogRecord),
-    /// It follows the clocks although they have jumped.
+    /// The node follows the clocks although they have jumped.
     AcceptTime,
-    /// It takes a snapshot, unless the last one has everything.
+    /// The node takes a snapshot, unless the last one has everything.
     Snapshot,
 }
 
@@ -118,7 +116,8 @@ pub(super) struct Changes<'a> {
     pub(super) snapshots: &'a Snapshots,
 }
 
-/// Commands of operators. They are repeated, so one that demands the present state is accepted too.
+/// Commands of operators. A command may be retransmitted, so one that demands the present state is
+/// accepted too.
 impl Changes<'_> {
     /// Decides on a command.
     ///
@@ -203,8 +202,8 @@ impl Changes<'_> {
 
 /// The membership and the leader.
 impl Changes<'_> {
-    /// Takes the next step in adding a node as a learner. If its incarnation `after` is still a member,
-    /// that is removed first.
+    /// Takes the next step in adding a node as a learner. If its incarnation `after` is still a
+    /// member, that is removed first.
     pub(super) fn admit(
         &self,
         node: NodeId,
@@ -229,6 +228,8 @@ impl Changes<'_> {
         self.removal(node, &self.raft().membership().without(node)?)
     }
 
+    /// Proposes the membership `next`, which lacks `node`. A leader that would remove itself steps
+    /// down instead.
     fn removal(&self, node: NodeId, next: &Membership) -> Result<Change, CommandError> {
         if node == self.config.me.node() { Ok(Change::StepDown(self.successor())) } else { self.membership(next) }
     }
@@ -244,10 +245,10 @@ impl Changes<'_> {
         let me = self.config.me;
         let alone = self.raft().membership().alone(me).ok_or(ChangeError::Unknown(me.node()))?;
         tracing::warn!(
-        node = %me.node(),
-        last = self.raft().log().last(),
-        members = ?self.raft().membership().members.keys(),
-        "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
+            node = %me.node(),
+            last = self.raft().log().last(),
+            members = ?self.raft().membership().members.keys(),
+            "continuing alone, as commanded; requests that other nodes acknowledged without this node are lost"
         );
         let body = Bytes::from(alone.emit());
         let entry = Entry::membership(body.len(), self.raft().log().time_at(self.raft().log().last()));
@@ -276,8 +277,8 @@ impl Changes<'_> {
         self.leader?.replicator().successor(self.now, self.raft())
     }
 
-    /// Returns the next step of the change that is under way, or the promotion of a learner that has
-    /// caught up.
+    /// Returns the next step of the change that is under way, or the promotion of a learner that
+    /// has caught up.
     #[inline]
     pub(super) fn next_step(&self) -> Option<Change> {
         let membership = self.raft().membership();
@@ -286,8 +287,8 @@ impl Changes<'_> {
             return None;
         }
         if let Some(next) = membership.settled() {
-            // The leader would otherwise lead a group to which it does not belong, and the `raft` crate
-            // would panic.
+            // The leader would otherwise lead a group to which it does not belong, and the `raft`
+            // crate would panic.
             let is_leaving = next.get(self.config.me).is_none() && !mutated!(LeaderRemovesItself);
             return if is_leaving { self.successor().map(Change::Transfer) } else { self.membership(&next).ok() };
         }
@@ -314,12 +315,13 @@ impl Changes<'_> {
         }
         let body = next.emit();
         let entry = Entry::membership(body.len(), leader.time(now));
-        Ok(Change::Membership(AppendEntry { entry, body: Some(body.into()) }))
+        Ok(Change::Propose(AppendEntry { entry, body: Some(body.into()) }))
     }
 
-    /// Whether this node may propose a membership. Only one change may be under way, and an entry
-    /// of this leader's term must be committed: before that it does not know which changes earlier
-    /// leaders have committed.
+    /// Checks that this node may propose a membership.
+    ///
+    /// Only one change may be under way, and an entry of this leader's term must be committed:
+    /// before that the leader does not know which changes earlier leaders have committed.
     pub(super) fn may_change(&self) -> Result<(), CommandError> {
         self.must_lead()?;
         let is_under_way = self.raft().is_membership_uncommitted() && !mutated!(TwoChangesAtOnce);
@@ -333,8 +335,11 @@ impl Changes<'_> {
 
 /// The settings.
 impl Changes<'_> {
-    /// Returns the entry with the first settings of a new cluster, or with the highest version of the
-    /// service that all members can execute, and that version.
+    /// Returns the settings entry that a leader proposes of its own accord, and the version of the
+    /// service in it.
+    ///
+    /// The entry has the first settings of a new cluster, or the highest version that all members
+    /// can execute.
     #[inline]
     pub(super) fn next_settings(&self, time: &Timekeeper) -> Option<(AppendEntry, u32)> {
         let is_current = self.peers.has_own_settings(self.raft())
@@ -359,7 +364,7 @@ impl Changes<'_> {
         };
         if !self.peers.has_own_settings(self.raft()) {
             let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
-            // A backup may be older than the operator's last word on the wait.
+            // The operator may have raised the lease wait after the backup was taken.
             let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
             next.history = next.history.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
         }
@@ -374,8 +379,8 @@ impl Changes<'_> {
 
     /// Revokes the client key with this number, or with `undo` accepts it again (protocol.md §3.5).
     ///
-    /// A node refuses the requests of a revoked key as soon as the entry is in its log, and a leader
-    /// orders none behind it. Every replica ends their sessions when it executes the entry.
+    /// A node refuses the requests of a revoked key as soon as the entry is in its log, and a
+    /// leader orders none behind it. Every replica ends their sessions when it executes the entry.
     fn revoke(&self, key: u32, undo: bool) -> Result<Change, CommandError> {
         self.must_lead()?;
         self.settings(&self.raft().settings().revoking(key, undo)?)
@@ -448,7 +453,7 @@ impl Changes<'_> {
         }
         let leader =
             self.leader.filter(|leader| self.peers.has_own_settings(self.raft()) && self.may_propose_settings(leader));
-        Ok(Change::Settings(self.settings_entry(next, leader.ok_or(CommandError::NotNow)?)))
+        Ok(Change::Propose(self.settings_entry(next, leader.ok_or(CommandError::NotNow)?)))
     }
 
     /// Whether the leader may propose settings now. Only one change may be under way.
@@ -471,6 +476,7 @@ impl Changes<'_> {
     }
 }
 
+/// The code by which a refusal tells programs the kind of an error.
 fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,

@@ -1,4 +1,5 @@
-//! Which clocks the agreed time of day follows, and which jumps it refuses (protocol.md §3.6).
+//! Decides which clocks the agreed time of day follows, and which jumps it refuses (protocol.md
+//! §3.6).
 
 use std::time::Duration;
 
@@ -117,7 +118,7 @@ pub(super) enum Verdict {
 /// The clocks of a quorum of voters at one log time.
 #[derive(Debug)]
 pub(super) struct Readings {
-    /// In ascending order, and never empty.
+    /// The readings in ascending order; never empty.
     all: Vec<Reading>,
     time: Instant,
 }

@@ -47,6 +47,7 @@ pub(super) struct Follower {
 /// The part of a follower's state that ends with each term or role.
 #[derive(Debug, Default)]
 struct InTerm {
+    /// Whether the next batch sends an acknowledgement.
     ack_due: bool,
     /// Whether the next acknowledgement also answers a heartbeat.
     heartbeat_ack_due: bool,
@@ -74,7 +75,8 @@ struct InTerm {
     folded: (u64, LogIndex, LogIndex),
 }
 
-/// What [`Follower::appended`] must know of an Append that Raft has been given.
+/// The facts about an Append that [`Follower::appended`] needs after Raft has been given its
+/// entries.
 #[derive(Debug)]
 pub(super) struct Receipt {
     /// Bodies that came with the Append, and that this node did not have.
@@ -87,6 +89,7 @@ pub(super) struct Receipt {
 
 /// Appends.
 impl Follower {
+    /// Creates the state of a node that has received no Append yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -106,21 +109,30 @@ impl Follower {
         self.pending.clear();
     }
 
+    /// Counts an Append of the leader of `term`, and returns whether a leader can have sent it. No
+    /// log has entries of a later term than its leader's, and the `raft` crate does not check that.
+    pub(super) fn admits(term: Term, append: &Append, out: &mut Outbox) -> bool {
+        let is_possible = append.entries_term <= term || mutated!(LaterEntriesAccepted);
+        out.counters_mut().appends_received += 1;
+        out.counters_mut().peer_messages_ignored_unexpected += u64::from(!is_possible);
+        is_possible
+    }
+
     /// Removes and returns a pending Append that may fit the log now.
     pub(super) fn take_ready(&mut self, raft: &Consensus) -> Option<Append> {
         self.pending.take_ready(raft.term(), raft.log().last())
     }
 
-    /// Gives up on the gap in front of a pending Append, if it has lasted too long. Returns that Append
-    /// without its entries: Raft rejects it, and the leader goes back. All other pending Appends are
-    /// dropped, since they lie behind the same gap and one rejection is enough.
+    /// Gives up on the gap in front of a pending Append, if it has lasted too long. Returns that
+    /// Append without its entries: Raft rejects it, and the leader goes back. All other pending
+    /// Appends are dropped, since they lie behind the same gap and one rejection is enough.
     pub(super) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
         let append = self.pending.take_overdue(now, raft.term(), raft.log().last())?;
         self.pending.clear();
         Some(Append { entries: AppendEntries::default(), ..append })
     }
 
-    /// When [`Self::take_overdue`] is due.
+    /// Time at which the gap in front of the first pending Append has lasted too long.
     pub(super) fn next_overdue(&self, raft: &Consensus) -> Option<Instant> {
         self.pending.next_overdue(raft.log().last())
     }
@@ -197,7 +209,8 @@ impl Follower {
         Some((prefix, receipt))
     }
 
-    /// Commits what has become possible after Raft has been given the prefix from [`Self::prepare`].
+    /// Completes an Append after Raft has been given the prefix from [`Self::prepare`]. The longer
+    /// log may allow a higher commit index.
     pub(super) fn appended(
         &mut self,
         receipt: Receipt,
@@ -206,8 +219,8 @@ impl Follower {
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) {
-        // If Raft has refused the entries, their inline bodies must go: they have bypassed the limits
-        // of the unordered set.
+        // If Raft has refused the entries, their inline bodies must go: they have bypassed the
+        // limits of the unordered set.
         receipt.inline.iter().for_each(|identity| bodies.discard(identity));
         self.term.leader_persisted = self.term.leader_persisted.max(receipt.persisted);
         self.term.arm = receipt.arm.unwrap_or(self.term.arm);
@@ -249,6 +262,7 @@ impl Follower {
         behind >= entries_max || behind > 0 && log.bytes() >= bytes_max && log.first() > execution.applied()
     }
 
+    /// Keeps an Append until an earlier one or a body arrives. If too many wait, it is dropped.
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
         out.counters_mut().appends_deferred += 1;
         if !self.pending.hold(now, term, append) {
@@ -290,7 +304,7 @@ impl Follower {
         self.note_lag(now, heartbeat.last, replica.raft());
     }
 
-    /// Handles a commit notice.
+    /// Handles a commit notice. Only that of the present leader in the present term counts.
     pub(super) fn handle_notice(
         &mut self,
         from: MemberId,
@@ -400,9 +414,9 @@ impl Follower {
 
     /// Notes that `count` more replies were sent to clients.
     ///
-    /// The leader learns that from the next acknowledgement. If none is due, one is sent at once when
-    /// a quarter of the replier's queue is free, or else a little later, so that reports do not double
-    /// the traffic.
+    /// The leader learns that from the next acknowledgement. If none is due, one is sent at once
+    /// when a quarter of the replier's queue is free, or else a little later, so that reports do
+    /// not double the traffic.
     pub(super) fn note_replies(&mut self, now: Instant, count: usize) {
         let term = &mut self.term;
         term.unreported += count;
@@ -490,8 +504,8 @@ impl Follower {
         }
     }
 
-    /// Sends an acknowledgement to the aggregator, if that is where it belongs. Returns whether it was
-    /// sent.
+    /// Sends an acknowledgement to the aggregator, if the last Append was armed and the leader has
+    /// welcomed this process. Returns whether it was sent.
     fn acknowledge_folded(&mut self, ack: &AppendAck, raft: &Consensus, peers: &Peers, out: &mut Outbox) -> bool {
         let arm = self.term.arm;
         let membership = raft.membership();
@@ -516,7 +530,8 @@ impl Follower {
         true
     }
 
-    /// Notes that this node may not know that the requests it has now were ordered long ago.
+    /// Notes that the requests that arrive now may have been ordered long ago, without the
+    /// knowledge of this node. It sends no Hints about them.
     pub(super) fn note_behind(&mut self, now: Instant) {
         self.behind = Some(now);
     }
@@ -528,8 +543,8 @@ impl Follower {
         }
     }
 
-    /// Handles the leader's message that its log begins behind the entry `min`. Returns whether this
-    /// node needs a snapshot.
+    /// Handles the leader's message that its log begins behind the entry `min`. Returns whether
+    /// this node needs a snapshot.
     pub(super) fn handle_behind(
         &mut self,
         now: Instant,
@@ -570,8 +585,8 @@ impl Follower {
         }
     }
 
-    /// Tells the leader about requests that have waited too long to be ordered (H): the leader may
-    /// not have received them.
+    /// Sends the leader a Hint about requests that have waited too long to be ordered: the leader
+    /// may not have received them.
     ///
     /// Requests that came while this node was far behind, or late, are left out. They may have been
     /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
@@ -607,9 +622,9 @@ impl Follower {
     }
 }
 
-/// Removes the entries up to the commit index from an Append. The crate would refuse an Append
-/// that begins before the commit index as a whole, and the leader would learn that only from a
-/// timeout.
+/// Removes the entries up to the commit index from an Append. The `raft` crate would refuse an
+/// Append that begins before the commit index as a whole, and the leader would learn that only from
+/// a timeout.
 fn after_commit(append: Append, raft: &Consensus) -> Append {
     let (commit, log) = (raft.commit(), raft.log());
     let overlaps = append.prev < commit && commit < append.last();

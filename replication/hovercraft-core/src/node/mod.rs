@@ -73,16 +73,16 @@
 //! | `bodies` | bodies that wait for an entry, and missing ones |
 //! | `output` | outputs for the driver, and the counters |
 //!
-//! `changes` and `report` only read the parts. Only `Node` lets Raft take a step, and it carries out
-//! the results at once (`Node::step`).
+//! `changes` and `report` only read the parts. Only `Node` lets Raft take a step, and it carries
+//! out the results at once (`Node::step`).
 
 /// Returns an error with this text from a `check` method, unless the condition holds.
 macro_rules! invariant {
-($holds:expr, $($text:tt)+) => {
-if !$holds {
-return Err(format!($($text)+));
-}
-};
+    ($holds:expr, $($text:tt)+) => {
+        if !$holds {
+            return Err(format!($($text)+));
+        }
+    };
 }
 
 mod bodies;
@@ -131,20 +131,20 @@ use self::time::Timekeeper;
 use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
 use crate::applier::{Agenda, Halt, Work};
 use crate::checkpoints::Checkpoint;
-use crate::config::{Mode, NodeConfig, OldCopy, Timing};
+use crate::config::{Mode, NodeConfig, OldCopy};
 use crate::consensus::{Consensus, Role};
 use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, Incarnation, LogIndex, MemberId, NodeId, Term};
 use crate::log::LogRecord;
 use crate::membership::{Addresses, HostName, Membership};
-use crate::message::{AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote};
+use crate::message::{
+    self, AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote,
+};
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
 use crate::starts::{Start, Starts};
 use crate::storage::{StorageError, Stored};
 use crate::unordered::UnorderedSet;
-
-use crate::message;
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
@@ -157,7 +157,7 @@ pub use status::{CounterValue, ElectionStatus, LAG_MAX, PeerStatus, Queue, Statu
 /// One member of a group. The [module](self) describes how to drive it.
 pub struct Node {
     config: Arc<NodeConfig>,
-    /// Whether inputs have come that were not acted upon yet.
+    /// Whether inputs have come since the last [`Self::settle`].
     is_unsettled: bool,
     next_tick: Instant,
     follower: Follower,
@@ -178,16 +178,16 @@ pub struct Node {
 
 /// Construction, and the cycle of inputs and outputs.
 impl Node {
-    /// Makes a node with an empty log that has not heard any other node. `classify` is
+    /// Creates a node with an empty log that has not heard any other node. `classify` is
     /// [`crate::StateMachine::classify`].
     pub fn new(now: Instant, config: NodeConfig, classify: fn(&[u8]) -> Class) -> Self {
         Self::restart(now, config, classify, Stored::default()).expect("an empty store is valid")
     }
 
-    /// Makes a node that continues from its storage.
+    /// Creates a node that continues from its storage.
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
-    /// is to install that ([`Work::Install`]). Then it executes the
+    /// is to install that ([`Work::Install`]). Then the applier executes the
     /// entries of the log again, as soon as the node learns that they are committed.
     ///
     /// # Errors
@@ -249,7 +249,7 @@ impl Node {
         }
     }
 
-    /// Begins to handle an input. Returns false if the node has stopped, and ignores it.
+    /// Notes that an input has come. Returns false if the node has stopped, and must ignore it.
     fn takes_input(&mut self) -> bool {
         self.is_unsettled = true;
         !self.out.is_stopped()
@@ -277,7 +277,8 @@ impl Node {
         self.replica.persist(&mut self.snapshots, &mut self.out);
     }
 
-    /// Does what is due. Must be called when the time of the last [`Output::Timeout`] has come.
+    /// Handles all timers that are due. The driver calls this when the time of the last
+    /// [`Output::Timeout`] has come.
     pub fn handle_timeout(&mut self, now: Instant) {
         if !self.takes_input() {
             return;
@@ -312,7 +313,7 @@ impl Node {
         self.transfer.advance(now, self.replica.raft(), &self.execution, &mut self.out);
     }
 
-    /// Advances Raft's clock, and does what is due at regular intervals.
+    /// Advances Raft's clock by one tick, and lets each part do its periodic work.
     fn tick(&mut self, now: Instant) {
         if let Some(leader) = &mut self.leader {
             leader.replicator_mut().count_silence(now, &mut self.election, &mut self.replica);
@@ -340,6 +341,7 @@ impl Node {
         self.intake.set_acknowledging(self.acknowledges_handshakes(now));
     }
 
+    /// The earliest timer of all parts, as an output.
     fn next_timeout(&self) -> Output {
         if self.out.is_stopped() {
             return Output::Timeout(Instant::FAR_FUTURE, "stopped");
@@ -482,6 +484,7 @@ impl Node {
             && self.intake.server().reassembler().held_messages() == 0
     }
 
+    /// Hands each complete request of a client to the part that handles it.
     fn take_requests(&mut self, now: Instant) {
         while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
             match incoming {
@@ -507,6 +510,8 @@ impl Node {
         }
     }
 
+    /// Handles a request for the log. A follower answers a retransmission to itself alone, if it
+    /// has applied the request.
     fn handle_request(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
         let (raft, applied) = (self.replica.raft(), self.execution.applied());
         if mutated!(LeaderReadsLocally)
@@ -540,8 +545,8 @@ impl Node {
         self.enqueue(now, queued, false);
     }
 
-    /// Lets the leader order a request that the unordered set has taken. On a follower, an Append may
-    /// have waited for it.
+    /// Queues a request that the unordered set has taken, if this node leads. A follower retries
+    /// the Appends that have waited for its body.
     fn enqueue(&mut self, now: Instant, queued: Option<Queued>, is_by_hint: bool) {
         let Some(queued) = queued else { return };
         if let Some(leader) = &mut self.leader {
@@ -554,9 +559,9 @@ impl Node {
 
     /// Executes a request in mode `unreplicated`, unless the applier has a whole window of them.
     fn execute_alone(&mut self, now: Instant, head: &RequestHead, body: Bytes) {
-        if self.execution.dispatched() - self.execution.applied() >= self.config.limits.window_entries_max as u64 {
+        if self.execution.is_window_full() {
             self.out.counters_mut().requests_refused_full += 1;
-            return self.intake.refuse(head, None, self.replica.raft(), &mut self.out);
+            return self.intake.refuse(head, &mut self.out);
         }
         self.time.set_time_alone(now, &mut self.execution, &mut self.out);
         self.intake.execute_alone(now, head, body, &mut self.execution, &mut self.out);
@@ -565,9 +570,8 @@ impl Node {
     /// Whether this node acknowledges the first packet of a sessionless request of several packets.
     /// Exactly one node of a group must do so: a leader that has lately heard a quorum (§3.2).
     fn acknowledges_handshakes(&self, now: Instant) -> bool {
-        let two_heartbeats = self.config.timing.tick * 2 * Timing::HEARTBEAT_TICKS as u32;
-        let has_quorum = |leader: &Leader| leader.replicator().heard_quorum(now, two_heartbeats, self.replica.raft());
-        self.is_unreplicated() || self.leader.as_ref().is_some_and(has_quorum) || mutated!(EveryNodeAcknowledges)
+        let is_unrivalled = |leader: &Leader| leader.is_unrivalled(now, self.replica.raft());
+        self.is_unreplicated() || self.leader.as_ref().is_some_and(is_unrivalled) || mutated!(EveryNodeAcknowledges)
     }
 }
 
@@ -603,17 +607,16 @@ impl Node {
                 self.follower.handle_notice(from, term, notice.commit, &mut self.replica, out)
             }
             (Message::Vote(vote), _) => self.handle_vote(now, from, term, &vote),
-            (Message::VoteReply(reply), _) if self.election.is_for_this_process(&reply) => {
-                self.step(now, |raft| raft.step_vote_reply(from, term, &reply));
+            (Message::VoteReply(reply), _) => {
+                if self.election.accepts_vote(&reply, out) {
+                    self.step(now, |raft| raft.step_vote_reply(from, term, &reply));
+                }
             }
-            (Message::VoteReply(_), _) => out.counters_mut().peer_messages_ignored_process_ended += 1,
             (Message::TimeoutNow, _) if raft.obeys_timeout_now(from, term) => {
                 self.election.note_suspicion(now, SuspicionReason::AskedTo, out);
                 self.step(now, |raft| raft.step_timeout_now(from, term));
             }
-            (Message::Deaf(count), _) => {
-                self.election.transfer_pause().note(now, self.config.timing.deaf_window, count)
-            }
+            (Message::Deaf(count), _) => self.election.note_deaf_leader(now, count),
             (Message::Fetch(fetch), _) => self.bodies.handle_fetch(from, &fetch, raft, out),
             (Message::Bodies(bodies), _) => self.handle_bodies(now, from, bodies),
             (Message::Hint(hint), Some(leader)) => {
@@ -650,6 +653,7 @@ impl Node {
         }
     }
 
+    /// Hands a message of the aggregator to the leader or the follower.
     fn handle_aggregator(&mut self, now: Instant, term: Term, message: Message) {
         let out = &mut self.out;
         match (message, &mut self.leader) {
@@ -722,12 +726,13 @@ impl Node {
 
 /// The follower.
 impl Node {
-    /// Whether `from` leads `term`, as far as this node knows, and the term is not over. Raft
-    /// answers the leader of an earlier term.
+    /// Follows `from` as the leader of `term`, and returns whether its message may be handled.
+    ///
+    /// The message of an earlier term may not. Raft answers it with the present term, so that its
+    /// sender steps down.
     fn accepts_leader(&mut self, now: Instant, from: MemberId, term: Term) -> bool {
         let ours = self.replica.raft().term();
-        if !self.election.may_be_alive(now, from, term) {
-            self.out.counters_mut().peer_messages_ignored_process_ended += 1;
+        if !self.election.may_be_alive(now, from, term, &mut self.out) {
             return false;
         }
         if term == ours && self.leader.is_some() {
@@ -755,11 +760,7 @@ impl Node {
     }
 
     fn handle_append(&mut self, now: Instant, from: MemberId, term: Term, append: Append) {
-        self.out.counters_mut().appends_received += 1;
-        // No log has entries of a later term than its leader's. The `raft` crate does not check this.
-        if append.entries_term > term && !mutated!(LaterEntriesAccepted) {
-            self.out.counters_mut().peer_messages_ignored_unexpected += 1;
-        } else if self.accepts_leader(now, from, term) {
+        if Follower::admits(term, &append, &mut self.out) && self.accepts_leader(now, from, term) {
             self.take_append(now, from, append);
             self.retry_pending_appends(now);
         }
@@ -768,12 +769,15 @@ impl Node {
     /// Takes the pending Appends that fit now, because an earlier Append or a body has come.
     fn retry_pending_appends(&mut self, now: Instant) {
         let Some(leader) = self.replica.raft().leader() else { return };
-        while self.follower.take_ready(self.replica.raft()).is_some_and(|append| self.take_append(now, leader, append))
-        {
+        while let Some(append) = self.follower.take_ready(self.replica.raft()) {
+            if !self.take_append(now, leader, append) {
+                break;
+            }
         }
     }
 
-    /// Appends the longest prefix whose bodies are here. Returns whether Raft was given anything.
+    /// Appends the longest prefix of `append` whose bodies this node has. Returns whether Raft was
+    /// given anything.
     fn take_append(&mut self, now: Instant, from: MemberId, append: Append) -> bool {
         // The log is compacted here too, and not only after entries were applied: a service that
         // hangs must not keep old entries.
@@ -814,6 +818,8 @@ impl Node {
         self.election.note_first_commit(now, self.replica.raft());
     }
 
+    /// Does the periodic work of a leader: it checks the clocks, its own health, and the addresses
+    /// of the members.
     fn tick_as_leader(&mut self, now: Instant) {
         if self.leader.as_ref().is_some_and(|leader| leader.has_quorum(now, self.replica.raft())) {
             self.execution.note_commit_of_leader(now, self.replica.raft().commit(), self.replica.raft());
@@ -831,30 +837,12 @@ impl Node {
         }
     }
 
-    /// Whether this leader may order entries that the service executes.
-    ///
-    /// Requests are classified by the service in the version that is in force. Without one, or with a
-    /// later one than this program has, the leader cannot classify them. In the latter case the node
-    /// stops when it executes the version entry.
-    fn may_order(&self) -> bool {
-        self.peers.has_own_settings(self.replica.raft())
-            && self.service_version() <= self.config.service_version
-            && self.replica.is_term_safe()
-    }
-
-    /// Whether this leader may propose an entry that is no request, and the window has room for it.
-    fn may_propose_entry(&self, now: Instant) -> bool {
-        let has_room =
-            self.replica.raft().log().last() - self.execution.applied() < self.config.limits.window_entries_max as u64;
-        has_room && self.leader.as_ref().is_some_and(|leader| leader.may_propose(now, &self.replica))
-    }
-
     /// Appends the pending requests to the log, with one proposal per batch.
     fn order(&mut self, now: Instant) {
         loop {
-            let may_order = self.may_order() && self.time.knows_time_of_day();
             let (raft, out) = (self.replica.raft(), &mut self.out);
             let Some(leader) = &mut self.leader else { return };
+            let may_order = leader.may_order(&self.replica, &self.peers) && self.time.knows_time_of_day();
             leader.drop_unorderable(now, raft, &mut self.intake, &mut self.bodies, out);
             let batch = may_order
                 .then(|| leader.next_batch(now, raft, self.execution.applied(), &self.intake, &self.bodies, out));
@@ -873,7 +861,8 @@ impl Node {
     /// Proposes an entry without contents, behind which reads or a snapshot can take place. Returns
     /// whether Raft has taken it.
     fn propose_place(&mut self, now: Instant) -> bool {
-        let Some(leader) = self.leader.as_ref().filter(|_| self.may_propose_entry(now)) else { return false };
+        let may_propose = |leader: &&Leader| leader.may_propose_entry(now, &self.replica, self.execution.applied());
+        let Some(leader) = self.leader.as_ref().filter(may_propose) else { return false };
         let entry = Entry { time: leader.time(now), ..Entry::term_start() };
         let is_taken = self.propose(now, vec![AppendEntry { entry, body: None }]);
         if is_taken {
@@ -898,12 +887,8 @@ impl Node {
         if !self.time.knows_time_of_day() {
             self.check_time_of_day(now);
         }
-        let Some(leader) = &self.leader else { return };
-        let Some(is_answered) = self.time.upkeep_due(now, leader, self.replica.raft(), &self.execution) else { return };
-        let may_propose = self.may_order() && !self.replica.raft().is_transferring() && self.may_propose_entry(now);
-        let Some(leader) = self.leader.as_mut().filter(|_| may_propose) else { return };
-        let Some(entry) = self.time.next_entry(now, is_answered, leader, self.replica.raft(), self.execution.applied())
-        else {
+        let Some(leader) = &mut self.leader else { return };
+        let Some(entry) = self.time.next_entry(now, leader, &self.replica, &self.peers, &self.execution) else {
             return;
         };
         if self.propose(now, vec![entry]) {
@@ -913,6 +898,7 @@ impl Node {
         }
     }
 
+    /// As the leader, compares the agreed time of day with the members' clocks.
     fn check_time_of_day(&mut self, now: Instant) {
         let Some(leader) = &self.leader else { return };
         if let Some(next) =
@@ -923,6 +909,7 @@ impl Node {
         }
     }
 
+    /// Lets the leader and Raft count a follower's acknowledgement.
     fn handle_ack(&mut self, now: Instant, from: MemberId, term: Term, ack: &AppendAck) {
         self.out.counters_mut().acks_received += 1;
         if term > self.replica.raft().term() {
@@ -960,7 +947,8 @@ impl Node {
         }
     }
 
-    /// Transfers leadership to a `successor`, if there is one, as soon as that has the whole log.
+    /// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that
+    /// member has the whole log.
     fn hand_over(&mut self, now: Instant, successor: Option<MemberId>) {
         if let Some(to) = successor {
             self.step(now, |raft| raft.transfer(to));
@@ -977,11 +965,7 @@ impl Node {
     /// The report is evidence against this one process only, and causes only a suspicion. If the
     /// process is alive after all, this node will hear it again.
     pub fn handle_peer_gone(&mut self, now: Instant, member: MemberId, boot_id: u64) {
-        if self.out.is_stopped() || self.is_unreplicated() {
-            return;
-        }
-        if self.peers.boot_id(member) != Some(boot_id) && !mutated!(OldProcessAccused) {
-            self.out.counters_mut().process_exits_outdated += 1;
+        if self.out.is_stopped() || self.is_unreplicated() || !self.peers.accepts_exit(member, boot_id, &mut self.out) {
             return;
         }
         self.is_unsettled = true;
@@ -1015,6 +999,8 @@ impl Node {
         self.carry_out(now, Change::Transfer(to)).is_ok()
     }
 
+    /// Gives up the leader, answers the pre-votes that were refused because of it, and waits for
+    /// the turn to stand for election.
     fn suspect_leader(&mut self, now: Instant, reason: SuspicionReason) {
         for (from, term, vote) in self.election.suspect(now, reason, &mut self.replica, &mut self.out) {
             self.handle_vote(now, from, term, &vote);
@@ -1022,7 +1008,8 @@ impl Node {
         self.stand_in_turn(now);
     }
 
-    /// Handles a request for this node's vote, or the question whether it would vote for the sender.
+    /// Handles a request for this node's vote, or the question whether it would vote for the
+    /// sender.
     fn handle_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote) {
         match self.election.rivalry(now, from, term, vote, self.replica.raft()) {
             Rivalry::Answer => {}
@@ -1195,9 +1182,7 @@ impl Node {
     }
 
     fn handle_snapshot_fetch(&mut self, now: Instant, from: MemberId, fetch: &SnapshotFetch) {
-        // A diverged node needs a later snapshot than its own, also in an idle group.
-        let is_beyond_log = fetch.id == 0 && fetch.min == self.replica.raft().log().last() + 1;
-        if is_beyond_log && self.snapshots.find(fetch, &self.execution).is_none() {
+        if self.snapshots.needs_entry(fetch, self.replica.raft(), &self.execution) {
             self.propose_place(now);
         }
         self.snapshots.handle_fetch(now, from, fetch, self.replica.raft(), &self.execution, &mut self.out);
@@ -1230,7 +1215,8 @@ impl Node {
         None
     }
 
-    /// Sends the answer to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the driver.
+    /// Sends the answer to an [`Output::Admin`] request that [`Node::serve_admin`] has left to the
+    /// driver.
     pub fn answer_admin(&mut self, request: &AdminRequest, report: &[u8]) {
         self.out.respond_to_admin(request, self.replica.raft().committed_membership().epoch, report);
     }
@@ -1306,11 +1292,13 @@ impl Node {
         is_new
     }
 
+    /// The view of the parts that decides on commands and other changes.
     fn changes(&self, now: Instant) -> Changes<'_> {
         let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
         Changes { now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
     }
 
+    /// Carries out the change that `decide` returns.
     fn change(
         &mut self,
         now: Instant,
@@ -1324,7 +1312,7 @@ impl Node {
         match change {
             Change::None => {}
             Change::Admitted(member) => return Ok(Some(member)),
-            Change::Membership(entry) | Change::Settings(entry) => {
+            Change::Propose(entry) => {
                 let is_membership = entry.entry.kind == EntryKind::Membership;
                 if !self.propose(now, vec![entry]) {
                     return Err(CommandError::NotNow);
@@ -1364,7 +1352,7 @@ impl Node {
     }
 }
 
-/// What the driver knows of the machine and the network.
+/// Facts about the machine and the network, which the driver reports.
 impl Node {
     /// Sets the time of day that this node's machine shows. The driver calls this at least once per
     /// second.
@@ -1375,12 +1363,12 @@ impl Node {
         self.time.set_time_of_day(now, uptime, time, self.leader.as_ref(), &mut self.out);
     }
 
-    /// Handles what the configuration or a name server states now about a node. To be called at the
-    /// start for each configured node, and whenever an address changes. A name may have several
-    /// addresses.
+    /// Handles the addresses that the configuration or a name server states now for a node. The
+    /// driver calls this at the start for each configured node, and whenever an address changes. A
+    /// name may have several addresses.
     ///
-    /// For this node itself, the group adopts the first ones. Those of other nodes are only hints,
-    /// which this node tries while they are silent.
+    /// If `node` is this node, the group adopts the first entry of `addresses`. The addresses of
+    /// another node are only hints, which this node tries while that node is silent.
     pub fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.peers.handle_address(node, addresses);
     }
@@ -1406,11 +1394,12 @@ impl Node {
         self.peers.set_packet_limit(limit, seal_len, &mut self.out);
     }
 
-    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it was.
+    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it
+    /// was.
     ///
-    /// The driver calls this after timeouts, when it has sent all other outputs. Otherwise the kernel
-    /// could merge a probe and a shorter datagram behind it into one buffer. Virtual devices pass such
-    /// buffers regardless of their MTU, so the probe would prove nothing.
+    /// The driver calls this after timeouts, when it has sent all other outputs. Otherwise the
+    /// kernel could merge a probe and a shorter datagram behind it into one buffer. Virtual devices
+    /// pass such buffers regardless of their MTU, so the probe would prove nothing.
     pub fn probe_paths(&mut self, now: Instant) -> bool {
         !self.out.is_stopped() && self.peers.probe_paths(now, &mut self.out)
     }
@@ -1423,7 +1412,7 @@ impl Node {
         self.config.me
     }
 
-    /// Raft, as this node sees it.
+    /// The Raft state of this node: term, role, log and commit index.
     pub fn consensus(&self) -> &Consensus {
         self.replica.raft()
     }
@@ -1461,9 +1450,7 @@ impl Node {
 
     /// Whether this node misses a member, so that the driver should look up names more often.
     pub fn misses_a_member(&self, now: Instant) -> bool {
-        let is_silent = |member| self.leader.as_ref().is_some_and(|leader| leader.misses(now, member));
-        let has_no_leader = self.replica.raft().leader().is_none();
-        self.peers.members().iter().any(|member| has_no_leader || !self.has_heard(*member) || is_silent(*member))
+        self.report().misses_a_member(now)
     }
 
     /// The proof that this node continues from an old copy of its data, if there is one. The driver
@@ -1521,19 +1508,9 @@ impl Node {
     }
 
     fn report(&self) -> Report<'_> {
-        let Self { config, leader, election, peers, intake, bodies, execution, time, out, .. } = self;
-        Report {
-            config,
-            raft: self.replica.raft(),
-            leader: leader.as_ref(),
-            election,
-            peers,
-            intake,
-            bodies,
-            execution,
-            time,
-            out,
-        }
+        let Self { config, election, peers, intake, bodies, execution, time, out, .. } = self;
+        let (raft, leader) = (self.replica.raft(), self.leader.as_ref());
+        Report { config, raft, leader, election, peers, intake, bodies, execution, time, out }
     }
 
     /// Everything that can accumulate in this node. The call is cheap, because all amounts are

@@ -48,9 +48,9 @@ pub(super) struct Reads {
     placed: Vec<Placed>,
     /// Reads that the applier was given.
     dispatched: VecDeque<Dispatched>,
-    /// Number of reads in all four states.
+    /// Number of the fresh, asked, placed and dispatched reads, by client key.
     counts: Shares,
-    /// Bytes of the bodies of the reads in all four states.
+    /// Bytes of the fresh, asked, placed and dispatched reads, by client key.
     bytes: Shares,
     /// Number of the last question.
     number: u64,
@@ -62,17 +62,18 @@ pub(super) struct Reads {
     given: LogIndex,
 }
 
-/// What a leader needs before it can give places to the reads that wait.
+/// The next step of a leader towards places for the reads that wait.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PlaceNeed {
     /// No read waits, or the entry for the last ones is not committed yet.
     Wait,
-    /// An entry without contents.
+    /// The leader must propose an entry without contents.
     Entry,
-    /// Nothing, because an entry was proposed after the questions came.
+    /// The leader can give places, because it has proposed an entry after the questions came.
     Ready,
 }
 
+/// A direct read that the applier was not given yet.
 #[derive(Debug)]
 struct Read {
     request: RequestHead,
@@ -89,7 +90,7 @@ struct Asked {
     reads: Vec<Read>,
 }
 
-/// Reads to execute behind this entry.
+/// Reads to execute behind the entry with this index and term.
 #[derive(Debug)]
 struct Placed {
     index: LogIndex,
@@ -106,6 +107,7 @@ struct Dispatched {
 }
 
 impl Reads {
+    /// Creates the part without reads.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -122,7 +124,7 @@ impl Reads {
         }
     }
 
-    /// Takes a read that was sent to this node alone.
+    /// Takes a read that was sent to this node alone. If too many wait, it is counted and dropped.
     pub(super) fn take(
         &mut self,
         now: Instant,
@@ -170,8 +172,8 @@ impl Reads {
         }
     }
 
-    /// As the leader: tells whether places can be given. `before` was the last index when the questions
-    /// came, so a later entry is needed.
+    /// As the leader: tells whether places can be given. `before` was the last index when the
+    /// questions came, so a later entry is needed.
     pub(super) fn need(&self, before: LogIndex, raft: &Consensus) -> PlaceNeed {
         if self.fresh.is_empty() && self.questions.is_empty() {
             PlaceNeed::Wait
@@ -221,8 +223,8 @@ impl Reads {
         }
     }
 
-    /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or an
-    /// earlier one.
+    /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or
+    /// an earlier one.
     pub(super) fn dispatch(&mut self, behind: LogIndex, raft: &Consensus, out: &mut Outbox) {
         if self.placed.is_empty() {
             return;

@@ -100,6 +100,16 @@ impl Report<'_> {
         self.obstacle().is_none().then(|| reached + LAG_MAX)
     }
 
+    /// Whether the node knows no leader, has never heard a member, or as the leader no longer hears
+    /// one.
+    pub(super) fn misses_a_member(&self, now: Instant) -> bool {
+        let is_silent = |member| self.leader.is_some_and(|leader| leader.misses(now, member));
+        let is_missed =
+            |member| self.raft.leader().is_none() || self.peers.boot_id(member).is_none() || is_silent(member);
+        self.peers.members().iter().copied().any(is_missed)
+    }
+
+    /// The reason why the node is not ready, however much of the log it has executed.
     fn obstacle(&self) -> Option<Obstacle> {
         let in_membership = |membership| Obstacle::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {

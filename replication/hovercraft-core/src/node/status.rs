@@ -1,8 +1,8 @@
 //! The report of a node about itself (`hovercraft status`), and the definition of "ready".
 //!
-//! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it has
-//! no [`Obstacle`], and has executed everything that was committed at most [`LAG_MAX`] ago. Every
-//! command, probe and notification that says "ready" takes it from here.
+//! A node is ready if this very process has its vote and the committed data (protocol.md §7.6): it
+//! has no [`Obstacle`], and has executed everything that was committed at most [`LAG_MAX`] ago.
+//! Every command, probe and notification that says "ready" takes it from here.
 
 use std::time::Duration;
 
@@ -172,13 +172,13 @@ pub struct ElectionStatus {
     /// When this node last suspected its leader; absent if it never did.
     #[prost(uint64, optional, tag = "1")]
     pub suspected_ns_ago: Option<u64>,
-    /// Reason of that suspicion: `connection ended`, `silence` or `asked to`.
+    /// Reason of the last suspicion: `connection ended`, `silence` or `asked to`.
     #[prost(string, tag = "2")]
     pub suspected_because: String,
     /// When this node was elected; absent if it does not lead.
     #[prost(uint64, optional, tag = "3")]
     pub elected_ns_ago: Option<u64>,
-    /// When it had committed the first entry of its term.
+    /// When this leader had committed the first entry of its term.
     #[prost(uint64, optional, tag = "4")]
     pub committed_ns_ago: Option<u64>,
 }
@@ -189,25 +189,26 @@ pub struct PeerStatus {
     /// Node id.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Highest index up to which its log is known to match.
+    /// Highest index up to which the follower's log is known to match.
     #[prost(uint64, tag = "2")]
     pub matched: u64,
-    /// Highest index it has reported applied.
+    /// Highest index that the follower has reported applied.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// Whether it receives the shared Append.
+    /// Whether the follower receives the shared Append.
     #[prost(bool, tag = "4")]
     pub in_step: bool,
-    /// Whether it needs entries that the log no longer has.
+    /// Whether the follower needs entries that the log no longer has.
     #[prost(bool, tag = "5")]
     pub needs_snapshot: bool,
-    /// Number of entries that it still has to answer.
+    /// Number of entries that the follower still has to answer.
     #[prost(uint64, tag = "6")]
     pub owed: u64,
-    /// Whether it gets copies, because the leader's multicast does not reach it.
+    /// Whether the follower gets copies, because the leader's multicast does not reach it.
     #[prost(bool, tag = "50")]
     pub without_multicast: bool,
-    /// Microseconds since its last acknowledgement; absent if there was none in this term.
+    /// Microseconds since the follower's last acknowledgement; absent if there was none in this
+    /// term.
     #[prost(uint64, optional, tag = "7")]
     pub heard_us_ago: Option<u64>,
 }
@@ -215,10 +216,10 @@ pub struct PeerStatus {
 /// A counter, or another number with a name.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CounterValue {
-    /// Its name: the part of the system, a dot, and what is counted.
+    /// Name of the number: the part of the system, a dot, and what is counted.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its value since the node started.
+    /// The value. A counter counts from the start of the node.
     #[prost(uint64, tag = "2")]
     pub value: u64,
 }
@@ -253,10 +254,10 @@ impl Obstacle {
     }
 }
 
-/// Something that can accumulate in a node.
+/// A queue of a node, or another amount that can accumulate, with its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Queue {
-    /// Its contents, in the plural.
+    /// Name of the contents, in the plural.
     pub what: &'static str,
     /// The current amount; in bytes where `what` says so.
     pub len: usize,

@@ -20,6 +20,8 @@ use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
 use super::execution::Execution;
 use super::leader::Leader;
 use super::output::Outbox;
+use super::peers::Peers;
+use super::replica::Replica;
 use super::status::Queue;
 use crate::applier::{Agenda, Work};
 use crate::config::NodeConfig;
@@ -40,7 +42,8 @@ const COLLECT_FOR: Duration = Duration::from_millis(10);
 /// such entries fill the window.
 const OVERDUE_AFTER: Duration = Duration::from_millis(100);
 
-/// Maximum number of session updates that wait for an entry. Their clients repeat the others.
+/// Maximum number of session updates that wait for an entry. Further ones are dropped, and their
+/// clients repeat them.
 const WAITING_MAX: usize = 65_536;
 
 /// Number of session updates after which a follower forgets those that it has seen. It then takes a
@@ -112,8 +115,8 @@ pub(super) struct Timekeeper {
 struct Waiting {
     /// The updates, by session and client key.
     updates: BTreeMap<(u64, u32), SessionUpdate>,
-    /// The order in which the updates get entries. A client that floods the leader must not let other
-    /// sessions expire.
+    /// The order in which the updates get entries. A client that floods the leader must not let
+    /// other sessions expire.
     turns: FairQueue<(u64, u32)>,
     shares: Shares,
     /// When the oldest update came.
@@ -121,7 +124,8 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Adds an update, or merges it with an earlier one of its session. Returns whether there was room.
+    /// Adds an update, or merges it with an earlier one of its session. Returns whether there was
+    /// room.
     fn add(&mut self, now: Instant, update: SessionUpdate) -> bool {
         if !self.updates.contains_key(&(update.client, update.key)) {
             if !self.shares.admits(update.key, 1, WAITING_MAX) {
@@ -152,6 +156,7 @@ impl Waiting {
 
 /// Log time, and changes of the role.
 impl Timekeeper {
+    /// Creates the state of a node that knows neither log time nor the time of day.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -254,10 +259,10 @@ impl Timekeeper {
             (None, Some(seconds)) => {
                 out.counters_mut().clock_jumps_refused += 1;
                 tracing::warn!(
-                %node,
-                seconds,
-                "the clock of this machine has jumped; the node refuses the jump, and its time of day runs on as \
-                                     before; correct the clock, or if it is right now, run `hovercraft cluster accept-time`"
+                    %node,
+                    seconds,
+                    "the clock of this machine has jumped; the node refuses the jump, and its time of day runs on as \
+                     before; correct the clock, or if it is right now, run `hovercraft cluster accept-time`"
                 );
             }
             (Some(_), None) => tracing::info!(%node, "the node follows the clock of this machine again"),
@@ -309,8 +314,8 @@ impl Timekeeper {
         (!waits).then_some((leader.time(now), readings.median()))
     }
 
-    /// As the leader, compares the agreed time of day with the members' clocks. Returns the settings to
-    /// propose, if an operator has confirmed a time to which the tokens must move on.
+    /// As the leader, compares the agreed time of day with the members' clocks. Returns the
+    /// settings to propose, if an operator has confirmed a time to which the tokens must move on.
     pub(super) fn check_time_of_day(
         &mut self,
         now: Instant,
@@ -336,10 +341,10 @@ impl Timekeeper {
         if let Some(seconds) = self.obey(now, verdict) {
             out.counters_mut().clock_jumps_refused += 1;
             tracing::warn!(
-            node = %self.config.me.node(),
-            seconds,
-            "the clocks of most members are far from the agreed time of day; the leader refuses the jump, and the \
-                             agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
+                node = %self.config.me.node(),
+                seconds,
+                "the clocks of most members are far from the agreed time of day; the leader refuses the jump, and the \
+                 agreed time runs on; correct the clocks, or if they are right, run `hovercraft cluster accept-time`"
             );
         }
         let history =
@@ -398,7 +403,7 @@ impl Timekeeper {
 /// Upkeep entries: timers, sessions, and messages to clients.
 impl Timekeeper {
     /// Parses the update of a session: a request with seq 0. A malformed one is counted.
-    pub(super) fn parse_update(head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<SessionUpdate> {
+    fn parse_update(head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<SessionUpdate> {
         let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
         let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
         let Some((acknowledged, end)) = parse_update_body(body).filter(|_| client < NUMBER_MAX) else {
@@ -458,15 +463,9 @@ impl Timekeeper {
         out.apply(Work::Repeat { now, all });
     }
 
-    /// As the leader, decides whether an upkeep entry is due, and when to look again. If one is due,
-    /// returns whether its replier has to answer clients or to send them messages.
-    pub(super) fn upkeep_due(
-        &mut self,
-        now: Instant,
-        leader: &Leader,
-        raft: &Consensus,
-        execution: &Execution,
-    ) -> Option<bool> {
+    /// As the leader, decides whether an upkeep entry is due, and when to look again. If one is
+    /// due, returns whether its replier has to answer clients or to send them messages.
+    fn upkeep_due(&mut self, now: Instant, leader: &Leader, raft: &Consensus, execution: &Execution) -> Option<bool> {
         let (time, has_requests) = (leader.time(now), leader.pending() > 0);
         let due = self.agenda.due;
         let collected = self.waiting.since.map(|at| at + COLLECT_FOR);
@@ -484,17 +483,26 @@ impl Timekeeper {
         (fires || is_collected || corrects || records).then_some(fires || is_collected)
     }
 
-    /// Makes the upkeep entry that is due. With `is_answered` it is announced to a replier. `None` if no
-    /// replier has room; the next tick tries again.
+    /// As the leader, makes the upkeep entry that is due, if it may propose one.
+    ///
+    /// An entry that has answers or messages for clients is announced to a replier. If no replier
+    /// has room, the next tick tries again.
     pub(super) fn next_entry(
         &mut self,
         now: Instant,
-        is_answered: bool,
         leader: &mut Leader,
-        raft: &Consensus,
-        applied: LogIndex,
+        replica: &Replica,
+        peers: &Peers,
+        execution: &Execution,
     ) -> Option<AppendEntry> {
-        let me = self.config.me.node();
+        let (me, raft, applied) = (self.config.me.node(), replica.raft(), execution.applied());
+        let is_answered = self.upkeep_due(now, leader, raft, execution)?;
+        if !leader.may_order(replica, peers)
+            || raft.is_transferring()
+            || !leader.may_propose_entry(now, replica, applied)
+        {
+            return None;
+        }
         let replier = if is_answered { leader.announce_replier(now, raft, applied) } else { Some(me) };
         // Log time runs on while the service pauses, so a keep-alive cannot wait for the end of the
         // pause.

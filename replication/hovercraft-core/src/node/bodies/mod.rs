@@ -21,11 +21,9 @@ use crate::entry::{RequestHead, identity};
 use crate::fetcher::Fetcher;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::{Log, LogRecord};
-use crate::message::{AppendEntry, Message};
+use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
 use crate::sessionless_dedup::SessionlessDedup;
 use crate::unordered::UnorderedSet;
-
-use crate::message::{self, Body, Fetch, FetchItem};
 
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {
@@ -42,6 +40,7 @@ pub(super) struct Bodies {
 /// Whether a node has seen a request before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Known {
+    /// The request is new, and must be ordered.
     No,
     /// The request waits to be ordered, or has no session and was ordered lately.
     Copy,
@@ -72,10 +71,12 @@ impl Bodies {
         }
     }
 
+    /// The requests that no log entry names yet.
     pub(super) fn unordered(&self) -> &UnorderedSet {
         &self.unordered
     }
 
+    /// The sessionless requests that were ordered lately.
     pub(super) fn sessionless(&self) -> &SessionlessDedup {
         &self.sessionless
     }
@@ -119,7 +120,7 @@ impl Bodies {
         self.return_paths.note_opening(head);
     }
 
-    /// Adds a request to the unordered set. Returns `None` if that is full.
+    /// Adds a request to the unordered set. Returns `None` if the set is full.
     pub(super) fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Option<Queued> {
         let stay = self.unordered.insert(now, head, body).ok()?;
         Some(Queued { key: head.key, identity: head.identity, stay })
@@ -165,7 +166,11 @@ impl Bodies {
 
 /// Bodies that enter and leave the log.
 impl Bodies {
-    /// Joins the next entry of `log` with its body, which leaves the unordered set.
+    /// Makes the record that is appended to `log` next: an entry joined with its body, which leaves
+    /// the unordered set.
+    ///
+    /// # Panics
+    /// If the entry needs a body that this node does not have.
     pub(super) fn join(
         &mut self,
         now: Instant,
@@ -283,8 +288,8 @@ impl Bodies {
         self.fetcher.done(identity)
     }
 
-    /// Stops asking for all bodies, because the leader has changed. The next leader names those that
-    /// are still needed. Those of the last one may no longer exist anywhere.
+    /// Stops asking for all bodies, because the leader has changed. The next leader names those
+    /// that are still needed. Those of the last one may no longer exist anywhere.
     pub(super) fn forget_missing(&mut self) {
         self.fetcher.clear();
     }
@@ -294,7 +299,7 @@ impl Bodies {
         self.fetcher.len()
     }
 
-    /// When to call [`Self::fetch`].
+    /// Time at which [`Self::fetch`] has to ask for the next missing body.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.fetcher.next_due()
     }
@@ -354,6 +359,7 @@ impl Bodies {
         (is_genuine || mutated!(FetchedBodyUnchecked)).then_some((head, body))
     }
 
+    /// Looks for a body that another member asks for, in the log and in the unordered set.
     fn find(&self, item: &FetchItem, log: &Log) -> Option<Body> {
         let in_log = |index| {
             log.get(index).filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
@@ -375,8 +381,8 @@ impl Bodies {
         ]
     }
 
-    /// Checks that the unordered set counts the requests and bytes that it has, and that only missing
-    /// bodies are asked for.
+    /// Checks that the unordered set counts the requests and bytes that it has, and that only
+    /// missing bodies are asked for.
     pub(super) fn check(&self) -> Result<(), String> {
         let waiting = || self.unordered.in_arrival_order();
         let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());

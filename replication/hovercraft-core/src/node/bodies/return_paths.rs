@@ -17,11 +17,13 @@ use crate::id::LogIndex;
 /// behind a symmetric NAT one retransmission.
 const OPENINGS_MAX: usize = 256;
 
-/// The addresses that differ from those in the log.
+/// The addresses at which this node has heard clients, where they differ from those in the log.
 #[derive(Debug, Default)]
 pub(super) struct ReturnPaths {
-    /// At most one for each entry that this node has yet to answer.
+    /// Identity of the request and address of its client, for entries that this node has yet to
+    /// answer.
     seen: BTreeMap<LogIndex, (Digest, Address)>,
+    /// The latest requests for a session, the oldest first.
     openings: VecDeque<RequestHead>,
 }
 

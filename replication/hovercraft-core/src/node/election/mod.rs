@@ -47,14 +47,16 @@ impl SuspicionReason {
     }
 }
 
-/// The reaction of a node that collects pre-votes to the same question from another node.
+/// The reaction to a request for a vote, if this node may be collecting pre-votes itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Rivalry {
     /// Raft answers the request as it is.
     Answer,
-    /// The other node has the better claim, so this one stops asking before it answers.
+    /// The other node has a longer log, or an equal log and a lower id. So this node stops
+    /// collecting pre-votes before it answers.
     GiveWay,
-    /// The other node has this node's question too, and gives way. It gets no answer.
+    /// This node has the better claim and has only just asked for pre-votes. The other node gets no
+    /// answer, and gives way when that request arrives.
     Withhold,
 }
 
@@ -96,6 +98,7 @@ struct Standing {
 
 /// Suspicion of the leader.
 impl Election {
+    /// Creates the state of a node that has not heard a leader yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -112,19 +115,24 @@ impl Election {
         }
     }
 
-    /// Whether the sender of a leader's message may still be alive. Messages that arrive just after
-    /// the end of its process were sent before.
-    pub(super) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term) -> bool {
+    /// Whether the sender of a leader's message may still be alive. A message that arrives within a
+    /// tick after the end of its process was sent before that end. It is counted, and must not
+    /// withdraw the suspicion.
+    pub(super) fn may_be_alive(&self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) -> bool {
         let Self { leader, suspected, is_suspected, .. } = self;
         let has_just_ended = |(at, reason): (Instant, SuspicionReason)| {
             reason == SuspicionReason::ConnectionEnded && now.since(at) < self.config.timing.tick
         };
-        !(*is_suspected && *leader == Some((term, from)) && suspected.is_some_and(has_just_ended))
-            || mutated!(DeadLeaderBelieved)
+        let is_dead = *is_suspected
+            && *leader == Some((term, from))
+            && suspected.is_some_and(has_just_ended)
+            && !mutated!(DeadLeaderBelieved);
+        out.counters_mut().peer_messages_ignored_process_ended += u64::from(is_dead);
+        !is_dead
     }
 
-    /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same term,
-    /// that was a false alarm.
+    /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same
+    /// term, that was a false alarm.
     pub(super) fn note_leader_alive(&mut self, from: MemberId, term: Term, out: &mut Outbox) {
         let heard = Some((term, from));
         if self.leader == heard {
@@ -140,16 +148,17 @@ impl Election {
         self.stand_at = None;
     }
 
-    /// Counts the silence of the leader, at every tick of a follower. Returns whether it is too long.
+    /// Counts the silence of the leader, at every tick of a follower. Returns whether it is too
+    /// long.
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.patience.tick() && !mutated!(SilenceTolerated);
         is_too_long && raft.leader().is_some() && raft.is_voter()
     }
 
-    /// Counts how long this leader has not heard a quorum, at every tick. Returns whether that is too
-    /// long.
+    /// Counts how long this leader has not heard a quorum, at every tick. Returns whether that is
+    /// too long.
     ///
-    /// It counts its own ticks, as followers do, and tolerates as much as they would. On an
+    /// The leader counts its own ticks, as followers do, and tolerates as much as they would. On an
     /// overloaded machine, a node often does not run for longer than an election timeout. A leader
     /// that went by the clock would then stop its heartbeats, although followers would answer them.
     pub(super) fn is_quorum_silent(&mut self, has_heard_quorum: bool, replica: &mut Replica) -> bool {
@@ -167,7 +176,7 @@ impl Election {
         is_too_long
     }
 
-    /// Notes that the leader is replaced, and why.
+    /// Counts a suspicion of the leader, and keeps its time and reason for the status report.
     pub(super) fn note_suspicion(&mut self, now: Instant, reason: SuspicionReason, out: &mut Outbox) {
         let counters = out.counters_mut();
         *match reason {
@@ -206,7 +215,13 @@ impl Election {
         self.leader.filter(|_| self.is_suspected).map(|(_, leader)| leader)
     }
 
-    /// The transfers of leaders that did not hear their clients.
+    /// Notes that another leader has handed over because it did not hear its clients. `count` is
+    /// the number of such transfers in a row.
+    pub(super) fn note_deaf_leader(&mut self, now: Instant, count: u8) {
+        self.transfer_pause.note(now, self.config.timing.deaf_window, count);
+    }
+
+    /// The pause between the transfers of leaders that did not hear their clients.
     pub(super) fn transfer_pause(&mut self) -> &mut TransferPause {
         &mut self.transfer_pause
     }
@@ -228,6 +243,10 @@ impl Election {
     }
 
     /// Adjusts this node's turn after Raft has answered a request for a vote.
+    ///
+    /// While this node still follows a leader, it keeps a request for a pre-vote. If it suspects
+    /// that leader a moment later, [`Self::suspect`] returns the request, and the candidate need
+    /// not repeat it.
     pub(super) fn note_vote(&mut self, now: Instant, from: MemberId, term: Term, vote: &Vote, raft: &Consensus) {
         let is_question = is_question(term, vote, raft);
         if raft.leader().is_some() {
@@ -247,10 +266,13 @@ impl Election {
         }
     }
 
-    /// Whether a vote is for this very process. An earlier process with this identity may have led the
-    /// same term with the same vote (§7.5).
-    pub(super) fn is_for_this_process(&self, reply: &VoteReply) -> bool {
-        (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process()) || mutated!(VotesInherited)
+    /// Whether a vote is for this very process. Any other vote is counted and must be ignored: an
+    /// earlier process with this identity may have led the same term with it (§7.5).
+    pub(super) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
+        let is_mine =
+            (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process()) || mutated!(VotesInherited);
+        out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
+        is_mine
     }
 
     /// Whether it is this node's turn to stand for election. Each turn is reported once.
@@ -278,7 +300,7 @@ impl Election {
         }
     }
 
-    /// When [`Self::take_turn`] or [`Self::repeat_requests`] is due.
+    /// Time at which this node stands for election, or repeats its requests for votes.
     pub(super) fn next_due(&self) -> Option<Instant> {
         let again = self.standing.map(|standing| standing.again_at);
         self.stand_at.into_iter().chain(again).min()

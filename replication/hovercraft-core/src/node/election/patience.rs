@@ -24,6 +24,7 @@ pub(super) struct Patience {
     silent: u32,
     /// The longest silence in the last `age` ticks, and in the `MEMORY` ticks before those.
     longest: [u32; 2],
+    /// Ticks since the present period of `MEMORY` ticks began.
     age: u32,
 }
 
@@ -62,6 +63,7 @@ impl Patience {
         self.silent >= self.ticks()
     }
 
+    /// Number of silent ticks from which the silence is too long.
     fn ticks(&self) -> u32 {
         let longest = self.longest[0].max(self.longest[1]);
         longest.saturating_mul(FACTOR).clamp(TICKS_MIN, TICKS_MAX)

@@ -23,8 +23,8 @@ pub(crate) struct TransferPause {
 }
 
 impl TransferPause {
-    /// Returns the time until the next transfer may begin. `window` is the time after which a leader
-    /// judges whether it is deaf.
+    /// Returns the time until the next transfer may begin. `window` is the time after which a
+    /// leader judges whether it is deaf.
     pub(crate) fn remaining(&self, now: Instant, window: Duration) -> Duration {
         pause(self.count, window).saturating_sub(now.since(self.last))
     }

@@ -78,6 +78,7 @@ impl Divergence {
         self.trusted_from
     }
 
+    /// Creates the state of a replica that has no hashes yet.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -186,9 +187,9 @@ impl Divergence {
                 let (since, index) = *self.dispute.get_or_insert((now, index));
                 if now.since(since) >= DISPUTE_PATIENCE && self.disputed_at.replace(index).is_none() {
                     tracing::error!(
-                    node = %me.node(), index, equal_at = self.confirmed,
-                    "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
-                                             answers; start missing nodes, and test with `sim swarm` whether the service is deterministic"
+                        node = %me.node(), index, equal_at = self.confirmed,
+                        "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
+                         answers; start missing nodes, and test with `sim swarm` whether the service is deterministic"
                     );
                 }
             }
@@ -198,9 +199,9 @@ impl Divergence {
     /// Stops all use of the state, which differs from that of a quorum at `index`.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
         tracing::error!(
-        node = %self.config.me.node(), index, equal_at = self.confirmed,
-        "the state of this replica differs from that of the majority; it answers no client until it has fetched a \
-                     fresh state. Test with `sim swarm` whether the service is deterministic, and check this machine's memory"
+            node = %self.config.me.node(), index, equal_at = self.confirmed,
+            "the state of this replica differs from that of the majority; it answers no client until it has fetched a \
+             fresh state. Test with `sim swarm` whether the service is deterministic, and check this machine's memory"
         );
         out.counters_mut().states_diverged += 1;
         (self.diverged_at, self.dispute, self.disputed_at) = (Some(index), None, None);
@@ -231,7 +232,7 @@ impl Divergence {
         }
     }
 
-    /// Uses the state again, because an operator lets this node continue alone.
+    /// Uses a diverged state again, because an operator lets this node continue alone.
     pub(super) fn accept(&mut self, out: &mut Outbox) {
         let fresh = Self::new(&self.config);
         if let Some(index) = std::mem::replace(self, fresh).diverged_at {

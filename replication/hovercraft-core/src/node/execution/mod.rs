@@ -42,7 +42,8 @@ pub(super) struct Execution {
     reached: LogIndex,
     /// The entry on which the service has panicked here.
     halted: Option<LogIndex>,
-    /// Whether a replica may have answered the request of the halted entry, before a timer has panicked.
+    /// Whether a replica may have answered the request of the halted entry, before a timer has
+    /// panicked.
     may_be_answered: bool,
     /// The entry on which the service had panicked before its state was restored, and whether its
     /// request was spared.
@@ -89,6 +90,11 @@ impl Execution {
         self.applied
     }
 
+    /// Whether the applier has a whole window of entries that it has not executed yet.
+    pub(super) fn is_window_full(&self) -> bool {
+        self.dispatched - self.applied >= self.config.limits.window_entries_max as u64
+    }
+
     /// Index of the snapshot that the applier is installing.
     pub(super) fn installing(&self) -> Option<LogIndex> {
         self.installing
@@ -105,6 +111,7 @@ impl Execution {
         self.may_be_answered
     }
 
+    /// The comparison of this replica's state with those of the other members.
     pub(super) fn divergence(&self) -> &Divergence {
         &self.divergence
     }
@@ -128,8 +135,8 @@ impl Execution {
         self.installing.take_if(|installing| *installing <= index);
     }
 
-    /// Notes that the service has panicked on an entry, or that its state was restored since. Returns
-    /// whether that is new.
+    /// Notes that the service has panicked on an entry, or that its state was restored since.
+    /// Returns whether that is new.
     pub(super) fn handle_halted(&mut self, halt: Option<Halt>, out: &mut Outbox) -> bool {
         let index = halt.map(|halt| halt.index);
         self.may_be_answered = halt.is_some_and(|halt| halt.is_in_timer && self.config.has_partitions);
@@ -177,7 +184,8 @@ impl Execution {
         ]
     }
 
-    /// Checks that the applier has only committed entries, and owes answers only for unapplied ones.
+    /// Checks that the applier has only committed entries, and owes answers only for unapplied
+    /// ones.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         let Self { applied, dispatched, .. } = *self;
         invariant!(applied <= dispatched, "entry {applied} is applied, but the applier has only {dispatched}");
@@ -254,7 +262,7 @@ impl Execution {
         out.apply(Work::Apply(Committed { index: self.dispatched, entry, body, replayed: false }));
     }
 
-    /// Whether the applier executes entries. If the service has panicked on an entry that is
+    /// Whether the applier can be given entries. If the service has panicked on an entry that is
     /// skipped now, its state is restored first.
     fn may_execute(&mut self, raft: &Consensus, kept: impl Iterator<Item = SnapshotInfo>, out: &mut Outbox) -> bool {
         let log = raft.log();
@@ -362,26 +370,28 @@ impl Execution {
         counts
     }
 
-    /// Notes the hash of another member. Returns whether it counts, so that [`Self::judge_state`] is
-    /// due.
+    /// Notes the hash of another member. Returns whether it counts, so that [`Self::judge_state`]
+    /// is due.
     pub(super) fn note_state_hash(&mut self, from: MemberId, state: StateHash) -> bool {
         self.divergence.add_other(from, state)
     }
 
-    /// Compares the hashes. `newest_snapshot` is the index of the newest one that this node has begun.
+    /// Compares the state hashes of all members, and stops the use of a diverged state.
+    /// `newest_snapshot` is the index of the newest snapshot that this node has begun.
     pub(super) fn judge_state(&mut self, now: Instant, newest_snapshot: LogIndex, raft: &Consensus, out: &mut Outbox) {
-        // A restart loads the newest snapshot, so a fresh one must be newer than all of this node.
+        // A restart loads the newest snapshot, so a fresh snapshot must be newer than all that this
+        // node has taken.
         let untouched = self.dispatched.max(self.applied).max(newest_snapshot + 1);
         self.divergence.judge(now, raft.membership(), untouched, out);
     }
 
-    /// Sends the newest hash again, if that is due. To be called at every tick.
+    /// Sends the newest hash again, if that is due. The node calls this at every tick.
     pub(super) fn repeat_state_hash(&mut self, now: Instant, members: &[MemberId], raft: &Consensus, out: &mut Outbox) {
         self.divergence.repeat_hash(now, self.dispatched, members, raft.term(), out);
     }
 
-    /// Replaces a diverged state by a trusted snapshot. If there is none, returns the lowest index of
-    /// one to fetch. The log stays, because its entries were acknowledged.
+    /// Replaces a diverged state by a trusted snapshot. If there is none, returns the lowest index
+    /// of one to fetch. The log stays, because its entries were acknowledged.
     pub(super) fn repair_state(
         &mut self,
         now: Instant,

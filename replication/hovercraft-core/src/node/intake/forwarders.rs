@@ -2,11 +2,10 @@
 //! a worker, and the requests that it has refused or answered without executing them. The applier
 //! reports the requests that it executes.
 
-use r2p2::feedback;
-
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::feedback;
 use r2p2::wire::{Feedback, NodeAddresses, write_nodes};
 use r2p2::{Address, Instant};
 
@@ -35,6 +34,7 @@ pub(crate) struct Forwarders {
 }
 
 impl Forwarders {
+    /// Creates the state with the configured addresses. The first report is due at once.
     pub(crate) fn new(now: Instant, config: &NodeConfig) -> Self {
         Self {
             addresses: config.forwarders.clone(),
@@ -72,7 +72,8 @@ impl Forwarders {
         }
     }
 
-    /// When to call [`Self::announce`]; `None` without gateways and routers.
+    /// Time of the next report about the members or this worker; `None` without gateways and
+    /// routers.
     pub(crate) fn next_announcement(&self) -> Option<Instant> {
         (!self.addresses.is_empty()).then_some(self.announce_at)
     }

@@ -1,5 +1,6 @@
-//! The node's side towards clients (protocol.md §5.2, §7.8): it puts requests together, checks them,
-//! and gives the answers that need no execution. It also reports to gateways and routers (§9).
+//! The node's side towards clients (protocol.md §5.2, §7.8): it puts requests together, checks
+//! them, and gives the answers that need no execution. It also reports to gateways and routers
+//! (§9).
 
 mod forwarders;
 
@@ -43,7 +44,7 @@ pub(super) struct Intake {
     forwarders: Forwarders,
 }
 
-/// Something that a client has sent and that has passed all checks.
+/// A message of a client that has passed all checks.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A request for the log.
@@ -59,6 +60,8 @@ pub(super) enum Incoming {
 
 /// Datagrams of clients.
 impl Intake {
+    /// Creates the endpoint. It takes requests that name a cluster only after
+    /// [`Self::follow_settings`].
     pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(&[u8]) -> Class) -> Self {
         Self {
             config: Arc::clone(config),
@@ -70,12 +73,13 @@ impl Intake {
         }
     }
 
+    /// The R2P2 server, which puts requests together from their packets.
     pub(super) fn server(&self) -> &Server {
         &self.server
     }
 
-    /// Adopts the cluster of this node and the length limit in the latest `settings`. All nodes need
-    /// the same limit, or some would lack the bodies of entries.
+    /// Adopts the cluster of this node and the length limit in the latest `settings`. All nodes
+    /// need the same limit, or some would lack the bodies of entries.
     pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
         let serves = if cluster.is_complete() { cluster } else { settings.cluster };
         if serves != self.serves {
@@ -101,7 +105,7 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Returns the next thing that a client has sent. Requests that fail a check are counted and
+    /// Returns the next message of a client. Requests that fail a check are counted and
     /// skipped, and those of operators go to the driver.
     #[inline]
     pub(super) fn poll(&mut self, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) -> Option<Incoming> {
@@ -216,8 +220,8 @@ impl Intake {
         Entry { kind, read_only: self.is_read(head, body), replier, request: *head, time }
     }
 
-    /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns a
-    /// request that was ignored because it names another cluster or none.
+    /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns
+    /// a request that was ignored because it names another cluster or none.
     pub(super) fn flush(&mut self, raft: &Consensus, out: &mut Outbox) -> Option<Misdirected> {
         while let Some(request) = self.server.poll_too_long() {
             out.counters_mut().requests_refused_too_long += 1;
@@ -227,7 +231,7 @@ impl Intake {
             let answers_alone = is_for_me && !mutated!(DeafLeaderAnswersAlone);
             if raft.is_leader() || self.config.mode == Mode::Unreplicated || answers_alone {
                 let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
-                self.refuse(&head, Some(ReplyStatus::TooLarge), raft, out);
+                self.refuse_too_long(&head, raft, out);
             }
         }
         while let Some((to, packet)) = self.server.poll_transmit() {
@@ -284,7 +288,8 @@ impl Intake {
         ]
     }
 
-    /// Checks that this node takes the requests of its `cluster`, up to the length in its `settings`.
+    /// Checks that this node takes the requests of its `cluster`, up to the length in its
+    /// `settings`.
     pub(super) fn check(&self, cluster: ClusterId, settings: &Settings) -> Result<(), String> {
         invariant!(!cluster.is_complete() || self.serves == cluster, "a node of {cluster} serves {}", self.serves);
         let (ours, agreed) = (self.server.reassembler().limits().message_max, settings.request_max);
@@ -337,7 +342,7 @@ impl Intake {
         if queued.is_none() {
             out.counters_mut().requests_refused_full += 1;
             if raft.is_leader() {
-                self.refuse(&head, None, raft, out);
+                self.refuse(&head, out);
             }
         }
         queued
@@ -404,33 +409,28 @@ impl Intake {
         execution.dispatch_alone(self.entry_for(head, &body, self.config.me.node(), now), body, out);
     }
 
-    /// Refuses a request: with a status if there is one and the client understands it, else by
-    /// DROP, which means "not accepted now".
+    /// Refuses a request by DROP, which means "not accepted now".
     ///
-    /// A sessionless client takes a DROP of its only copy for "certainly not executed". For a
-    /// request to a group this is true only if every node refuses it, as with one that is too long.
-    /// Otherwise a follower may have the request, and the next leader may order it. In that case
-    /// the client gets no answer and waits for its timeout.
-    pub(super) fn refuse(
-        &mut self,
-        head: &RequestHead,
-        status: Option<ReplyStatus>,
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) {
+    /// A sessionless client takes a DROP of its only copy for "certainly not executed". In a group
+    /// that is not true: a follower may have the request, and the next leader may order it. So such
+    /// a client gets no answer, and waits for its timeout.
+    pub(super) fn refuse(&mut self, head: &RequestHead, out: &mut Outbox) {
         self.forwarders.finished(head);
-        let may_be_ordered = self.config.mode != Mode::Unreplicated && !mutated!(PlainRefused);
-        if status.is_none() && head.session.is_none() && may_be_ordered {
-            return;
+        if head.session.is_some() || self.config.mode == Mode::Unreplicated || mutated!(PlainRefused) {
+            out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
         }
-        match (status, head.session) {
-            (Some(status), Some(session)) => {
-                let extensions = Extensions { session: Some(session), status: Some(status), ..Extensions::default() };
-                let limit = (self.request_max as u64).to_be_bytes();
-                respond(head, extensions, if status == ReplyStatus::TooLarge { &limit } else { &[] }, raft, out);
-            }
-            _ => out.send_to_client(head.client, write_drop_for(head.rid, &head.name())),
+    }
+
+    /// Refuses a request that is too long. A client with a session is told the limit. A sessionless
+    /// one gets a DROP, which is safe because every node refuses the request.
+    fn refuse_too_long(&mut self, head: &RequestHead, raft: &Consensus, out: &mut Outbox) {
+        self.forwarders.finished(head);
+        if head.session.is_none() {
+            return out.send_to_client(head.client, write_drop_for(head.rid, &head.name()));
         }
+        let extensions =
+            Extensions { session: head.session, status: Some(ReplyStatus::TooLarge), ..Extensions::default() };
+        respond(head, extensions, &(self.request_max as u64).to_be_bytes(), raft, out);
     }
 }
 
@@ -444,10 +444,12 @@ impl Intake {
         }
     }
 
+    /// The reports to gateways and routers.
     pub(super) fn forwarders(&self) -> &Forwarders {
         &self.forwarders
     }
 
+    /// The reports to gateways and routers, to send or schedule them.
     pub(super) fn forwarders_mut(&mut self) -> &mut Forwarders {
         &mut self.forwarders
     }
@@ -456,8 +458,8 @@ impl Intake {
 fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
-    // Clients compute the digests of long requests with the published key. Only nodes know that of
-    // the identities.
+    // Clients compute the digests of long requests with the published key. Only nodes know the key
+    // of the identities.
     server.digest_key = r2p2::DigestKey::default();
     server.anonymous = config.sessionless_clients;
     server.forwarders = config.forwarders.iter().copied().collect();

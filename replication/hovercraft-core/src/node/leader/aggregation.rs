@@ -41,10 +41,12 @@ use crate::node::peers::Peers;
 /// Time without a late AggCommit after which the leader is less lenient.
 const LENIENT_FOR: Duration = Duration::from_secs(1);
 
-/// Number of fruitless armings after which the leader suspects multicast.
+/// Number of armings without any commit index after which the leader suspects that multicast is
+/// broken.
 const FRUITLESS_MAX: u32 = 3;
 
-/// Time after which it tries multicast again. A failed attempt delays one Append.
+/// Time after which the leader tries multicast to the aggregator again. A failed attempt delays one
+/// Append.
 const UNICAST_FOR: Duration = Duration::from_secs(5);
 
 /// State of the aggregator, as a leader knows it in its term.
@@ -65,8 +67,8 @@ pub(crate) struct Aggregation {
     /// The first armed index that no AggCommit has covered yet, and when it was sent.
     awaited: Option<(LogIndex, Instant)>,
     lateness: Lateness,
-    /// Lower bound on the time that an AggCommit has. It doubles with every late one, and halves
-    /// after a time without any.
+    /// Minimum time for which the leader waits for an AggCommit. It doubles with every late one,
+    /// and halves after a time without any.
     leniency: Duration,
     /// When `leniency` last changed.
     lenient_since: Instant,
@@ -92,12 +94,14 @@ pub(crate) struct Aggregation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Lateness {
     InTime,
-    /// Its time has passed, but it may wait in a socket because this node has not run.
+    /// The deadline has passed, but the AggCommit may wait in a socket because this node has not
+    /// run.
     Due,
-    /// It was not in the sockets either.
+    /// The AggCommit was not in the sockets either.
     Missed,
 }
 
+/// Whether the aggregator is armed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// Followers acknowledge to the leader. The leader arms at `ask_at`.
@@ -145,7 +149,8 @@ impl Aggregation {
         }
     }
 
-    /// Whether the aggregator copies armed Appends to the followers, because multicast does not work.
+    /// Whether the aggregator copies armed Appends to the followers, because multicast does not
+    /// work.
     pub(crate) fn makes_copies(&self) -> bool {
         self.unicast
     }
@@ -203,7 +208,7 @@ impl Aggregation {
         false
     }
 
-    /// When to call [`Self::maintain`].
+    /// Time at which the leader sends the next Arm message, or the awaited AggCommit is overdue.
     pub(crate) fn next_due(&self, raft: &Consensus) -> Option<Instant> {
         match self.state {
             _ if !may_arm(raft) => None,
@@ -232,12 +237,12 @@ impl Aggregation {
         out.send_to_aggregator(raft.term(), &Message::Arm(arm));
     }
 
-    /// Handles the aggregator's answer to an Arm message.
+    /// Handles the aggregator's answer to an Arm message. Only the answer to the last one of this
+    /// term counts.
     pub(crate) fn handle_armed(&mut self, term: Term, armed: Armed, raft: &Consensus, out: &mut Outbox) {
-        let ours = raft.term();
         let is_asked = matches!(self.state, State::Asked { .. });
         let is_answer = is_asked && armed.request == self.request;
-        if (term != ours || !is_answer) && !mutated!(AnyArmedAccepted) {
+        if (term != raft.term() || !is_answer) && !mutated!(AnyArmedAccepted) {
             out.counters_mut().aggregator_arms_confirmed_late += 1;
             return;
         }
@@ -292,7 +297,7 @@ impl Aggregation {
         self.announced
     }
 
-    /// Tells the aggregator what this leader has persisted, unless an Append has told it already.
+    /// Tells the aggregator this leader's persisted index, unless an Append has told it already.
     pub(crate) fn report_persisted(&mut self, raft: &Consensus, applied: LogIndex, peers: &Peers, out: &mut Outbox) {
         let persisted = raft.persisted();
         let commit = raft.commit();
@@ -336,7 +341,8 @@ impl Aggregation {
         true
     }
 
-    /// Whether the figures of a follower in an AggCommit are new, within the log, and proved by its tag.
+    /// Whether the figures of a follower in an AggCommit are new, within the log, and proved by its
+    /// tag.
     pub(crate) fn takes_figures(
         &mut self,
         arm: u64,
@@ -382,7 +388,7 @@ impl Aggregation {
         awaited.map(|(_, since)| since + self.patience())
     }
 
-    /// Time that an AggCommit has.
+    /// Time for which the leader waits for an AggCommit.
     fn patience(&self) -> Duration {
         self.rtt.timeout().max(self.leniency)
     }

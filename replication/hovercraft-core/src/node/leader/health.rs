@@ -1,5 +1,6 @@
 //! Signs that a leader should hand over: it does not hear its clients, or its disk or service hangs
-//! (protocol.md §7.1, §7.7). Its heartbeats go on, so no follower would start an election by itself.
+//! (protocol.md §7.1, §7.7). Its heartbeats go on, so no follower would start an election by
+//! itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,15 +16,15 @@ use crate::node::election::Election;
 use crate::node::output::Outbox;
 
 /// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
-/// not.
+/// not cause a leader transfer.
 const DEAF_MIN: u64 = 16;
 
 /// Signs that a leader should hand over leadership.
 #[derive(Debug, Default)]
 pub(super) struct Health {
-    /// Start of the window in which the requests below are counted.
+    /// Start of the window in which ordered requests are counted.
     since: Option<Instant>,
-    /// Requests ordered.
+    /// Number of requests ordered in the window.
     ordered: u64,
     /// Ordered requests that the leader knew only because a follower had sent a Hint, by client
     /// key.
@@ -60,8 +61,8 @@ impl Health {
         self.hinter = Some(follower);
     }
 
-    /// Returns a follower that hears the clients and shall lead, if this leader learns of most requests
-    /// from followers, and the pause after the last such transfer has ended.
+    /// Returns a follower that hears the clients and shall lead, if this leader learns of most
+    /// requests from followers, and the pause after the last such transfer has ended.
     pub(super) fn watch_for_deafness(
         &mut self,
         now: Instant,
@@ -78,19 +79,19 @@ impl Health {
             out.counters_mut().leadership_transfers_postponed += 1;
             if self.postponed.occurs(now) {
                 tracing::warn!(
-                node = %config.me.node(),
-                ?pause,
-                "most requests reach this leader only through followers, which delays them; an earlier leader has \
-                                     handed over for the same reason, so this one waits; to hand over now, run `hovercraft cluster \
-                                     transfer`"
+                    node = %config.me.node(),
+                    ?pause,
+                    "most requests reach this leader only through followers, which delays them; an earlier leader has \
+                     handed over for the same reason, so this one waits; to hand over now, run `hovercraft cluster \
+                     transfer`"
                 );
             }
             return None;
         }
         tracing::warn!(
-        node = %config.me.node(),
-        to = %hinter.node(),
-        "client multicast does not reach this leader; transferring leadership"
+            node = %config.me.node(),
+            to = %hinter.node(),
+            "client multicast does not reach this leader; transferring leadership"
         );
         out.counters_mut().leadership_transferred_multicast_lost += 1;
         // Any member may be a later leader, and multicast may be what has failed.
@@ -101,9 +102,9 @@ impl Health {
         Some(hinter)
     }
 
-    /// Whether the disk or the service of this leader hangs. The whole group would stop, because the
-    /// heartbeats go on while the window fills. A disk that hangs briefly at each sync limits the group
-    /// in the same way. `time` is the log time.
+    /// Whether the disk or the service of this leader hangs. The whole group would stop, because
+    /// the heartbeats go on while the window fills. A disk that hangs briefly at each sync limits
+    /// the group in the same way. `time` is the log time.
     pub(super) fn hangs(
         &mut self,
         now: Instant,
@@ -141,9 +142,9 @@ impl Health {
         let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
         if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
             tracing::warn!(
-            keys = ?self.by_hint.keys(),
-            "the requests of one client reach only followers; if multicast does not reach this leader, run \
-                             `hovercraft cluster transfer`"
+                keys = ?self.by_hint.keys(),
+                "the requests of one client reach only followers; if multicast does not reach this leader, run \
+                 `hovercraft cluster transfer`"
             );
         }
         let hinter = self.hinter.take();
@@ -152,8 +153,9 @@ impl Health {
     }
 
     /// Number of requests by hint that prove nothing, because one client may have withheld them
-    /// from the leader. That is all without a key, and those of the key with the most. The owner of
-    /// the cluster could transfer leadership anyway.
+    /// from the leader. These are all requests without a key, and those of the key that has the
+    /// most. The key of the cluster's owner is believed, because the owner could transfer
+    /// leadership anyway.
     fn of_one_client(&self) -> u64 {
         let limited = self.by_hint.range(1..).filter(|(key, _)| !ClientKey::is_of_owner(**key));
         self.by_hint.get(&0).unwrap_or(&0) + limited.map(|(_, count)| count).max().unwrap_or(&0)

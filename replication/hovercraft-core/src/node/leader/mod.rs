@@ -35,7 +35,7 @@ use super::peers::Peers;
 use super::reads::Reads;
 use super::replica::Replica;
 use super::status::{PeerStatus, Queue};
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -91,10 +91,12 @@ impl Leader {
         start + now.since(self.elected)
     }
 
+    /// The followers and their progress.
     pub(super) fn replicator(&self) -> &Replicator {
         &self.replicator
     }
 
+    /// The followers and their progress, to note events that concern only replication.
     pub(super) fn replicator_mut(&mut self) -> &mut Replicator {
         &mut self.replicator
     }
@@ -104,6 +106,13 @@ impl Leader {
         self.replicator.heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
+    /// Whether a quorum was heard within two heartbeats, which makes it unlikely that another node
+    /// leads too.
+    pub(super) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
+        let two_heartbeats = self.config.timing.tick * 2 * Timing::HEARTBEAT_TICKS as u32;
+        self.replicator.heard_quorum(now, two_heartbeats, raft)
+    }
+
     /// Whether a follower has acknowledged nothing for an election timeout.
     pub(super) fn misses(&self, now: Instant, member: MemberId) -> bool {
         self.replicator.acknowledging(now, self.config.timing.election_min()).all(|id| id != member)
@@ -111,10 +120,29 @@ impl Leader {
 
     /// Whether the leader may propose anything: it has a quorum, and its term is persisted.
     ///
-    /// A node that is alone in its group waits for no votes, so it leads before its term is persisted.
-    /// If it crashed then, it would lead the same term again, with other entries at the same indices.
+    /// A node that is alone in its group waits for no votes, so it leads before its term is
+    /// persisted. If it crashed then, it would lead the same term again, with other entries at the
+    /// same indices.
     pub(super) fn may_propose(&self, now: Instant, replica: &Replica) -> bool {
         replica.is_term_safe() && self.has_quorum(now, replica.raft())
+    }
+
+    /// Whether the leader may propose an entry that is no request, and the window has room for it.
+    /// The node has executed the log up to `applied`.
+    pub(super) fn may_propose_entry(&self, now: Instant, replica: &Replica, applied: LogIndex) -> bool {
+        let has_room = replica.raft().log().last() - applied < self.config.limits.window_entries_max as u64;
+        has_room && self.may_propose(now, replica)
+    }
+
+    /// Whether the leader may order entries that the service executes.
+    ///
+    /// The service classifies requests in the version that is in force. Without one, or with a
+    /// later one than this program has, the leader cannot classify them. In the latter case the
+    /// node stops when it executes the version entry.
+    pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
+        peers.has_own_settings(replica.raft())
+            && replica.raft().settings().service_version <= self.config.service_version
+            && replica.is_term_safe()
     }
 
     /// Adopts the latest membership: `members` are the followers, and all voters may be repliers.
@@ -154,7 +182,8 @@ impl Leader {
         self.orderer.push(queued, is_by_hint);
     }
 
-    /// See [`Orderer::drop_unorderable`].
+    /// Drops requests from the front of the queue that have left the unordered set, are too old, or
+    /// have a revoked key.
     pub(super) fn drop_unorderable(
         &mut self,
         now: Instant,
@@ -166,8 +195,8 @@ impl Leader {
         self.orderer.drop_unorderable(now, raft, intake, bodies, out);
     }
 
-    /// Returns the next entries to propose, as far as repliers and window allow. They are announced to
-    /// their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
+    /// Returns the next entries to propose, as far as repliers and window allow. They are announced
+    /// to their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
     pub(super) fn next_batch(
         &mut self,
         now: Instant,
@@ -206,7 +235,7 @@ impl Leader {
         self.orderer.retract(first);
     }
 
-    /// Chooses the node that sends the answers of the next entry, which is no request. `None` if no node
+    /// Chooses the replier of the next entry, which is an upkeep entry. `None` if no node
     /// has room.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
@@ -288,9 +317,9 @@ impl Leader {
         self.inherited.extend(owed.take(self.config.limits.replier_queue_max));
     }
 
-    /// Removes and returns an inherited request that is `applied` by now. The leader answers it as if its
-    /// client had sent it again, which the client would do later. A client that already has its answer
-    /// ignores the second one.
+    /// Removes and returns an inherited request that is `applied` by now. The leader answers it as
+    /// if its client had sent it again, which the client would do later. A client that already has
+    /// its answer ignores the second one.
     pub(super) fn take_inherited(&mut self, applied: LogIndex, out: &mut Outbox) -> Option<(RequestHead, Bytes)> {
         loop {
             let (head, body) = self.inherited.first_entry().filter(|first| *first.key() <= applied)?.remove();
@@ -305,7 +334,7 @@ impl Leader {
 
 /// Replication.
 impl Leader {
-    /// Sends followers and aggregator everything that is new since the last call.
+    /// Sends the followers and the aggregator everything that is new since the last call.
     pub(super) fn replicate(
         &mut self,
         now: Instant,
@@ -334,7 +363,8 @@ impl Leader {
         self.replicator.repeat_unacknowledged(now, &self.aggregation, raft, out);
     }
 
-    /// Notes an acknowledgement of this term. Returns what Raft must count of it.
+    /// Notes an acknowledgement of this term. Returns the acknowledgement that Raft must count;
+    /// `None` if it is beyond the log, or its sender is no follower.
     pub(super) fn note_ack(
         &mut self,
         now: Instant,
@@ -352,8 +382,8 @@ impl Leader {
         Some(counted)
     }
 
-    /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If the
-    /// log begins later, the follower will be told to receive a newer snapshot.
+    /// Notes that a follower receives the snapshot of `index`, and will need the log behind it. If
+    /// the log begins later, the follower will be told to receive a newer snapshot.
     pub(super) fn handle_receiving(&mut self, from: MemberId, index: LogIndex, raft: &Consensus) {
         if index + 1 >= raft.log().first() {
             self.replicator.hold(from, index);
@@ -361,8 +391,8 @@ impl Leader {
     }
 
     /// Handles a follower's report that it has everything up to an entry, and returns the
-    /// acknowledgement that this amounts to. The follower may have the entry from a snapshot of a later
-    /// term, so the report counts only if the leader's own log has the same entry.
+    /// acknowledgement that this amounts to. The follower may have the entry from a snapshot of a
+    /// later term, so the report counts only if the leader's own log has the same entry.
     pub(super) fn handle_installed(
         &mut self,
         from: MemberId,
@@ -388,12 +418,13 @@ impl Leader {
         self.aggregation.next_due(raft)
     }
 
+    /// The state of the aggregator, to hand it its messages and timeouts.
     pub(super) fn aggregation_mut(&mut self) -> &mut Aggregation {
         &mut self.aggregation
     }
 
-    /// Notes the figures of a member in an AggCommit with this `arm` id. Returns whether Raft must count
-    /// them as an acknowledgement.
+    /// Notes the figures of a member in an AggCommit with this `arm` id. Returns whether Raft must
+    /// count them as an acknowledgement.
     pub(super) fn note_figures(
         &mut self,
         arm: u64,
@@ -415,7 +446,8 @@ impl Leader {
 
 /// Reasons to hand over. Each method returns the member that shall lead instead.
 impl Leader {
-    /// See [`Health::watch_for_deafness`].
+    /// Returns a follower that hears the clients, if most requests reach this leader only through
+    /// Hints of followers.
     pub(super) fn watch_for_deafness(
         &mut self,
         now: Instant,
@@ -439,11 +471,11 @@ impl Leader {
         }
         let (to, _) = self.replicator.most_applied(now, raft).filter(|(_, theirs)| *theirs > applied)?;
         tracing::warn!(
-        node = %self.config.me.node(),
-        to = %to.node(),
-        applied,
-        commit = raft.commit(),
-        "the disk or the service of this leader hangs; transferring leadership"
+            node = %self.config.me.node(),
+            to = %to.node(),
+            applied,
+            commit = raft.commit(),
+            "the disk or the service of this leader hangs; transferring leadership"
         );
         self.health.forget_lag();
         out.counters_mut().leadership_transferred_hang += 1;

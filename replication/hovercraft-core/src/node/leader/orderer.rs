@@ -43,8 +43,8 @@ pub(super) struct Position {
 }
 
 impl Orderer {
-    /// State after an election: all requests in the unordered set wait, and the repliers of unapplied
-    /// entries owe their answers.
+    /// State after an election: all requests in the unordered set wait, and the repliers of
+    /// unapplied entries owe their answers.
     pub(super) fn new(config: &Arc<NodeConfig>, raft: &Consensus, applied: LogIndex, bodies: &Bodies) -> Self {
         let mut repliers = Repliers::new(
             raft.membership().incoming().map(MemberId::node),
@@ -72,10 +72,12 @@ impl Orderer {
         self.pending.len()
     }
 
+    /// The answers that each voter owes.
     pub(super) fn repliers(&self) -> &Repliers {
         &self.repliers
     }
 
+    /// The answers that each voter owes, to note applied entries and new voters.
     pub(super) fn repliers_mut(&mut self) -> &mut Repliers {
         &mut self.repliers
     }
@@ -111,7 +113,7 @@ impl Orderer {
                     return;
                 }
                 bodies.discard(&identity);
-                intake.refuse(&head, None, raft, out);
+                intake.refuse(&head, out);
             }
             self.pending.pop();
             self.by_hint.remove(&identity);
@@ -160,8 +162,8 @@ impl Orderer {
         (entries, false)
     }
 
-    /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the client
-    /// of a write. `None` if no node has room.
+    /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the
+    /// client of a write. `None` if no node has room.
     pub(super) fn announce(
         &mut self,
         now: Instant,
@@ -177,13 +179,14 @@ impl Orderer {
         Some(replier)
     }
 
-    /// Removes the request at the front of the queue, because it is ordered. Returns whether the leader
-    /// knew it only by a Hint.
+    /// Removes the request at the front of the queue, because it is ordered. Returns whether the
+    /// leader knew it only by a Hint.
     pub(super) fn pop(&mut self) -> bool {
         self.pending.pop().is_some_and(|(identity, _)| self.by_hint.remove(&identity))
     }
 
-    /// Takes back the announcements from the index `first` on, because Raft has refused the entries.
+    /// Takes back the announcements from the index `first` on, because Raft has refused the
+    /// entries.
     pub(super) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
         self.window.retract(first);

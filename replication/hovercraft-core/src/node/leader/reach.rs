@@ -20,8 +20,9 @@ pub(super) struct Reach {
 }
 
 impl Reach {
-    /// At the beginning of a term nothing is known. Without copies of the first heartbeats, a
-    /// follower that multicast does not reach would start the next election.
+    /// Creates the state at the beginning of a term, in which the follower gets copies. Without
+    /// copies of the first heartbeats, a follower that multicast does not reach would start the
+    /// next election.
     pub(super) fn new() -> Self {
         Self { since_group: LOST, since_any: 0, copies_answered: 0 }
     }
@@ -33,8 +34,8 @@ impl Reach {
         self.since_group > LOST
     }
 
-    /// Whether the follower gets copies of all other messages to the group: it answers, but not
-    /// what goes to the group.
+    /// Whether the follower gets copies of all other messages to the group: it answers copies, but
+    /// not the heartbeats to the group.
     pub(super) fn needs_copies(&self) -> bool {
         self.since_group > LOST && self.since_any <= LOST
     }
@@ -60,7 +61,6 @@ impl Reach {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]

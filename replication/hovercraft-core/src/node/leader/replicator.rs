@@ -46,6 +46,7 @@ pub(crate) struct Replicator {
     commit_told: LogIndex,
     /// Highest persisted index of this node that the followers in step were told.
     persisted_told: LogIndex,
+    /// Whether the next batch sends a heartbeat.
     heartbeat_due: bool,
     /// When this leader last noted that it had heard a quorum.
     quorum_at: Instant,
@@ -54,7 +55,7 @@ pub(crate) struct Replicator {
     is_cut_off: bool,
 }
 
-/// What other parts may know of the followers.
+/// Questions of other parts about the followers.
 impl Replicator {
     /// The progress of a follower; `None` if it is no member.
     pub(crate) fn follower(&self, member: MemberId) -> Option<&Progress> {
@@ -66,8 +67,9 @@ impl Replicator {
         self.followers.iter().filter(move |follower| follower.is_fresh(now, within)).map(|follower| follower.member)
     }
 
-    /// Whether a quorum, this leader included, was heard within the time `within`. Followers that have
-    /// not acknowledged anything yet count as heard at the election, because a majority has voted then.
+    /// Whether a quorum, this leader included, was heard within the time `within`. Followers that
+    /// have not acknowledged anything yet count as heard at the election, because a majority has
+    /// voted then.
     pub(crate) fn heard_quorum(&self, now: Instant, within: Duration, raft: &Consensus) -> bool {
         let is_heard = |follower: &Progress| now.since(follower.heard.unwrap_or(self.elected)) <= within;
         raft.membership().is_quorum(|id| id == self.config.me || self.follower(id).is_some_and(is_heard))
@@ -91,14 +93,15 @@ impl Replicator {
         able.max_by_key(|follower| follower.matched).map(|follower| follower.member)
     }
 
-    /// The follower with the highest applied index, and that index, of those that keep up and may lead.
+    /// The follower with the highest applied index, and that index, of those that keep up and may
+    /// lead.
     pub(crate) fn most_applied(&self, now: Instant, raft: &Consensus) -> Option<(MemberId, LogIndex)> {
         let able = self.keeping_up(now).filter(|follower| raft.membership().may_lead(follower.member));
         able.max_by_key(|follower| follower.applied).map(|follower| (follower.member, follower.applied))
     }
 
-    /// Whether a follower can answer the entry after `last`: it is in step, was heard lately, and has
-    /// less than a window of entries to apply (§5.3).
+    /// Whether a follower can answer the entry after `last`: it is in step, was heard lately, and
+    /// has less than a window of entries to apply (§5.3).
     pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
         self.followers.iter().any(|follower| {
             follower.member.node() == node
@@ -108,8 +111,8 @@ impl Replicator {
         })
     }
 
-    /// The lowest index behind which the log is kept for a follower that receives a snapshot and was
-    /// heard within an election timeout.
+    /// The lowest index behind which the log is kept for a follower that receives a snapshot and
+    /// was heard within an election timeout.
     pub(crate) fn held(&self, now: Instant) -> Option<LogIndex> {
         let heard = self.followers.iter().filter(|follower| follower.is_fresh(now, self.config.timing.election_min()));
         heard.filter_map(|follower| follower.hold).min()
@@ -120,7 +123,7 @@ impl Replicator {
         self.followers.iter().any(|follower| follower.reach.is_deaf())
     }
 
-    /// When to call [`Self::repeat_unacknowledged`].
+    /// Earliest time at which unacknowledged entries are repeated.
     pub(crate) fn next_repeat(&self) -> Option<Instant> {
         self.followers.iter().filter_map(|follower| follower.repeat_at).min()
     }
@@ -184,8 +187,9 @@ impl Replicator {
         self.is_cut_off = election.is_quorum_silent(has_heard_quorum, replica);
     }
 
-    /// Notes what a follower says of itself in an acknowledgement, which arrives at the log time `time`.
-    /// Returns the acknowledgement that Raft must count; `None` if the sender is no follower.
+    /// Notes a follower's applied index, clock and version from an acknowledgement, which arrives
+    /// at the log time `time`. Returns the acknowledgement that Raft must count; `None` if the
+    /// sender is no follower.
     pub(crate) fn note_ack(
         &mut self,
         now: Instant,
@@ -205,10 +209,10 @@ impl Replicator {
             tracing::info!(node = %me, member = %from.node(), "multicast reaches a member again");
         } else if is_deaf == Some(true) {
             tracing::warn!(
-            node = %me,
-            member = %from.node(),
-            "multicast of this node does not reach a member, which gets copies instead; check `interface`, firewalls \
-                             and switches (IGMP snooping)"
+                node = %me,
+                member = %from.node(),
+                "multicast of this node does not reach a member, which gets copies instead; check `interface`, \
+                 firewalls and switches (IGMP snooping)"
             );
         }
         // The applied index may go back: a restarted node executes its log again, and is not a good
@@ -227,7 +231,7 @@ impl Replicator {
     }
 
     /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
-    /// sends it what only an acknowledgement shows to be missing.
+    /// tells the follower if it needs a snapshot, or that its log matches.
     pub(crate) fn follow_up_on_ack(
         &mut self,
         now: Instant,
@@ -268,9 +272,9 @@ impl Replicator {
         }
     }
 
-    /// Notes the applied index that the aggregator reports of a follower. Returns whether `matched` is
-    /// new, so that Raft must count it; `None` if `from` is no follower. The report has no time, so the
-    /// follower does not count as heard.
+    /// Notes the applied index that the aggregator reports of a follower. Returns whether `matched`
+    /// is new, so that Raft must count it; `None` if `from` is no follower. The report has no time,
+    /// so the follower does not count as heard.
     pub(crate) fn note_figures(&mut self, from: MemberId, matched: LogIndex, applied: LogIndex) -> Option<bool> {
         let follower = self.follower_mut(from)?;
         follower.applied = follower.applied.max(applied);
@@ -325,15 +329,16 @@ impl Replicator {
         self.heartbeat_due = true;
     }
 
-    /// Makes it due to ask a follower whether its log matches at `prev`.
+    /// Makes a probe due with the next batch: an Append that shows whether the log of a follower
+    /// matches at `prev`.
     pub(crate) fn owe_probe(&mut self, to: MemberId, prev: LogIndex) {
         if let Some(follower) = self.follower_mut(to) {
             follower.probe_due = Some(prev);
         }
     }
 
-    /// Sends what is new: entries to all followers in step at once, a commit notice, and a heartbeat
-    /// with the log time `time`. Followers that are not in step get their next burst.
+    /// Sends everything that is new: entries to all followers in step at once, a commit notice, and
+    /// a heartbeat with the log time `time`. Followers that are not in step get their next burst.
     ///
     /// The notice is sent only if `is_awaited(told, commit)` says that a node waits for the entries
     /// between these indexes.
@@ -409,6 +414,7 @@ impl Replicator {
         self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()
     }
 
+    /// Sends a heartbeat with the log time `time`, if one is due.
     fn send_heartbeat(&mut self, time: Instant, raft: &Consensus, out: &mut Outbox) {
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
         // these followers from electing a leader that does have a quorum (§7.7).
@@ -683,8 +689,8 @@ pub(crate) struct Progress {
     clock: Option<Reading>,
     /// Version of the follower's service, once it has reported one.
     version: Option<u32>,
-    /// Raft wants to know whether the follower's log matches at this index. The probe leaves together with new
-    /// entries.
+    /// The index at which Raft wants to probe the follower's log. The probe leaves with the next
+    /// batch.
     probe_due: Option<LogIndex>,
 }
 

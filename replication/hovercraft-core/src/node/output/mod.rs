@@ -41,8 +41,7 @@ pub enum Output {
     /// The membership of the group has changed. If the network does not make copies of a datagram
     /// for [`Destination::Group`], the driver sends one to each of these members.
     Members(Membership),
-    /// Answer a request about the node or its group; see
-    /// [`Node::serve_admin`](super::Node::serve_admin).
+    /// Answer a request about the node or its group, by handing it to `serve_admin` of the node.
     Admin(AdminRequest),
     /// Stop this node, and report the reason.
     Stop(StopReason),
@@ -50,22 +49,22 @@ pub enum Output {
     Timeout(Instant, &'static str),
 }
 
-/// The receivers of a datagram between nodes. The core decides who they are, the driver how to
+/// The receivers of a datagram between nodes. The core chooses them, and the driver decides how to
 /// reach them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Destination {
     /// One node.
     Peer {
-        /// Its id.
+        /// Id of the node.
         node: NodeId,
-        /// Its address.
+        /// Address at which the node receives the messages of other nodes.
         at: Address,
     },
     /// All other nodes and, if there is one, the aggregator: by IP multicast, or one copy each.
     Group,
     /// The aggregator.
     Aggregator {
-        /// Its address.
+        /// Address of the aggregator.
         at: Address,
     },
 }
@@ -98,7 +97,7 @@ pub enum StopReason {
          present data until you know that nothing is missing"
     )]
     OtherProcess {
-        /// The peer.
+        /// The peer that remembers the other process.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
@@ -110,7 +109,7 @@ pub enum StopReason {
          (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a new member"
     )]
     OldCopy {
-        /// The peer.
+        /// The peer that knows of the later batch.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
@@ -126,7 +125,7 @@ pub enum StopReason {
          data directory (protocol.md §7.5)"
     )]
     OtherIncarnation {
-        /// The node that said so.
+        /// The node that has reported the change of the membership.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,
@@ -137,7 +136,7 @@ pub enum StopReason {
          data directory (`hovercraft cluster add`)"
     )]
     Removed {
-        /// The node that said so.
+        /// The node that has reported the change of the membership.
         by: NodeId,
         /// The identity of this node.
         me: MemberId,

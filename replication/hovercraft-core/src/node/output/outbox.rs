@@ -1,15 +1,15 @@
-//! The outbox: everything that leaves a node. It holds the outputs that wait for the driver, encodes
-//! messages and answers into them, and keeps the counters.
+//! The outbox: everything that leaves a node. It holds the outputs that wait for the driver,
+//! encodes messages and answers into them, and keeps the counters.
 //!
 //! Every other part of the node may write here. The outbox knows no other part: it is told the
 //! addresses of the members, the cluster and the packet length whenever they change.
-use r2p2::server::write_response;
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::message::{MessageHead, write_packets};
+use r2p2::server::write_response;
 use r2p2::wire::{BASE_PACKET_MAX, ClientKey, Extensions, MessageType, Policy};
 
 use super::{AdminRequest, Counters, Destination, Output, StopReason};
@@ -49,6 +49,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
+    /// Creates an empty outbox that knows no addresses of nodes yet.
     pub(crate) fn new(config: &NodeConfig) -> Self {
         Self {
             outputs: VecDeque::new(),
@@ -70,10 +71,12 @@ impl Outbox {
         }
     }
 
+    /// The counters of the node since its start.
     pub(crate) fn counters(&self) -> &Counters {
         &self.counters
     }
 
+    /// The counters of the node, to count an event.
     pub(crate) fn counters_mut(&mut self) -> &mut Counters {
         &mut self.counters
     }
@@ -108,6 +111,7 @@ impl Outbox {
         self.packet_max
     }
 
+    /// Sets the maximum UDP payload of later datagrams to other nodes, in bytes.
     pub(crate) fn set_packet_max(&mut self, packet_max: usize) {
         self.packet_max = packet_max;
     }
@@ -127,6 +131,7 @@ impl Outbox {
         self.outputs.pop_front()
     }
 
+    /// Adds an output behind all that wait.
     pub(crate) fn push(&mut self, output: Output) {
         self.outputs.push_back(output);
     }

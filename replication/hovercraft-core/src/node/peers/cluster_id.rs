@@ -1,8 +1,8 @@
 //! The cluster to which this node belongs (protocol.md §3.4).
 //!
 //! A node belongs to the cluster that the first committed settings of its log name, and never
-//! changes it. Only an operator can end a cluster and let one node begin another
-//! (`hovercraft cluster recover`). The node ignores messages of other clusters, and reports each cluster once.
+//! changes it. Only an operator can end a cluster and let one node begin another (`hovercraft
+//! cluster recover`). The node ignores messages of other clusters, and reports each cluster once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl Belonging {
         self.enter(ClusterId::UNKNOWN.drawn(random), replica, out);
     }
 
-    /// Makes this node a part of a cluster, for ever.
+    /// Makes this node a part of a cluster, and stores that.
     fn enter(&mut self, cluster: ClusterId, replica: &mut Replica, out: &mut Outbox) {
         tracing::info!(node = %self.config.me.node(), %cluster, "cluster");
         self.id = cluster;
@@ -104,27 +104,28 @@ impl Belonging {
             None if !self.has_reported_anonymous => {
                 self.has_reported_anonymous = true;
                 tracing::warn!(
-                node = %self.config.me.node(),
-                %from,
-                "ignoring requests that do not name a cluster; to serve plain R2P2 clients, set \
-                                     `sessionless_clients = true` and give this cluster multicast addresses of its own"
+                    node = %self.config.me.node(),
+                    %from,
+                    "ignoring requests that do not name a cluster; to serve plain R2P2 clients, set \
+                     `sessionless_clients = true` and give this cluster multicast addresses of its own"
                 );
             }
             None => {}
         }
     }
 
+    /// Warns once about another cluster that uses addresses of this one.
     fn report_neighbour(&mut self, from: Address, group: GroupId, other: ClusterId) {
         let neighbours = &mut self.neighbours;
         if neighbours.len() < NEIGHBOURS_MAX && neighbours.insert((group, other)) {
             tracing::warn!(
-            node = %self.config.me.node(),
-            %from,
-            group = group.0,
-            %other,
-            ours = %self.id,
-            "another cluster uses addresses of this one, and its messages are ignored; give each cluster its own \
-                             `request_group` and `peer_group`, and stop nodes and clients of clusters that were replaced"
+                node = %self.config.me.node(),
+                %from,
+                group = group.0,
+                %other,
+                ours = %self.id,
+                "another cluster uses addresses of this one, and its messages are ignored; give each cluster its own \
+                 `request_group` and `peer_group`, and stop nodes and clients of clusters that were replaced"
             );
         }
     }

@@ -14,16 +14,16 @@ const STRANGERS_MAX: u32 = 16;
 /// State of the questions that a node asks and answers about the membership.
 #[derive(Debug)]
 pub(super) struct Inquiries {
-    /// When this node last heard a leader, or last asked for one.
+    /// When this node last heard a leader, or last asked a member for the membership.
     led_at: Instant,
-    /// Number of times that it has asked for one.
+    /// Number of times that this node has asked for the membership because it heard no leader.
     searches: usize,
     /// The last stranger that has refused this process, until this node has asked it for the
     /// membership.
     refuser: Option<(NodeId, Address)>,
-    /// Earliest time of the next question to such a stranger.
+    /// Earliest time of the next question to a stranger that has refused this process.
     ask_refuser_at: Instant,
-    /// Number of strangers that it may still answer before the next tick.
+    /// Number of strangers that this node may still answer before the next tick.
     strangers: u32,
 }
 

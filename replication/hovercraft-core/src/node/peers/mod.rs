@@ -57,9 +57,9 @@ pub(super) struct Peers {
     belonging: Belonging,
     /// Incomplete messages of other nodes.
     packets: Reassembler,
-    /// Messages from addresses that no member has.
+    /// Limits the warnings about messages from addresses that no member has.
     strangers: Recurring,
-    /// Datagrams that are no messages of a node.
+    /// Limits the warnings about datagrams that are no messages of a node.
     malformed: Recurring,
     inquiries: Inquiries,
     introductions: Introductions,
@@ -89,8 +89,8 @@ pub(super) enum Received {
 
 /// The members and the cluster.
 impl Peers {
-    /// Creates the part with what `stored` remembers of the others. It listens to no member before the
-    /// first call of [`Self::follow_membership`].
+    /// Creates the part with the boot ids and starts of other members in `stored`. It listens to no
+    /// member before the first call of [`Self::follow_membership`].
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
@@ -99,7 +99,8 @@ impl Peers {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Self {
-        // Only Bodies, snapshot chunks, and Appends in mode `raft` are ever larger than one datagram.
+        // Only Bodies, snapshot chunks, and Appends in mode `raft` are ever larger than one
+        // datagram.
         let limits = ReassemblyLimits {
             message_max: message_max(config.limits.request_max),
             slots_per_peer: 256,
@@ -128,7 +129,8 @@ impl Peers {
         self.roster.peers()
     }
 
-    /// The members that can be asked for bodies and snapshots; see [`Roster::sources`].
+    /// The members that can be asked for bodies and snapshots: those of the latest membership that
+    /// this node knows, even if its log lacks that one.
     pub(super) fn sources(&self) -> &[MemberId] {
         self.roster.sources()
     }
@@ -136,6 +138,14 @@ impl Peers {
     /// The boot id with which this node has first heard a member.
     pub(super) fn boot_id(&self, member: MemberId) -> Option<u64> {
         self.roster.boot_id(member)
+    }
+
+    /// Whether the reported end of a process concerns the one that this node has heard as `member`.
+    /// A report about any other process is counted.
+    pub(super) fn accepts_exit(&self, member: MemberId, boot_id: u64, out: &mut Outbox) -> bool {
+        let is_known = self.boot_id(member) == Some(boot_id) || mutated!(OldProcessAccused);
+        out.counters_mut().process_exits_outdated += u64::from(!is_known);
+        is_known
     }
 
     /// The number of members whose boot id this node remembers.
@@ -187,7 +197,8 @@ impl Peers {
         }
     }
 
-    /// Whether [`Self::follow_membership`] is due.
+    /// Whether a membership was committed or learnt, or a member has moved, since the last
+    /// [`Self::follow_membership`].
     pub(super) fn is_outdated(&self, raft: &Consensus) -> bool {
         self.roster.is_outdated(raft.committed_membership().epoch)
     }
@@ -287,23 +298,24 @@ impl Peers {
         let me = self.config.me.node();
         if after.0 > before.0 && self.strangers.occurs(now) {
             tracing::warn!(
-            node = %me,
-            %from,
-            "ignoring messages from this address, because no member has it; if it is a node of this cluster that \
-                             has moved, it cannot prove that: check that its `peers` port is reachable from here"
+                node = %me,
+                %from,
+                "ignoring messages from this address, because no member has it; if it is a node of this cluster that \
+                 has moved, it cannot prove that: check that its `peers` port is reachable from here"
             );
         }
         if after.1 > before.1 && self.malformed.occurs(now) {
             tracing::warn!(
-            node = %me,
-            %from,
-            "ignoring datagrams from this address, because they are not messages of a node; another program sends \
-                             to the port of `peers` or `peer_group`"
+                node = %me,
+                %from,
+                "ignoring datagrams from this address, because they are not messages of a node; another program sends \
+                 to the port of `peers` or `peer_group`"
             );
         }
         received
     }
 
+    /// Puts a message together, and checks its cluster, its sender and its process.
     #[inline]
     fn take_packet(
         &mut self,
@@ -348,7 +360,8 @@ impl Peers {
             return Received::Nothing;
         }
         if envelope.from == self.config.me {
-            // This node's own multicast, looped back, or that of an earlier process with its identity.
+            // This node's own multicast, looped back, or that of an earlier process with its
+            // identity.
             return Received::Nothing;
         }
         // An armed Append that the aggregator has passed on counts as sent by its leader.
@@ -375,7 +388,8 @@ impl Peers {
         self.handle_member(now, from, &envelope, message, replica, out)
     }
 
-    /// Handles the messages of a member that are about processes and addresses, and returns all others.
+    /// Handles the messages of a member that are about processes and addresses, and returns all
+    /// others.
     #[inline]
     fn handle_member(
         &mut self,
@@ -624,6 +638,7 @@ impl Peers {
         }
     }
 
+    /// Sends a node the latest membership that this node knows to be committed.
     fn tell_members(&self, to: NodeId, raft: &Consensus, out: &mut Outbox) {
         let committed = self.shareable_membership(raft).as_sent_to(to);
         out.send(to, 0, &Message::Members(committed));
@@ -632,7 +647,8 @@ impl Peers {
 
 /// Introductions of processes, and other regular work.
 impl Peers {
-    /// Does what is due at every tick. `is_silent` names the followers that a leader misses.
+    /// Sends the introductions, questions and address checks that are due, at every tick.
+    /// `is_silent` names the followers that a leader misses.
     pub(super) fn tick(
         &mut self,
         now: Instant,
@@ -692,7 +708,8 @@ impl Peers {
     /// that restarts without its memory would be believed by those that have never heard its first
     /// process (protocol.md §7.5).
     fn introduce_itself(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
-        // An old copy votes when its wait ends, so a few lost datagrams must not hide it until then.
+        // An old copy votes when its wait ends, so a few lost datagrams must not hide it until
+        // then.
         let timing = self.config.timing;
         let is_urgent = !self.has_confirmed_data(now) && !mutated!(IntroducedOnce);
         if !self.introductions.is_due(now, if is_urgent { timing.tick } else { timing.election_min() }) {
@@ -755,13 +772,14 @@ impl Peers {
         self.old_copies.proof()
     }
 
-    /// Whether this node may take part in elections; see [`OldCopies::may_stand`].
+    /// Whether this node may take part in elections. It may not if it continues from an old copy of
+    /// its data.
     pub(super) fn may_stand(&mut self, now: Instant) -> bool {
         self.old_copies.may_stand(now)
     }
 
-    /// Periodically tells the other members how much this node has stored, and notes what it has
-    /// learnt about them. The messages of a leader reach all members anyway.
+    /// Periodically tells the other members how much this node has stored, and stores how much they
+    /// have. The messages of a leader reach all members anyway.
     fn exchange_storage_news(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {
         if now < self.exchange_at {
             return;
@@ -779,27 +797,31 @@ impl Peers {
 
 /// Addresses and paths.
 impl Peers {
-    /// See [`Moves::handle_address`].
+    /// Takes the addresses that the configuration or a name server states for a node. Those of
+    /// other nodes are only hints.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses]) {
         self.moves.handle_address(node, addresses, &mut self.roster);
     }
 
-    /// See [`Moves::set_host_name`].
+    /// Sets the host name of this node, which the group writes into its membership.
     pub(super) fn set_host_name(&mut self, name: Option<HostName>) {
         self.moves.set_host_name(name);
     }
 
-    /// See [`Moves::next_membership`].
+    /// As the leader, returns the membership that records new addresses or names of members, if
+    /// there are any and it `may_change` the membership now.
     pub(super) fn moved_membership(&mut self, now: Instant, may_change: bool, raft: &Consensus) -> Option<Membership> {
         self.moves.next_membership(now, may_change, &self.roster, raft)
     }
 
-    /// See [`PathMtu::set_limit`].
+    /// Sets the longest UDP payload that this machine can send, including `seal_len` bytes that the
+    /// driver adds.
     pub(super) fn set_packet_limit(&mut self, limit: usize, seal_len: usize, out: &mut Outbox) {
         self.path_mtu.set_limit(limit, seal_len, out);
     }
 
-    /// See [`PathMtu::probe`].
+    /// Sends the next round of probes for the longest datagram, if it is due. Returns whether it
+    /// was.
     pub(super) fn probe_paths(&mut self, now: Instant, out: &mut Outbox) -> bool {
         self.path_mtu.probe(now, &self.roster, out)
     }
@@ -824,7 +846,8 @@ impl Peers {
         !self.config.has_keys() || mutated!(AggregatorTrusted)
     }
 
-    /// Whether the member has acknowledged what the aggregator says.
+    /// Whether the tag in `figures` proves that the member has acknowledged them. Without keys all
+    /// figures are believed.
     pub(super) fn is_genuine(&self, arm: u64, figures: &Figures, raft: &Consensus) -> bool {
         self.trusts_aggregator() || self.ack_tag(figures.id, arm, figures.matched, raft) == Some(figures.tag)
     }

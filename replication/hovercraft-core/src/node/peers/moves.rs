@@ -6,13 +6,12 @@
 //! the number from there. The leader then writes the new addresses into the log, from where clients
 //! and later members learn them.
 //!
-//! The other direction needs a hint: a member that neither talks nor hears may be found at the
-//! address that the configuration or a name server states now (its *hints*). The log
-//! has the host names too, because a configuration lacks the members that have joined later.
-
-use std::hash::Hasher;
+//! A member that has moved and is silent must be looked for. It may be at the addresses that the
+//! configuration or a name server states now (its *hints*). The log has the host names too, because
+//! a configuration lacks the members that have joined later.
 
 use std::collections::BTreeMap;
+use std::hash::Hasher;
 use std::sync::Arc;
 
 use r2p2::{Address, Instant, Recurring};
@@ -46,6 +45,7 @@ pub(super) struct Moves {
 }
 
 impl Moves {
+    /// Creates the state with the configured addresses of this node.
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
@@ -57,8 +57,8 @@ impl Moves {
         }
     }
 
-    /// Takes the addresses that the configuration or a name server states for a node. Those of other
-    /// nodes are hints.
+    /// Takes the addresses that the configuration or a name server states for a node. Those of
+    /// other nodes are hints.
     pub(super) fn handle_address(&mut self, node: NodeId, addresses: &[Addresses], roster: &mut Roster) {
         if node == self.config.me.node() {
             self.own_addresses = addresses.first().copied().or(self.own_addresses);
@@ -72,8 +72,8 @@ impl Moves {
         self.own_name = name;
     }
 
-    /// Regularly looks for the members that `is_silent` names or that were never heard, and compares
-    /// the membership with the addresses in use.
+    /// Regularly looks for the members that `is_silent` names or that were never heard, and
+    /// compares the membership with the addresses in use.
     pub(super) fn check_addresses(
         &mut self,
         now: Instant,
@@ -211,10 +211,10 @@ impl Moves {
         }
         if roster.relocate(member, from, located.addresses) {
             tracing::warn!(
-            node = %self.config.me.node(),
-            member = %member.node(),
-            at = %from,
-            "a member has moved to another address, or has several; this node follows it"
+                node = %self.config.me.node(),
+                member = %member.node(),
+                at = %from,
+                "a member has moved to another address, or has several; this node follows it"
             );
         }
     }

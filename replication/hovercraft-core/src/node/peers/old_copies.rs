@@ -32,6 +32,7 @@ pub(super) struct OldCopies {
     outdated: Option<Outdated>,
 }
 
+/// The proof that the data of this node is an old copy, and since when the node knows that.
 #[derive(Clone, Copy, Debug)]
 struct Outdated {
     proof: OldCopy,
@@ -57,8 +58,8 @@ impl OldCopies {
         self.loaded > 0
     }
 
-    /// Whether this node may handle a message of a member. A node with an old copy handles only those
-    /// about the membership, and stops when it hears a leader.
+    /// Whether this node may handle a message of a member. A node with an old copy handles only
+    /// those about the membership, and stops when it hears a leader.
     pub(super) fn may_handle(&self, message: &Message, out: &mut Outbox) -> bool {
         let Some(outdated) = self.outdated else { return true };
         match message {
@@ -83,9 +84,9 @@ impl OldCopies {
             return self.stop(proof, out);
         }
         tracing::warn!(
-        node = %self.me.node(), %by, ends_with = self.loaded, stored,
-        "the data of this node is an old copy, or a power failure has taken its end; the node does not vote, and \
-                     joins as a new member when it hears a leader"
+            node = %self.me.node(), %by, ends_with = self.loaded, stored,
+            "the data of this node is an old copy, or a power failure has taken its end; the node does not vote, and \
+             joins as a new member when it hears a leader"
         );
     }
 
@@ -105,11 +106,11 @@ impl OldCopies {
         if now.since(outdated.since) >= PATIENCE && !std::mem::replace(&mut outdated.is_reported, true) {
             let node = self.me.node().0;
             tracing::error!(
-            node, by = %outdated.proof.by, ends_with = self.loaded, stored = outdated.proof.stored,
-            "the data of this node is older than what it had acknowledged, and no majority of the other nodes has a \
-                             leader; start the missing nodes. If a power failure has hit all of them, no majority may have complete \
-                             data: compare `last` of all nodes in `hovercraft status`, and let the newest one continue alone with \
-                             `hovercraft cluster recover {node} --lose-what-others-acknowledged`"
+                node, by = %outdated.proof.by, ends_with = self.loaded, stored = outdated.proof.stored,
+                "the data of this node is older than what it had acknowledged, and no majority of the other nodes has \
+                 a leader; start the missing nodes. If a power failure has hit all of them, no majority may have \
+                 complete data: compare `last` of all nodes in `hovercraft status`, and let the newest one continue \
+                 alone with `hovercraft cluster recover {node} --lose-what-others-acknowledged`"
             );
         }
         false

@@ -50,8 +50,8 @@ impl PathMtu {
         self.adopt(proved, out);
     }
 
-    /// Adopts the result of the last rounds, and begins the next round if it is due. Returns whether
-    /// it was due.
+    /// Adopts the result of the last rounds, and begins the next round if it is due. Returns
+    /// whether it was due.
     pub(super) fn probe(&mut self, now: Instant, roster: &Roster, out: &mut Outbox) -> bool {
         if self.lengths.is_empty() || now < self.next {
             return false;

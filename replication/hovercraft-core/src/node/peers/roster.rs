@@ -54,17 +54,17 @@ struct Relocated {
     at: Address,
     /// The addresses that the member states.
     addresses: Addresses,
-    /// Whether it has answered there since the last check.
+    /// Whether the member has answered at its new address since the last check.
     is_confirmed: bool,
 }
 
 /// A member that this node has heard.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
-    /// Boot id in its first message.
+    /// Boot id in the member's first message.
     boot_id: u64,
-    /// Random number of its present process; `None` if no process was heard since this node's
-    /// start.
+    /// Random number of the member's present process; `None` if no process was heard since this
+    /// node's start.
     process: Option<u32>,
     /// Number of the last batch that this process is known to have written; 0 if there is none.
     stored: u64,
@@ -226,8 +226,8 @@ impl Roster {
         stated.chain(left).filter(move |at| self.address(member.node()) != Some(*at))
     }
 
-    /// Compares the sender of a message with what this node remembers of that member. The first
-    /// process is remembered, and so is the progress of its storage.
+    /// Compares the sender of a message with the process that this node remembers of that member.
+    /// The first process is remembered, and so is the progress of its storage.
     ///
     /// Another process replaces the remembered one only if its data has the last batch that this
     /// node knows. `starts` shows that, if the message is an introduction. Messages of one process

@@ -13,11 +13,10 @@
 mod persistence;
 mod restore;
 
-use raft::eraftpb::{Message as RaftMessage, MessageType};
-
 use std::sync::Arc;
 
 use r2p2::Instant;
+use raft::eraftpb::{Message as RaftMessage, MessageType};
 
 use self::persistence::Persistence;
 use super::bodies::Bodies;
@@ -29,12 +28,11 @@ use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::{Log, LogRecord, Retention};
-use crate::message::{AppendAck, AppendEntry, Reject, Vote, VoteReply};
+use crate::message::{AppendAck, AppendEntry, Message, Reject, Vote, VoteReply};
 use crate::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
 pub(super) use self::restore::{Restored, restore};
-use crate::message::Message;
 
 /// Raft with its log and its persistence.
 pub(super) struct Replica {
@@ -80,6 +78,7 @@ impl Replica {
         }
     }
 
+    /// The Raft state: term, role, log and commit index.
     pub(super) fn raft(&self) -> &Consensus {
         &self.raft
     }
@@ -157,7 +156,8 @@ impl Replica {
         std::mem::take(&mut self.has_new_membership)
     }
 
-    /// Sends a message of Raft in our own format, or returns it as a duty of the leader or follower.
+    /// Sends a message of Raft in this protocol's format, or returns it as a duty of the leader or
+    /// follower.
     ///
     /// `process_of` returns the boot id and the process number of a member. A vote names them, so
     /// that it counts only for the process that has asked.
@@ -248,36 +248,39 @@ impl Replica {
     }
 }
 
-/// Changes of Raft that leave nothing to carry out.
+/// Changes of Raft that produce no entries and no messages.
 impl Replica {
-    /// See [`Consensus::commit_by_notice`].
+    /// Commits up to the index in a notice of this term, as far as the log is verified to match the
+    /// leader's.
     pub(super) fn commit_by_notice(&mut self, commit: LogIndex) {
         self.raft.commit_by_notice(commit);
     }
 
-    /// Returns the number of entries that [`Consensus::commit_with_leader`] has committed.
+    /// Commits the entries that this node and its leader have both persisted, which is valid only
+    /// with three voters. Returns their number.
     pub(super) fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> u64 {
         let before = self.raft.commit();
         self.raft.commit_with_leader(leader_persisted);
         self.raft.commit() - before
     }
 
-    /// See [`Consensus::applied`].
+    /// Tells Raft that this node has executed the entries up to `index`.
     pub(super) fn applied(&mut self, index: LogIndex) {
         self.raft.applied(index);
     }
 
-    /// See [`Consensus::confirm`].
+    /// Ends the probing of a follower that has acknowledged `matched` again, so that its log is
+    /// known to match.
     pub(super) fn confirm(&mut self, follower: MemberId, matched: LogIndex) {
         self.raft.confirm(follower, matched);
     }
 
-    /// See [`Consensus::doubt_leader`].
+    /// Forgets the leader, because it may have failed. This node then votes for other candidates.
     pub(super) fn doubt_leader(&mut self) {
         self.raft.doubt_leader();
     }
 
-    /// See [`Consensus::excuse_followers`].
+    /// Makes a leader count all followers as heard in the present election timeout.
     pub(super) fn excuse_followers(&mut self) {
         self.raft.excuse_followers();
     }
@@ -311,7 +314,8 @@ impl Replica {
         Some((index, term.or_else(|| self.raft.log().term_at(index))?))
     }
 
-    /// See [`Persistence::release_promises`].
+    /// Sends the votes and requests for votes whose term and vote are persisted by now. Without
+    /// `may_promise` they are dropped instead.
     pub(super) fn release_promises(&mut self, may_promise: bool, out: &mut Outbox) {
         self.persistence.release_promises(may_promise, out);
     }
@@ -321,12 +325,14 @@ impl Replica {
         self.persistence.is_term_safe()
     }
 
-    /// See [`Persistence::are_starts_safe`].
+    /// Whether all starts of processes that this node knows are persisted, its own and those of
+    /// other members.
     pub(super) fn are_starts_safe(&self) -> bool {
         self.persistence.are_starts_safe()
     }
 
-    /// See [`Persistence::promised`].
+    /// Number of the last persisted batch of this process on which other nodes rely; 0 until its
+    /// start is persisted.
     pub(super) fn promised(&self) -> u64 {
         self.persistence.promised()
     }
@@ -341,7 +347,8 @@ impl Replica {
         self.persistence.heard_start(of);
     }
 
-    /// Stores how much other members have stored; see [`Persistence::note_peers`].
+    /// Stores how much other members have stored. The news wait for a batch with other contents,
+    /// but only until the next call.
     pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
         self.persistence.note_peers(news);
     }

@@ -47,19 +47,19 @@ pub(super) struct Persistence {
     start_in: u64,
     /// The current term and vote.
     hard_state: HardState,
-    /// Number of the batch that contains them. If they have changed since the last batch, this is
-    /// the next one.
+    /// Number of the batch that contains the current term and vote. If they have changed since the
+    /// last batch, this is the next one.
     hard_state_in: u64,
     /// Number of the last batch that is persisted.
     persisted: u64,
     /// Number of the last persisted batch of this process that contains promises to other nodes; 0
     /// if there is none yet.
     promised: u64,
-    /// The later batches with promises.
+    /// Numbers of the batches with promises that are not persisted yet.
     promising: VecDeque<u64>,
     /// News about the storage of other members, for the next batch.
     peers: Vec<PeerStorage>,
-    /// Whether these news no longer wait for a batch with other contents, because there was none.
+    /// Whether the news in `peers` have waited long enough, and get a batch of their own.
     peers_overdue: bool,
     /// Batches with records that are not persisted yet.
     in_flight: VecDeque<Written>,

@@ -1,4 +1,4 @@
-//! Metadata of a snapshot: what the node core needs to continue from it. In network byte order:
+//! Metadata of a snapshot, with which the node core continues from it. In network byte order:
 //!
 //! | bytes | contents |
 //! |---|---|
@@ -71,13 +71,14 @@ impl Meta {
         })
     }
 
-    /// The sessionless requests that were remembered when the snapshot was taken. They are remembered
-    /// a little longer than necessary, because the age of the snapshot is not known.
+    /// The sessionless requests that were remembered when the snapshot was taken. They are
+    /// remembered a little longer than necessary, because the age of the snapshot is not known.
     pub(crate) fn remembered(&self, now: Instant, limits: SessionlessDedupLimits) -> SessionlessDedup {
         let mut dedup = SessionlessDedup::new(limits);
         let mut last = Instant::ZERO;
         for (client, identity, age) in &self.sessionless {
-            // They are listed from the oldest to the newest. Ages that contradict this are corrected.
+            // They are listed from the oldest to the newest. Ages that contradict this are
+            // corrected.
             last = last.max(now - *age);
             dedup.remember(last, *client, *identity);
         }
@@ -95,6 +96,7 @@ impl Meta {
             .with_time(self.log_time)
     }
 
+    /// Encodes the metadata in the format of the [module](self).
     pub(crate) fn emit(&self) -> Bytes {
         let (membership, settings) = (self.membership.emit(), self.settings.emit());
         let mut to = Vec::with_capacity(

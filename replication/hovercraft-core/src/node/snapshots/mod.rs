@@ -14,8 +14,8 @@
 //! state or the snapshot, and a restart continues from the newer one.
 //!
 //! [`Snapshots`] takes and keeps snapshots, and gives their chunks to other nodes and to operators.
-//! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at a
-//! time is limited, because replication has priority. [`Transfer`] receives a snapshot.
+//! The archive reads those, so nothing here waits for a disk. The number of chunks that it reads at
+//! a time is limited, because replication has priority. [`Transfer`] receives a snapshot.
 
 mod meta;
 mod transfer;
@@ -72,7 +72,7 @@ pub(super) struct Snapshots {
     retry_at: Option<Instant>,
     /// The journal was told to drop the entries up to this index.
     compacted: LogIndex,
-    /// Number of chunks that the archive is reading for others.
+    /// Number of chunks that the archive is reading for other nodes and operators.
     reads: usize,
 }
 
@@ -80,9 +80,9 @@ pub(super) struct Snapshots {
 #[derive(Clone, Copy, Debug)]
 struct Kept {
     info: SnapshotInfo,
-    /// When it was added, or last read by others.
+    /// When the snapshot was added, or last read by another node or an operator.
     used: Instant,
-    /// Whether it was read by others.
+    /// Whether another node or an operator has read the snapshot.
     is_read: bool,
 }
 
@@ -181,7 +181,7 @@ impl Snapshots {
         (self.written, self.written_since_taking) = (Growth::default(), Growth::default());
     }
 
-    /// Does what snapshots need at every tick.
+    /// Removes unused snapshots and ends the pause after a failure, at every tick.
     pub(super) fn tick(&mut self, now: Instant, execution: &Execution, out: &mut Outbox) {
         self.remove_unused(now, execution, out);
         if self.retry_at.is_some_and(|at| now >= at) {
@@ -224,7 +224,8 @@ impl Snapshots {
         ]
     }
 
-    /// Checks that snapshots are kept in order, and cover only committed entries of this node's own.
+    /// Checks that the snapshots are kept in order, and that this node takes one only of committed
+    /// entries.
     pub(super) fn check(&self, raft: &Consensus) -> Result<(), String> {
         invariant!(self.kept().is_sorted_by_key(|info| info.index), "the snapshots are not in order");
         let taking = self.taking.map_or(0, |(index, _)| index);
@@ -263,10 +264,7 @@ impl Snapshots {
         let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
         let is_due = self.config.durable && self.written.reaches(limits, times);
-        let is_possible = self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX && index > newest && execution.halted().is_none() && execution.divergence().diverged_at().is_none()
-// A node that has not seen the decision to skip an entry may have executed the entry.
-&& (log.settings().skipped.is_empty() || log.settings_since() <= index);
-        if !is_possible || !(is_wanted || is_due) {
+        if !(is_wanted || is_due) || !self.may_take(now, log, execution) {
             return;
         }
         let Some(term) = raft.log().term_at(index) else { return };
@@ -280,7 +278,17 @@ impl Snapshots {
         out.apply(Work::Snapshot(SnapshotWanted { index, term, meta }));
     }
 
-    /// Whether others have read any of the snapshots lately.
+    /// Whether this node can take a snapshot now, of the entries that the applier was given.
+    fn may_take(&self, now: Instant, log: &Log, execution: &Execution) -> bool {
+        let index = execution.dispatched();
+        let has_room = self.taking.is_none() && self.retry_at.is_none_or(|at| now >= at) && self.kept.len() < KEPT_MAX;
+        let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
+        // A node that has not seen the decision to skip an entry may have executed the entry.
+        let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
+        index > self.newest() && has_room && is_sound && knows_skips
+    }
+
+    /// Whether other nodes or operators have read any of the snapshots lately.
     fn is_read(&self, now: Instant, limits: &SnapshotLimits) -> bool {
         self.kept.iter().any(|kept| kept.is_read && now.since(kept.used) < limits.keep_after_use)
     }
@@ -310,17 +318,24 @@ impl Snapshots {
 
 /// Giving chunks to other nodes and to operators.
 impl Snapshots {
-    /// Position of the newest snapshot that answers a request: the one with its id, or with id 0 any
-    /// that is new enough.
-    pub(super) fn find(&self, &SnapshotFetch { id, min, .. }: &SnapshotFetch, execution: &Execution) -> Option<usize> {
+    /// Position of the newest snapshot that answers a request: the one with its id, or with id 0
+    /// any that is new enough.
+    fn find(&self, &SnapshotFetch { id, min, .. }: &SnapshotFetch, execution: &Execution) -> Option<usize> {
         let trusted_from = if mutated!(DivergedServes) { 0 } else { execution.divergence().trusted_from() };
         let suits =
             |info: &SnapshotInfo| info.index >= trusted_from && if id == 0 { info.index >= min } else { info.id == id };
         self.kept.iter().rposition(|kept| suits(&kept.info))
     }
 
-    /// Lets the archive read the chunks that another node asks for, or tells it that the snapshot is
-    /// missing.
+    /// Whether a request needs a snapshot behind the end of the log, so that a leader must propose
+    /// an entry first. A diverged node asks for a later snapshot than its own, also in an idle
+    /// group.
+    pub(super) fn needs_entry(&self, fetch: &SnapshotFetch, raft: &Consensus, execution: &Execution) -> bool {
+        fetch.id == 0 && fetch.min == raft.log().last() + 1 && self.find(fetch, execution).is_none()
+    }
+
+    /// Lets the archive read the chunks that another node asks for, or tells it that the snapshot
+    /// is missing.
     pub(super) fn handle_fetch(
         &mut self,
         now: Instant,

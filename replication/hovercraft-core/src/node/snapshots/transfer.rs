@@ -32,9 +32,10 @@ const ATTEMPTS_MAX: u32 = 4;
 /// Then another source is asked, because the disk of this one may hang.
 const SOONS_MAX: u32 = 32;
 
-/// Upper bound on that number. It doubles in every round in which all sources were too slow, up to
-/// about a minute. Otherwise the snapshot that a source has taken would be too old when its turn
-/// comes again.
+/// Upper bound on the number of questions to a source that is taking a snapshot. That number begins
+/// at [`SOONS_MAX`] and doubles in every round in which all sources were too slow, up to about a
+/// minute. Otherwise the snapshot that a source has taken would be too old when its turn comes
+/// again.
 const SOONS_CEILING: u32 = 8 * SOONS_MAX;
 
 /// Minimum time to wait for a chunk.
@@ -57,6 +58,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
+    /// Creates the part without a transfer.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {
         Self { config: Arc::clone(config), receiver: None }
     }
@@ -105,7 +107,7 @@ impl Transfer {
         }
     }
 
-    /// When to call [`Self::advance`].
+    /// Time at which [`Self::advance`] asks a source again, if nothing arrives before.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         self.receiver.as_ref()?.next_due()
     }
@@ -238,7 +240,8 @@ impl Transfer {
         }
     }
 
-    /// Handles the report that the snapshot is incomplete, or that its contents do not match its id.
+    /// Handles the report that the snapshot is incomplete, or that its contents do not match its
+    /// id.
     pub(crate) fn handle_not_sealed(
         &mut self,
         now: Instant,
@@ -295,8 +298,8 @@ impl Transfer {
         }
     }
 
-    /// The order in which to ask `members`. The leader comes last, because it has the most work. The
-    /// first one depends on the seed, so that not all nodes ask the same member.
+    /// The order in which to ask `members`. The leader comes last, because it has the most work.
+    /// The first one depends on the seed, so that not all nodes ask the same member.
     fn sources(&self, leader: MemberId, members: &[MemberId], raft: &Consensus) -> Vec<MemberId> {
         let mut sources: Vec<MemberId> = members.iter().copied().filter(|source| *source != leader).collect();
         if !sources.is_empty() {
@@ -307,6 +310,7 @@ impl Transfer {
         sources
     }
 
+    /// Ends the transfer, and lets the archive drop the chunks so far.
     fn abandon(&mut self, out: &mut Outbox) {
         if self.receiver.take().is_some_and(|receiver| receiver.chunks.is_some()) {
             out.archive(ArchiveWork::Abandon);
@@ -347,6 +351,8 @@ impl Transfer {
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
+    /// Asks the source for as many chunks as the window has room for, or lets the archive check a
+    /// complete snapshot.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
         let window = self.config.limits.snapshots.chunks_in_flight_max;
         let Some(receiver) = &mut self.receiver else { return };
