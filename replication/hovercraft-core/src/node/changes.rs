@@ -491,3 +491,66 @@ fn reason(error: &CommandError) -> RefusalReason {
         CommandError::Change(ChangeError::Full | ChangeError::NotCaughtUp(_)) => RefusalReason::Other,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::applier::Halt;
+    use crate::node::fixture::*;
+
+    fn changes<'a>(parts: &'a Parts, leader: Option<&'a Leader>, now: Instant) -> Changes<'a> {
+        let Parts { config, replica, peers, execution, snapshots, .. } = parts;
+        Changes { now, config, replica, leader, peers, execution, snapshots }
+    }
+
+    #[test]
+    fn a_follower_refuses_a_change_and_a_recovery_and_names_its_leader() {
+        let (parts, leader) = (Parts::following(|_| {}), NodeId(2));
+        assert_eq!(
+            changes(&parts, None, START).remove(NodeId(3)).err(),
+            Some(CommandError::NotLeader { leader: Some(leader) })
+        );
+        assert_eq!(changes(&parts, None, START).recover().err(), Some(CommandError::NotLost { leader }));
+        assert!(matches!(changes(&Parts::new(|_| {}), None, START).recover(), Ok(Change::Recover(_))));
+    }
+
+    #[test]
+    fn a_change_waits_for_an_entry_of_this_term_and_for_the_change_before() {
+        let (mut parts, mut leader) = Parts::elected(|_| {});
+        assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(CommandError::NotNow));
+        parts.acknowledge(START, &mut leader, 2);
+        let admitted = changes(&parts, Some(&leader), START).admit(NodeId(4), addresses(4), false, Incarnation(0));
+        let Ok(Change::Propose(entry)) = admitted else { panic!("{admitted:?}") };
+        parts.extend(vec![entry]);
+        assert_eq!(changes(&parts, Some(&leader), START).may_change(), Err(ChangeError::UnderWay.into()));
+    }
+
+    #[test]
+    fn a_member_is_removed_only_if_a_quorum_of_the_others_was_heard_lately() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.acknowledge(at(101), &mut leader, 2);
+        let changes = changes(&parts, Some(&leader), at(101));
+        assert!(matches!(changes.remove(NodeId(3)), Ok(Change::Propose(_))));
+        assert_eq!(changes.remove(NodeId(2)).err(), Some(ChangeError::NoQuorum(member(2), 1, 2).into()));
+    }
+
+    #[test]
+    fn a_leader_steps_down_instead_of_removing_itself() {
+        let (parts, leader) = Parts::leading(|_| {});
+        assert!(matches!(changes(&parts, Some(&leader), START).remove(NodeId(1)), Ok(Change::StepDown(Some(_)))));
+    }
+
+    #[test]
+    fn an_entry_is_skipped_only_after_a_panic_and_if_no_member_may_have_executed_it() {
+        let (mut parts, mut leader) = Parts::elected(|_| {});
+        let may_skip = |parts: &Parts, leader: &Leader| changes(parts, Some(leader), START).skip(2).is_ok();
+        parts.log_request(1, 2);
+        parts.acknowledge(START, &mut leader, 2);
+        parts.execution.handle_halted(Some(Halt { index: 2, is_in_timer: false }), &mut parts.out);
+        assert!(!may_skip(&parts, &leader), "member 3 was not heard");
+        parts.acknowledge(START, &mut leader, 3);
+        assert!(may_skip(&parts, &leader));
+        parts.execution.handle_halted(None, &mut parts.out);
+        assert!(!may_skip(&parts, &leader), "the service has not panicked");
+    }
+}

@@ -1,23 +1,288 @@
-//! Parts of a node for the tests of other parts.
+//! Builders for the unit tests of the parts. The tested node is member 1 of a group of three.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use r2p2::Address;
+use bytes::Bytes;
+use r2p2::message::{MessageHead, write_packets};
+use r2p2::wire::{Extensions, HEADER_LEN, MessageType, Policy, Session};
+use r2p2::{Address, DigestKey, Instant};
 
+use super::bodies::Bodies;
+use super::execution::Execution;
+use super::intake::Intake;
+use super::leader::Leader;
+use super::output::{Destination, Outbox, Output};
+use super::peers::{Peers, Received};
+use super::reads::Reads;
+use super::replica::{Duty, Replica};
+use super::snapshots::Snapshots;
+use crate::applier::Work;
 use crate::config::NodeConfig;
-use crate::id::{Incarnation, MemberId, NodeId};
+use crate::consensus::Consensus;
+use crate::entry::{Entry, EntryKind, RequestHead, identity};
+use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId};
+use crate::log::Log;
 use crate::membership::{Addresses, Membership};
+use crate::message::{Append, AppendAck, AppendEntries, AppendEntry, Envelope, Message, Vote, VoteReply};
+use crate::service::Class;
+use crate::sessionless_dedup::SessionlessDedup;
+use crate::settings::Settings;
+use crate::starts::Starts;
+use crate::storage::Stored;
 
-/// The configuration of member `me` in a group of three.
-pub(super) fn config(me: u16) -> Arc<NodeConfig> {
-    Arc::new(NodeConfig::new(member(me), Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))))
+/// The time at which the parts are created. Builders that take no time use it too.
+pub(super) const START: Instant = Instant::ZERO;
+
+/// The address of the client that sends all requests.
+pub(super) const CLIENT: Address = address(999);
+
+/// The receiver of a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum To {
+    Member(u16),
+    Group,
+    Aggregator,
+}
+
+/// The parts that other parts borrow. The log begins with the settings of a complete cluster.
+pub(super) struct Parts {
+    pub(super) config: Arc<NodeConfig>,
+    pub(super) peers: Peers,
+    pub(super) replica: Replica,
+    pub(super) snapshots: Snapshots,
+    pub(super) intake: Intake,
+    pub(super) execution: Execution,
+    pub(super) bodies: Bodies,
+    pub(super) out: Outbox,
+}
+
+impl Parts {
+    /// A node in term 0 with an empty log. Its service takes the body `read` for a read.
+    pub(super) fn new(configure: impl FnOnce(&mut NodeConfig)) -> Self {
+        let mut config = NodeConfig::new(member(1), group());
+        configure(&mut config);
+        let (config, stored) = (Arc::new(config), Stored::default());
+        let mut out = Outbox::new(&config);
+        let mut replica =
+            Replica::new(&config, Log::new(group()).with_settings(settings()), &stored, Starts::default());
+        let mut peers = Peers::new(START, &config, &stored, Starts::default(), &mut replica, &mut out);
+        peers.follow_membership(replica.raft(), &mut out);
+        while out.pop().is_some() {}
+        Self {
+            peers,
+            snapshots: Snapshots::new(START, &config, None, 0, replica.raft().log()),
+            intake: Intake::new(START, &config, |body| if body == b"read" { Class::Read } else { Class::Write }),
+            execution: Execution::new(&config, replica.raft().log()),
+            bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
+            replica,
+            out,
+            config,
+        }
+    }
+
+    /// A follower of member 2 in term 1, with an empty log.
+    pub(super) fn following(configure: impl FnOnce(&mut NodeConfig)) -> Self {
+        let mut parts = Self::new(configure);
+        parts.step(|raft| raft.step_heartbeat(member(2), 1));
+        parts
+    }
+
+    /// The leader of term 1 just after its election. Its log has entry 1, which is not committed.
+    pub(super) fn elected(configure: impl FnOnce(&mut NodeConfig)) -> (Self, Leader) {
+        let mut parts = Self::new(configure);
+        parts.step(Consensus::campaign);
+        for pre in [true, false] {
+            parts.step(|raft| raft.step_vote_reply(member(2), 1, &VoteReply { pre, ..granted() }));
+        }
+        let leader = Leader::new(START, &parts.config, START, parts.replica.raft(), 0, &parts.peers, &parts.bodies);
+        parts.outputs();
+        (parts, leader)
+    }
+
+    /// The leader of term 1 after it has committed entry 1. Both followers are in step.
+    pub(super) fn leading(configure: impl FnOnce(&mut NodeConfig)) -> (Self, Leader) {
+        let (mut parts, mut leader) = Self::elected(configure);
+        parts.replicate(START, &mut leader);
+        parts.acknowledge(START, &mut leader, 2);
+        parts.acknowledge(START, &mut leader, 3);
+        parts.replicate(START, &mut leader);
+        (parts, leader)
+    }
+
+    /// Lets Raft take a step, and carries out its results. Returns the duties of the role.
+    pub(super) fn step(&mut self, step: impl FnOnce(&mut Consensus)) -> Vec<Duty> {
+        let Self { replica, peers, bodies, execution, out, .. } = self;
+        replica.step(step);
+        let messages = replica.store(START, bodies, execution, out).into_iter();
+        let duties =
+            messages.filter_map(|message| replica.translate(message, |id| peers.process_of(id), out)).collect();
+        replica.take_role_change(out);
+        duties
+    }
+
+    /// Adds entries to the log: by a proposal on the leader, else by an Append of member 2.
+    pub(super) fn extend(&mut self, entries: Vec<AppendEntry>) -> Vec<Duty> {
+        self.step(|raft| match raft.other_leader() {
+            Some(leader) => raft.step_append(leader, 1, append(raft.log().last(), entries)),
+            None => assert!(raft.propose(entries)),
+        })
+    }
+
+    /// Puts the [`request`] with this seq into the unordered set.
+    pub(super) fn insert_request(&mut self, seq: u64) {
+        let (head, body) = request(seq);
+        self.bodies.insert(START, head, body).expect("the unordered set has room");
+    }
+
+    /// Adds the [`request`] with this seq to the log.
+    pub(super) fn log_request(&mut self, seq: u64, replier: u16) {
+        self.insert_request(seq);
+        self.extend(vec![entry(seq, replier)]);
+    }
+
+    /// Writes the next batch, and reports it persisted.
+    pub(super) fn persist(&mut self) {
+        self.replica.persist(&mut self.snapshots, &mut self.out);
+        let Some(Output::Persist(batch)) = self.outputs().pop() else { panic!("no batch is written") };
+        if let Some((index, term)) = self.replica.persisted_up_to(batch.number, &mut self.out) {
+            self.step(|raft| raft.persisted_up_to(index, term));
+        }
+        self.replica.release_promises(true, &mut self.out);
+    }
+
+    /// As a follower, commits the whole log. Returns the work that the applier gets.
+    pub(super) fn commit(&mut self) -> Vec<Work> {
+        self.replica.commit_by_notice(self.replica.raft().log().last());
+        self.execution.dispatch(self.replica.raft(), self.snapshots.kept(), &mut self.bodies, &mut self.out);
+        self.work()
+    }
+
+    /// As the leader, counts a follower's answer to a heartbeat, which acknowledges the whole log.
+    pub(super) fn acknowledge(&mut self, now: Instant, leader: &mut Leader, from: u16) {
+        let (from, matched) = (member(from), self.replica.raft().log().last());
+        let ack = AppendAck { matched, heartbeat: true, version: 1, ..AppendAck::default() };
+        let counted = leader.note_ack(now, from, &ack, self.replica.raft(), &mut self.out).expect("a follower");
+        self.step(|raft| raft.step_ack(from, 1, &counted));
+        leader.replicator_mut().follow_up_on_ack(now, from, &ack, self.replica.raft(), &mut self.out);
+    }
+
+    /// As the leader, sends everything that is new, and returns the messages.
+    pub(super) fn replicate(&mut self, now: Instant, leader: &mut Leader) -> Vec<(To, Message)> {
+        leader.replicate(now, self.replica.raft(), 0, &self.peers, &Reads::new(&self.config), &mut self.out);
+        self.sent()
+    }
+
+    /// Receives a message of one datagram, from the address of the sender in the envelope.
+    pub(super) fn receive(&mut self, envelope: Envelope, message: &Message) -> Received {
+        let packet = packet(MessageType::RaftMessage, Policy::Fixed, Extensions::default(), &message.emit(&envelope));
+        let from = addresses(envelope.from.node().0).peers;
+        self.peers.receive(START, from, &packet, &mut self.replica, &mut self.out)
+    }
+
+    /// Empties the outbox.
+    pub(super) fn outputs(&mut self) -> Vec<Output> {
+        std::iter::from_fn(|| self.out.pop()).collect()
+    }
+
+    /// Empties the outbox, and returns the messages to other nodes. Each must fit one datagram.
+    pub(super) fn sent(&mut self) -> Vec<(To, Message)> {
+        let sent = self.outputs().into_iter().filter_map(|output| {
+            let Output::Peers { to, packet } = output else { return None };
+            let to = match to {
+                Destination::Peer { node, .. } => To::Member(node.0),
+                Destination::Group => To::Group,
+                Destination::Aggregator { .. } => To::Aggregator,
+            };
+            Some((to, Message::parse(&packet.slice(HEADER_LEN..)).expect("a whole message").1))
+        });
+        sent.collect()
+    }
+
+    /// Empties the outbox, and returns the work for the applier.
+    pub(super) fn work(&mut self) -> Vec<Work> {
+        let work = |output| if let Output::Apply(work) = output { Some(work) } else { None };
+        self.outputs().into_iter().filter_map(work).collect()
+    }
+}
+
+/// The time so many milliseconds after [`START`].
+pub(super) fn at(millis: u64) -> Instant {
+    START + Duration::from_millis(millis)
 }
 
 pub(super) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
+pub(super) const fn address(port: u16) -> Address {
+    Address::v4(std::net::Ipv4Addr::LOCALHOST, port)
+}
+
 pub(super) fn addresses(id: u16) -> Addresses {
-    let at = |port| Address::v4(std::net::Ipv4Addr::LOCALHOST, port);
-    Addresses { peers: at(7000 + id), requests: at(8000 + id), group_requests: None }
+    Addresses { peers: address(7000 + id), requests: address(8000 + id), group_requests: None }
+}
+
+/// The voters 1, 2 and 3.
+pub(super) fn group() -> Membership {
+    Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))
+}
+
+/// The settings of a complete cluster.
+pub(super) fn settings() -> Settings {
+    Settings { cluster: ClusterId(1 << 32 | 1), service_version: 1, ..Settings::default() }
+}
+
+/// The envelope of a member in term 1. Its boot id is its node id.
+pub(super) fn envelope(from: u16) -> Envelope {
+    Envelope::new(GroupId(1), member(from), from.into(), 1)
+}
+
+/// The only datagram of a short R2P2 message.
+pub(super) fn packet(kind: MessageType, policy: Policy, extensions: Extensions, body: &[u8]) -> Bytes {
+    let mut packets = Vec::new();
+    write_packets(&MessageHead { kind, policy, rid: 1, extensions }, body, 1472, &mut |packet| packets.push(packet))
+        .unwrap();
+    packets.remove(0)
+}
+
+/// A write of 5 bytes in session 7.
+pub(super) fn request(seq: u64) -> (RequestHead, Bytes) {
+    let (session, body) = (Some(Session { client: 7, seq, first_unacked: 1 }), Bytes::from_static(b"write"));
+    let identity = identity(&DigestKey::default(), CLIENT, 0, session.as_ref(), 0, &body);
+    (RequestHead { client: CLIENT, session, identity, body_len: 5, ..RequestHead::NONE }, body)
+}
+
+/// The entry that orders the [`request`] with this seq.
+pub(super) fn entry(seq: u64, replier: u16) -> AppendEntry {
+    let entry =
+        Entry { kind: EntryKind::Request, replier: NodeId(replier), request: request(seq).0, ..Entry::term_start() };
+    AppendEntry { entry, body: None }
+}
+
+/// Entries without contents.
+pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
+    vec![AppendEntry { entry: Entry::term_start(), body: None }; count]
+}
+
+/// An Append of term 1 that commits nothing.
+pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
+    let entries = AppendEntries(entries);
+    Append { prev, prev_term: prev.min(1), commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
+}
+
+/// The request of a candidate with an empty log for a vote, or with `pre` for a pre-vote.
+pub(super) fn vote(pre: bool) -> Vote {
+    Vote { pre, transfer: false, last: 0, last_term: 0, commit: 0, commit_term: 0 }
+}
+
+/// A vote for a process whose boot id and number are 0.
+pub(super) fn granted() -> VoteReply {
+    VoteReply { pre: false, reject: false, commit: 0, commit_term: 0, boot_id: 0, process: 0 }
+}
+
+/// Asserts that a `check` method has found the broken invariant whose text contains `words`.
+#[track_caller]
+pub(super) fn assert_broken(checked: Result<(), String>, words: &str) {
+    assert!(checked.as_ref().is_err_and(|text| text.contains(words)), "{checked:?}");
 }

@@ -657,3 +657,100 @@ fn rest_of(append: &Append, taken: usize) -> Append {
         ..append.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Welcome;
+    use crate::node::fixture::*;
+
+    fn following(configure: fn(&mut NodeConfig)) -> (Parts, Follower) {
+        let parts = Parts::following(configure);
+        let follower = Follower::new(&parts.config);
+        (parts, follower)
+    }
+
+    /// Takes an Append of the leader, and returns the index that the follower then acknowledges.
+    fn take(parts: &mut Parts, follower: &mut Follower, append: Append) -> LogIndex {
+        let prepared =
+            follower.prepare(START, append, parts.replica.raft(), &parts.execution, &mut parts.bodies, &mut parts.out);
+        if let Some((prefix, receipt)) = prepared {
+            parts.step(|raft| raft.step_append(member(2), 1, prefix));
+            follower.appended(receipt, &mut parts.replica, &parts.peers, &mut parts.bodies, &mut parts.out);
+        }
+        follower
+            .make_ack(START, &parts.replica, &parts.execution, &Timekeeper::new(&parts.config), &mut parts.out)
+            .matched
+    }
+
+    #[test]
+    fn entries_are_acknowledged_only_with_their_bodies() {
+        let (mut parts, mut follower) = following(|_| {});
+        parts.insert_request(1);
+        parts.insert_request(3);
+        assert_eq!(take(&mut parts, &mut follower, append(0, vec![entry(1, 2), entry(2, 2), entry(3, 2)])), 1);
+        assert_eq!(parts.bodies.missing(), 1);
+        parts.insert_request(2);
+        let rest = follower.take_ready(parts.replica.raft()).unwrap();
+        assert_eq!(take(&mut parts, &mut follower, rest), 3);
+    }
+
+    #[test]
+    fn entries_are_acknowledged_only_when_they_are_persisted() {
+        let (mut parts, mut follower) = following(|config| config.durable = true);
+        assert_eq!(take(&mut parts, &mut follower, append(0, blanks(1))), 0);
+        parts.persist();
+        assert_eq!(take(&mut parts, &mut follower, append(1, blanks(1))), 1);
+    }
+
+    #[test]
+    fn an_append_behind_a_gap_waits_a_while_and_is_then_rejected() {
+        let (mut parts, mut follower) = following(|_| {});
+        assert_eq!(take(&mut parts, &mut follower, append(1, blanks(1))), 0);
+        let overdue = [0, 1].map(|millis| follower.take_overdue(at(millis), parts.replica.raft()));
+        assert_eq!(overdue, [None, Some(append(1, Vec::new()))]);
+    }
+
+    #[test]
+    fn a_log_full_of_committed_entries_takes_no_more() {
+        for (commit, acknowledged) in [(2, 4), (3, 3)] {
+            let (mut parts, mut follower) =
+                following(|config| (config.limits.retention.entries_max, config.limits.window_entries_max) = (3, 3));
+            take(&mut parts, &mut follower, Append { commit, ..append(0, blanks(3)) });
+            assert_eq!(take(&mut parts, &mut follower, append(3, blanks(1))), acknowledged);
+        }
+    }
+
+    #[test]
+    fn a_follower_commits_early_only_after_the_leader_has_welcomed_its_process() {
+        let (mut parts, mut follower) = following(|_| {});
+        take(&mut parts, &mut follower, Append { persisted: 1, ..append(0, blanks(2)) });
+        let welcome = Message::Welcome(Welcome { boot_id: parts.config.boot_id, process: parts.config.process() });
+        for (by, commit) in [(3, 0), (2, 1)] {
+            parts.receive(envelope(by), &welcome);
+            follower.commit_early(&mut parts.replica, &parts.peers, &mut parts.out);
+            assert_eq!(parts.replica.raft().commit(), commit);
+        }
+    }
+
+    #[test]
+    fn a_hint_names_requests_that_have_waited_unless_they_came_late() {
+        for (millis, is_late, hints) in [(24, false, 0), (25, false, 1), (25, true, 0)] {
+            let (mut parts, mut follower) = following(|_| {});
+            parts.insert_request(1);
+            if is_late {
+                follower.note_behind(START);
+            }
+            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            assert_eq!(parts.sent().len(), hints, "{millis} {is_late}");
+        }
+    }
+
+    #[test]
+    fn check_finds_pending_appends_on_a_leader() {
+        let (mut parts, mut follower) = following(|_| {});
+        take(&mut parts, &mut follower, append(1, blanks(1)));
+        assert_eq!(follower.check(parts.replica.raft()), Ok(()));
+        assert_broken(follower.check(Parts::elected(|_| {}).0.replica.raft()), "pending Appends");
+    }
+}

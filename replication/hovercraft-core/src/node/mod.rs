@@ -187,8 +187,8 @@ impl Node {
     /// Creates a node that continues from its storage.
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
-    /// is to install that ([`Work::Install`]). Then the applier executes the
-    /// entries of the log again, as soon as the node learns that they are committed.
+    /// is to install that ([`Work::Install`]). Then the applier executes the entries of the log
+    /// again, as soon as the node learns that they are committed.
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if the snapshot is
@@ -1221,12 +1221,12 @@ impl Node {
         self.out.respond_to_admin(request, self.replica.raft().committed_membership().epoch, report);
     }
 
-    /// Adds a node to the group as a learner. With `promote` it becomes a voter when it has caught up.
-    /// Call it repeatedly until it returns the identity of the new member, which is known when the
-    /// change is committed.
+    /// Adds a node to the group as a learner. With `promote` it becomes a voter when it has caught
+    /// up. Call it repeatedly until it returns the identity of the new member, which is known when
+    /// the change is committed.
     ///
-    /// `after` is the last incarnation that the node remembers of itself, 0 if there is none. If that
-    /// incarnation is still a member, it is removed first, because it will not come back
+    /// `after` is the last incarnation that the node remembers of itself, 0 if there is none. If
+    /// that incarnation is still a member, it is removed first, because it will not come back
     /// (protocol.md §7.5).
     pub fn admit(
         &mut self,
@@ -1248,8 +1248,8 @@ impl Node {
     /// Continues alone, because the majority of the group is lost forever (protocol.md §7.5).
     ///
     /// Everything in this node's log counts as committed. Requests that the other members have
-    /// acknowledged without this node are lost. All other members are removed, and are told so if they
-    /// come back.
+    /// acknowledged without this node are lost. All other members are removed, and are told so if
+    /// they come back.
     ///
     /// # Errors
     /// [`CommandError::NotLost`] if this node follows a leader.

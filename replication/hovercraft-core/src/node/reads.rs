@@ -347,6 +347,7 @@ impl Reads {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::fixture::*;
 
     fn read(at: u64) -> Read {
         Read { request: RequestHead::NONE, body: Bytes::from_static(b"12345678"), at: Instant::from_nanos(at) }
@@ -354,7 +355,7 @@ mod tests {
 
     #[test]
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {
-        let mut reads = Reads::new(&crate::node::fixture::config(1));
+        let mut reads = Reads::new(&Parts::new(|_| {}).config);
         for at in 0..READS_MAX as u64 {
             assert!(reads.add(read(at), usize::MAX));
         }
@@ -372,5 +373,61 @@ mod tests {
         reads.executed(8);
         assert_eq!((reads.counts.total(), reads.bytes.total()), (0, 0));
         assert!(reads.add(read(1), 16) && reads.add(read(1), 16) && !reads.add(read(1), 16));
+    }
+
+    /// A follower that has asked its first question, for one read.
+    fn asking() -> (Parts, Reads) {
+        let mut parts = Parts::following(|_| {});
+        let mut reads = Reads::new(&parts.config);
+        reads.add(read(0), usize::MAX);
+        reads.request_place(START, parts.replica.raft(), &mut parts.out);
+        assert!(matches!(parts.sent()[..], [(To::Member(2), Message::ReadIndex(ReadIndex { number: 1, .. }))]));
+        (parts, reads)
+    }
+
+    #[test]
+    fn a_second_question_waits_until_the_first_counts_as_lost() {
+        let (mut parts, mut reads) = asking();
+        reads.add(read(0), usize::MAX);
+        for (millis, questions) in [(1, 0), (2, 1)] {
+            reads.request_place(at(millis), parts.replica.raft(), &mut parts.out);
+            assert_eq!(parts.sent().len(), questions);
+        }
+    }
+
+    #[test]
+    fn a_read_is_executed_only_behind_the_very_entry_that_this_process_was_given() {
+        for (behind, term, other_process, executed) in [(2, 1, 0, 1), (1, 1, 0, 0), (2, 2, 0, 0), (2, 1, 1, 0)] {
+            let (mut parts, mut reads) = asking();
+            parts.extend(blanks(2));
+            let process = parts.config.feedback_epoch + other_process;
+            reads.handle_place(&ReadPlace { process, number: 1, index: 2, term }, &mut parts.out);
+            reads.dispatch(behind, parts.replica.raft(), &mut parts.out);
+            assert_eq!(parts.work().len(), executed, "{behind} {term} {other_process}");
+        }
+    }
+
+    #[test]
+    fn a_place_is_proposed_after_the_question_and_one_at_a_time() {
+        let (mut parts, _) = Parts::leading(|_| {});
+        let mut reads = Reads::new(&parts.config);
+        reads.handle_question(member(2), ReadIndex { process: 5, number: 1 });
+        assert_eq!(reads.need(1, parts.replica.raft()), PlaceNeed::Entry);
+        parts.extend(blanks(1));
+        reads.note_proposed(2, &mut parts.out);
+        assert_eq!([1, 2].map(|before| reads.need(before, parts.replica.raft())), [PlaceNeed::Ready, PlaceNeed::Wait]);
+        reads.assign_places(parts.replica.raft(), &mut parts.out);
+        assert_eq!(
+            parts.sent(),
+            [(To::Member(2), Message::ReadPlace(ReadPlace { process: 5, number: 1, index: 2, term: 1 }))]
+        );
+    }
+
+    #[test]
+    fn check_finds_a_read_that_is_counted_but_lost() {
+        let (parts, mut reads) = asking();
+        assert_eq!(reads.check(parts.replica.raft()), Ok(()));
+        reads.asked.clear();
+        assert_broken(reads.check(parts.replica.raft()), "are counted");
     }
 }

@@ -9,18 +9,18 @@ use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, Digest, Instant};
 
 use super::Node;
+use super::fixture::{addresses, group, member, settings};
 use super::snapshots::Meta;
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::entry::{Entry, EntryKind, RequestHead};
-use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
-use crate::membership::{Addresses, Member, MemberRole, Membership};
+use crate::id::{GroupId, LogIndex, NodeId, Term};
+use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
     Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, SnapshotChunk, SnapshotFetch,
 };
 use crate::node::output::{Destination, Output};
 use crate::service::Class;
-use crate::settings::Settings;
 use crate::snapshot::{Archive, ArchiveEvent, ArchiveWork, MemoryArchive, SnapshotInfo, carry_out};
 use crate::storage::{HardState, Persist, StorageError, Stored, StoredRecord};
 
@@ -385,26 +385,9 @@ fn config(membership: Membership) -> NodeConfig {
     NodeConfig { durable: true, ..NodeConfig::new(member(1), membership) }
 }
 
-fn group() -> Membership {
-    Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))))
-}
-
-fn member(id: u16) -> MemberId {
-    MemberId::new(NodeId(id), Incarnation(1))
-}
-
-fn addresses(id: u16) -> Addresses {
-    let at = |port| Address::v4(Ipv4Addr::LOCALHOST, port + id);
-    Addresses { peers: at(7000), requests: at(8000), group_requests: None }
-}
-
 fn records(terms: &[Term]) -> Vec<StoredRecord> {
     terms
         .iter()
         .map(|term| StoredRecord { term: *term, entry: Entry::term_start().to_bytes(), body: Bytes::new() })
         .collect()
-}
-
-fn settings() -> Settings {
-    Settings { cluster: ClusterId(1 << 32 | 1), service_version: 1, ..Settings::default() }
 }

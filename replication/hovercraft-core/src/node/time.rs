@@ -589,3 +589,78 @@ fn parse_update_body(body: &[u8]) -> Option<(u64, Option<SessionEnd>)> {
     let end = *ENDS.get(usize::from(*code))?;
     (acknowledged < NUMBER_MAX).then_some((acknowledged, end))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Lets a keep-alive of session 7 arrive.
+    fn keep_alive(parts: &mut Parts, time: &mut Timekeeper, via: Via) {
+        let head = RequestHead { body_len: 9, ..request(0).0 };
+        time.take_update(START, via, head, vec![0; 9].into(), parts.replica.raft(), &mut parts.out);
+    }
+
+    /// The upkeep entry that a leader makes at this time.
+    fn upkeep(parts: &Parts, leader: &mut Leader, time: &mut Timekeeper, millis: u64) -> Option<Upkeep> {
+        let entry = time.next_entry(at(millis), leader, &parts.replica, &parts.peers, &parts.execution)?;
+        Upkeep::parse(&entry.body?)
+    }
+
+    #[test]
+    fn log_time_continues_from_the_last_heartbeat_by_at_most_a_second() {
+        let (parts, _) = Parts::elected(|_| {});
+        let mut time = Timekeeper::new(&parts.config);
+        time.follow(START, 0, at(5000));
+        let begin = |millis| time.begin_to_lead(at(millis), parts.replica.raft().log(), 0);
+        assert_eq!([300, 1000, 1001].map(begin), [5300, 6000, 6000].map(at));
+    }
+
+    #[test]
+    fn a_follower_passes_on_only_an_update_that_is_repeated_or_for_itself_alone() {
+        let mut parts = Parts::following(|_| {});
+        for (copies, passed) in [(&[Via::Group][..], 0), (&[Via::Group, Via::Group], 1), (&[Via::Unicast], 1)] {
+            let mut time = Timekeeper::new(&parts.config);
+            copies.iter().for_each(|via| keep_alive(&mut parts, &mut time, *via));
+            assert_eq!(parts.sent().len(), passed, "{copies:?}");
+        }
+    }
+
+    #[test]
+    fn the_leader_collects_updates_for_a_while_and_merges_those_of_a_session() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        let mut time = Timekeeper::new(&parts.config);
+        (0..2).for_each(|_| keep_alive(&mut parts, &mut time, Via::Group));
+        let updates = |millis| upkeep(&parts, &mut leader, &mut time, millis).map(|upkeep| upkeep.updates.len());
+        assert_eq!([9, 10, 11].map(updates), [None, Some(1), None]);
+    }
+
+    #[test]
+    fn a_timer_gets_an_entry_when_it_is_due_if_the_leader_has_a_quorum() {
+        let (parts, mut leader) = Parts::leading(|_| {});
+        let mut time = Timekeeper::new(&parts.config);
+        time.set_agenda(Agenda { due: at(20), has_timers: true, ..Agenda::default() });
+        assert!(upkeep(&parts, &mut leader, &mut time, 19).is_none() && time.wake_at() == Some(at(20)));
+        assert_eq!([101, 20].map(|millis| upkeep(&parts, &mut leader, &mut time, millis).is_some()), [false, true]);
+    }
+
+    #[test]
+    fn waiting_updates_at_the_limit_and_one_past_it() {
+        let mut waiting = Waiting::default();
+        let update =
+            |client| SessionUpdate { client, key: 0, acknowledged: 0, end: None, address: CLIENT, rid: 0, number: 0 };
+        assert!((1..=WAITING_MAX as u64).all(|client| waiting.add(START, update(client))));
+        assert!(!waiting.add(START, update(u64::MAX)));
+        assert!(waiting.add(START, update(1)), "it is merged with the first one");
+    }
+
+    #[test]
+    fn check_finds_updates_that_outlast_the_leadership() {
+        let (mut parts, follower) = (Parts::leading(|_| {}).0, Parts::following(|_| {}).replica);
+        let mut time = Timekeeper::new(&parts.config);
+        keep_alive(&mut parts, &mut time, Via::Group);
+        assert_broken(time.check(follower.raft()), "a follower collects");
+        time.step_down(START, 1, START);
+        assert_eq!(time.check(follower.raft()), Ok(()));
+    }
+}

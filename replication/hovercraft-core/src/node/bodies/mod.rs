@@ -396,3 +396,63 @@ impl Bodies {
 fn body_in_log(identity: &Digest, log: &Log) -> Option<Bytes> {
     log.find(identity).and_then(|index| log.get(index)).map(|record| record.body.clone())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    #[test]
+    fn a_copy_is_recognised_while_it_can_be_ordered_and_when_it_is_in_the_log() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        parts.insert_request(2);
+        let recognise =
+            |(seq, millis)| parts.bodies.recognise(at(millis), &request(seq).0, parts.replica.raft(), &mut parts.out);
+        assert_eq!(
+            [(1, 0), (3, 0), (2, 999), (2, 1000)].map(recognise),
+            [Known::Logged(1), Known::No, Known::Copy, Known::No]
+        );
+    }
+
+    #[test]
+    fn a_full_set_still_takes_a_body_that_an_entry_needs() {
+        let mut parts = Parts::following(|config| config.limits.unordered.count_max = 1);
+        parts.insert_request(1);
+        let (head, body) = request(2);
+        assert_eq!(parts.bodies.insert(START, head, body.clone()), None);
+        parts.bodies.insert_needed(START, head, body);
+        assert_eq!((parts.bodies.unordered().len(), parts.bodies.check()), (2, Ok(())));
+    }
+
+    #[test]
+    fn a_leader_drops_old_requests_before_its_followers_do() {
+        for (is_leader, left) in [(true, 0), (false, 1)] {
+            let mut parts = Parts::new(|_| {});
+            parts.insert_request(1);
+            parts.bodies.expire(at(1001), is_leader, &mut parts.out);
+            assert_eq!(parts.bodies.unordered().len(), left);
+        }
+    }
+
+    #[test]
+    fn a_fetch_is_answered_from_the_log_and_the_unordered_set() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        parts.insert_request(2);
+        let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity });
+        parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, parts.replica.raft(), &mut parts.out);
+        let found = [1, 2].map(request).map(|(head, body)| Body { head, body }).into();
+        let answer = message::Bodies { found, missing: vec![items[2].identity] };
+        assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(answer))]);
+    }
+
+    #[test]
+    fn a_fetched_body_must_match_its_identity_and_its_length() {
+        let (bodies, (head, _)) = (Parts::new(|_| {}).bodies, request(1));
+        let is_taken = |(body_len, body): (u32, &'static str)| {
+            bodies.verify(Body { head: RequestHead { body_len, ..head }, body: body.into() }).is_some()
+        };
+        assert_eq!([(5, "write"), (5, "wrong"), (6, "write")].map(is_taken), [true, false, false]);
+    }
+}

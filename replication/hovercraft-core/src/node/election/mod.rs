@@ -364,3 +364,83 @@ fn is_question(term: Term, vote: &Vote, raft: &Consensus) -> bool {
 fn turn(timing: &Timing) -> Duration {
     timing.tick / 8
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// The member `me` after the process of its leader, member 2, has ended.
+    fn suspecting(me: u16) -> (Parts, Election) {
+        let mut parts = Parts::following(|config| config.me = member(me));
+        let mut election = Election::new(&parts.config);
+        election.note_leader_alive(member(2), 1, &mut parts.out);
+        assert_eq!(election.suspect(START, SuspicionReason::ConnectionEnded, &mut parts.replica, &mut parts.out), []);
+        (parts, election)
+    }
+
+    #[test]
+    fn voters_stand_in_the_order_of_their_ids_and_the_leader_has_no_turn() {
+        assert_eq!(suspecting(1).1.next_due(), Some(START));
+        let (parts, mut election) = suspecting(3);
+        let second = START + turn(&parts.config.timing);
+        assert_eq!(
+            [START, second, second].map(|now| election.take_turn(now, parts.replica.raft())),
+            [false, true, false]
+        );
+    }
+
+    #[test]
+    fn a_leader_whose_process_has_ended_is_not_believed_for_a_tick() {
+        let (mut parts, election) = suspecting(1);
+        let may_be_alive = |(millis, term)| election.may_be_alive(at(millis), member(2), term, &mut parts.out);
+        assert_eq!([(4, 1), (5, 1), (4, 2)].map(may_be_alive), [false, true, true]);
+    }
+
+    #[test]
+    fn of_two_rivals_the_shorter_log_or_else_the_higher_id_gives_way() {
+        for (me, rival, last, millis, expected) in [
+            (3, 1, 0, 0, Rivalry::GiveWay),
+            (1, 3, 1, 0, Rivalry::GiveWay),
+            (1, 3, 0, 4, Rivalry::Withhold),
+            (1, 3, 0, 5, Rivalry::Answer),
+        ] {
+            let (mut parts, mut election) = suspecting(me);
+            parts.step(Consensus::campaign);
+            election.follow_role(START, (1, Role::Follower), parts.replica.raft(), &mut parts.out);
+            let vote = Vote { last, last_term: last, ..vote(true) };
+            assert_eq!(election.rivalry(at(millis), member(rival), 2, &vote, parts.replica.raft()), expected);
+        }
+    }
+
+    #[test]
+    fn a_recent_pre_vote_that_was_refused_is_answered_again_when_the_leader_is_suspected() {
+        for (millis, count) in [(50, 1), (51, 0)] {
+            let mut parts = Parts::following(|_| {});
+            let mut election = Election::new(&parts.config);
+            election.note_vote(START, member(3), 2, &vote(true), parts.replica.raft());
+            assert_eq!(
+                election.suspect(at(millis), SuspicionReason::Silence, &mut parts.replica, &mut parts.out).len(),
+                count
+            );
+        }
+    }
+
+    #[test]
+    fn a_vote_for_an_earlier_process_does_not_count() {
+        let (mut parts, election) = suspecting(1);
+        let (boot_id, process) = (parts.config.boot_id, parts.config.process());
+        let accepts =
+            |(boot_id, process)| election.accepts_vote(&VoteReply { boot_id, process, ..granted() }, &mut parts.out);
+        assert_eq!([(boot_id, process), (boot_id, !process), (!boot_id, process)].map(accepts), [true, false, false]);
+    }
+
+    #[test]
+    fn check_finds_a_change_of_the_role_that_was_not_followed() {
+        let (mut parts, _) = Parts::elected(|_| {});
+        let mut election = Election::new(&parts.config);
+        assert_broken(election.check(parts.replica.raft()), "was elected");
+        election.follow_role(START, (1, Role::Candidate), parts.replica.raft(), &mut parts.out);
+        assert_eq!(election.check(parts.replica.raft()), Ok(()));
+    }
+}

@@ -242,3 +242,51 @@ impl Divergence {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Judges this replica, whose hash at entry 5 is 1. Members 2 and 3 have sent these hashes,
+    /// which this version of the service has computed.
+    fn judged(hashes: [u64; 2], program: u32) -> (Parts, Divergence) {
+        let mut parts = Parts::new(|_| {});
+        let mut divergence = Divergence::new(&parts.config);
+        divergence.add_own(Checkpoint { index: 5, hash: 1 });
+        for (from, hash) in (2..).zip(hashes) {
+            divergence.add_other(member(from), StateHash { index: 5, hash, program });
+        }
+        divergence.judge(START, &group(), 6, &mut parts.out);
+        (parts, divergence)
+    }
+
+    #[test]
+    fn only_a_quorum_with_the_same_version_of_the_service_convicts_a_replica() {
+        for (hashes, program, confirmed, diverged_at) in
+            [([1, 2], 1, 5, None), ([2, 2], 1, 0, Some(5)), ([2, 2], 2, 0, None)]
+        {
+            let (_, divergence) = judged(hashes, program);
+            assert_eq!((divergence.confirmed(), divergence.diverged_at()), (confirmed, diverged_at));
+        }
+    }
+
+    #[test]
+    fn a_diverged_applier_gets_no_work_until_a_snapshot_replaces_its_state() {
+        let (mut parts, mut divergence) = judged([2, 2], 1);
+        parts.out.apply(Work::Answer { request: request(1).0 });
+        assert_eq!((parts.work().len(), divergence.trusted_from()), (0, 6));
+        divergence.note_state_replaced(6, &mut parts.out);
+        parts.out.apply(Work::Answer { request: request(1).0 });
+        assert_eq!((parts.work().len(), divergence.diverged_at()), (1, None));
+    }
+
+    #[test]
+    fn a_dispute_without_a_quorum_is_reported_after_a_while_and_convicts_no_replica() {
+        let (mut parts, mut divergence) = judged([2, 3], 1);
+        for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {
+            divergence.judge(at(millis), &group(), 6, &mut parts.out);
+            assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (disputed_at, None));
+        }
+    }
+}

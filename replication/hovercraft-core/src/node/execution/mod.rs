@@ -236,7 +236,7 @@ impl Execution {
                 }
             }
             #[cfg(feature = "mutations")]
-            let committed = mutate_dispatch(committed, applicable, self.config.me.node(), raft);
+            let committed = mutate_dispatch(committed, applicable, self.config.me, raft);
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
@@ -425,10 +425,10 @@ fn skip_decision(at: LogIndex, raft: &Consensus) -> (LogIndex, bool) {
 
 /// Deliberate mistakes on the way to the applier.
 #[cfg(feature = "mutations")]
-fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: crate::NodeId, raft: &Consensus) -> Committed {
+fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: MemberId, raft: &Consensus) -> Committed {
     let replier = raft.membership().of_node(committed.entry.replier).and_then(|(id, _)| raft.peer(id));
     if mutated!(ReplierRechosen) && raft.is_leader() && replier.is_some_and(|(matched, _)| matched < committed.index) {
-        committed.entry.replier = me;
+        committed.entry.replier = me.node();
     }
     if mutated!(ReadBeforeItsPlace) {
         let log = raft.log();
@@ -438,7 +438,7 @@ fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: crate::No
                 && one.entry.kind == EntryKind::Request
                 && !one.entry.read_only
                 && two.entry.read_only
-                && two.entry.replier == me
+                && two.entry.replier == me.node()
         };
         let place = match committed.index {
             index if swaps(index) => index + 1,
@@ -452,4 +452,81 @@ fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: crate::No
         }
     }
     committed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::AppendEntry;
+    use crate::node::fixture::*;
+    use crate::settings::Settings;
+
+    /// Index of each entry in this work, and whether it is executed without an answer.
+    fn entries(work: Vec<Work>) -> Vec<(LogIndex, bool)> {
+        let entry = |work| if let Work::Apply(entry) = work { Some((entry.index, entry.replayed)) } else { None };
+        work.into_iter().filter_map(entry).collect()
+    }
+
+    #[test]
+    fn the_applier_gets_at_most_a_window_of_entries() {
+        let mut parts = Parts::following(|config| config.limits.window_entries_max = 2);
+        parts.extend(blanks(3));
+        assert_eq!(entries(parts.commit()), [(1, false), (2, false)]);
+        assert!(parts.execution.is_window_full());
+        parts.execution.handle_applied(1);
+        assert_eq!(entries(parts.commit()), [(3, false)]);
+    }
+
+    #[test]
+    fn a_committed_entry_is_executed_only_when_it_is_persisted_here() {
+        let mut parts = Parts::following(|config| config.durable = true);
+        parts.extend(blanks(1));
+        assert_eq!(entries(parts.commit()), []);
+        parts.persist();
+        assert_eq!(entries(parts.commit()), [(1, false)]);
+    }
+
+    #[test]
+    fn entries_from_before_a_restart_are_not_answered_again() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 1);
+        parts.execution = Execution::new(&parts.config, parts.replica.raft().log());
+        parts.log_request(2, 1);
+        assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
+        assert_eq!(parts.execution.handle_applied(2), 1, "the number of answers");
+    }
+
+    #[test]
+    fn a_service_that_has_panicked_starts_again_only_when_the_group_skips_the_entry() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        parts.commit();
+        parts.execution.handle_halted(Some(Halt { index: 1, is_in_timer: false }), &mut parts.out);
+        parts.log_request(2, 2);
+        assert!(parts.commit().is_empty());
+        parts.extend(vec![settings_entry(&settings().skipping(1).unwrap())]);
+        assert!(matches!(parts.commit()[..], [Work::Reset, Work::Skip(1), ..]));
+    }
+
+    #[test]
+    fn a_node_stops_before_a_version_of_the_service_that_it_does_not_have() {
+        for (service_version, stops) in [(2, false), (3, true)] {
+            let mut parts = Parts::following(|config| config.service_version = 2);
+            parts.extend(vec![settings_entry(&Settings { service_version, ..settings() })]);
+            assert_eq!((parts.commit().is_empty(), parts.out.is_stopped()), (stops, stops));
+        }
+    }
+
+    #[test]
+    fn check_finds_an_uncommitted_entry_with_the_applier() {
+        let mut parts = Parts::following(|_| {});
+        assert_eq!(parts.execution.check(parts.replica.raft()), Ok(()));
+        parts.execution.dispatch_alone(Entry::term_start(), Bytes::new(), &mut parts.out);
+        assert_broken(parts.execution.check(parts.replica.raft()), "not committed");
+    }
+
+    fn settings_entry(settings: &Settings) -> AppendEntry {
+        let body = settings.emit();
+        AppendEntry { entry: Entry::settings(body.len(), START), body: Some(body) }
+    }
 }

@@ -128,3 +128,48 @@ fn send_to_all(addresses: &[Address], packet: &Bytes, outbox: &mut Outbox) {
         outbox.send_to_client(*to, packet.clone());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// A node behind two gateways or routers.
+    fn behind_two(registers: bool) -> (Parts, Forwarders) {
+        let parts =
+            Parts::new(|config| (config.forwarders, config.registers) = (vec![address(1), address(2)], registers));
+        let forwarders = Forwarders::new(START, &parts.config);
+        (parts, forwarders)
+    }
+
+    #[test]
+    fn the_members_are_reported_at_intervals_and_at_once_after_a_change() {
+        let (mut parts, mut forwarders) = behind_two(false);
+        for (millis, has_changed, reports) in [(0, false, 2), (249, false, 0), (250, false, 2), (251, true, 2)] {
+            if has_changed {
+                forwarders.announce_now(at(millis));
+            }
+            forwarders.announce(at(millis), settings().cluster, group, &mut parts.out);
+            assert_eq!(parts.outputs().len(), reports, "{millis}");
+        }
+    }
+
+    #[test]
+    fn finished_requests_share_one_report_for_each_gateway() {
+        let (mut parts, mut forwarders) = behind_two(false);
+        (1..=3).for_each(|rid| forwarders.finished(&RequestHead { rid, ..request(1).0 }));
+        for reports in [2, 0] {
+            forwarders.flush(&mut parts.out);
+            assert_eq!(parts.outputs().len(), reports);
+        }
+    }
+
+    #[test]
+    fn only_a_worker_tells_routers_that_it_leaves() {
+        for (registers, reports) in [(true, 2), (false, 0)] {
+            let (mut parts, forwarders) = behind_two(registers);
+            forwarders.leave_routers(&mut parts.out);
+            assert_eq!(parts.outputs().len(), reports);
+        }
+    }
+}

@@ -473,3 +473,82 @@ fn respond(head: &RequestHead, extensions: Extensions, body: &[u8], raft: &Conse
     let extensions = Extensions { epoch, key: ClientKey::of_answer(head.key), ..extensions };
     out.respond(head.client, head.rid, extensions, body);
 }
+
+#[cfg(test)]
+mod tests {
+    use r2p2::wire::MessageType;
+
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Lets a client send a request in session 7. With `rights` it has a key.
+    fn send(parts: &mut Parts, policy: Policy, seq: u64, rights: Option<u8>, body: &[u8]) -> Option<Incoming> {
+        let (session, key) =
+            (Some(Session { client: 7, seq, first_unacked: 1 }), rights.map(|rights| ClientKey { number: 5, rights }));
+        let packet = packet(MessageType::Request, policy, Extensions { session, key, ..Extensions::default() }, body);
+        parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet);
+        parts.intake.poll(parts.replica.raft(), &parts.bodies, &mut parts.out)
+    }
+
+    #[test]
+    fn a_key_without_the_right_to_write_only_reads() {
+        let (mut parts, _) = Parts::leading(|_| {});
+        let passes = |(rights, body): (u8, &str)| {
+            send(&mut parts, Policy::Replicated, 1, Some(rights), body.as_bytes()).is_some()
+        };
+        assert_eq!([(0, "read"), (ClientKey::WRITE, "write"), (0, "write")].map(passes), [true, true, false]);
+        assert!(
+            matches!(&parts.outputs()[..], [Output::Client { packet, .. }] if packet.ends_with(ONLY_READS.as_bytes()))
+        );
+    }
+
+    #[test]
+    fn a_seq_at_the_limit_and_one_past_it() {
+        let mut parts = Parts::following(|_| {});
+        let passes = |seq| send(&mut parts, Policy::Replicated, seq, None, b"write").is_some();
+        assert_eq!([NUMBER_MAX - 1, NUMBER_MAX].map(passes), [true, false]);
+    }
+
+    #[test]
+    fn the_service_and_not_the_client_decides_whether_a_request_bypasses_the_log() {
+        let mut parts = Parts::following(|_| {});
+        assert!(matches!(send(&mut parts, Policy::Fixed, 1, None, b"read"), Some(Incoming::DirectRead { .. })));
+        assert!(matches!(send(&mut parts, Policy::Fixed, 2, None, b"write"), Some(Incoming::Request { .. })));
+    }
+
+    #[test]
+    fn only_the_leader_refuses_for_lack_of_room_and_only_a_client_with_a_session() {
+        let no_room = |config: &mut NodeConfig| config.limits.unordered.count_max = 0;
+        let (head, body) = request(1);
+        for (mut parts, session, drops) in [
+            (Parts::leading(no_room).0, head.session, 1),
+            (Parts::leading(no_room).0, None, 0),
+            (Parts::following(no_room), head.session, 0),
+        ] {
+            let (head, raft) = (RequestHead { session, ..head }, parts.replica.raft());
+            assert_eq!(parts.intake.insert(START, head, body.clone(), raft, &mut parts.bodies, &mut parts.out), None);
+            assert_eq!(parts.outputs().len(), drops);
+        }
+    }
+
+    #[test]
+    fn a_retransmitted_write_is_not_ordered_again_and_answered_once_it_is_applied() {
+        let (mut parts, _) = Parts::leading(|_| {});
+        parts.log_request(1, 2);
+        for (applied, answers) in [(1, 0), (2, 1)] {
+            assert_eq!(
+                parts.intake.take(START, request(1), parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
+                None
+            );
+            assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), answers);
+        }
+    }
+
+    #[test]
+    fn check_finds_settings_that_were_not_followed() {
+        let (mut intake, settings) = (Parts::new(|_| {}).intake, settings());
+        intake.follow_settings(settings.cluster, &settings);
+        assert_eq!(intake.check(settings.cluster, &settings), Ok(()));
+        assert_broken(intake.check(settings.cluster, &Settings { request_max: 100, ..settings }), "instead of 100");
+    }
+}

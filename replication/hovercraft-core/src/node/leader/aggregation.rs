@@ -446,3 +446,80 @@ fn may_arm(raft: &Consensus) -> bool {
     let is_settled = !membership.is_joint() && !raft.is_membership_uncommitted() || mutated!(ArmedDuringChange);
     is_settled && membership.voters().count() > 1 && !raft.is_transferring()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Mode;
+    use crate::node::fixture::*;
+
+    /// A leader that has sent its first Arm message.
+    fn asked() -> (Parts, Aggregation) {
+        let (mut parts, _) =
+            Parts::elected(|config| (config.mode, config.aggregator) = (Mode::HovercraftPlusPlus, Some(address(6000))));
+        let mut aggregation = Aggregation::new(START, &parts.config, 1);
+        aggregation.maintain(START, false, parts.replica.raft(), &parts.peers, &mut parts.out);
+        assert!(matches!(parts.sent()[..], [(To::Aggregator, Message::Arm(Arm { request: 1, .. }))]));
+        (parts, aggregation)
+    }
+
+    /// A leader that has sent entry 1 under the arm id 9.
+    fn armed() -> (Parts, Aggregation) {
+        let (mut parts, mut aggregation) = asked();
+        aggregation.handle_armed(1, Armed { request: 1, arm: 9 }, parts.replica.raft(), &mut parts.out);
+        aggregation.sent(START, 1, 1);
+        (parts, aggregation)
+    }
+
+    #[test]
+    fn only_the_answer_to_the_last_arm_message_of_this_term_arms() {
+        for (term, request, arm) in [(1, 1, Some(9)), (0, 1, None), (1, 0, None)] {
+            let (mut parts, mut aggregation) = asked();
+            aggregation.handle_armed(term, Armed { request, arm: 9 }, parts.replica.raft(), &mut parts.out);
+            assert_eq!(aggregation.arm(), arm);
+        }
+    }
+
+    #[test]
+    fn an_agg_commit_counts_only_with_the_term_arm_id_and_epoch_of_the_leader() {
+        let (mut parts, mut aggregation) = armed();
+        let epoch = group().epoch;
+        for (term, arm, epoch, counts) in
+            [(2, 9, epoch, false), (1, 8, epoch, false), (1, 9, epoch + 1, false), (1, 9, epoch, true)]
+        {
+            let commit = AggCommit { arm, epoch, commit: 1, members: Vec::new() };
+            assert_eq!(aggregation.accepts(START, term, &commit, parts.replica.raft(), &mut parts.out), counts);
+            assert_eq!(aggregation.awaits(), !counts);
+        }
+    }
+
+    #[test]
+    fn figures_count_once_and_only_within_the_log() {
+        let (mut parts, mut aggregation) = armed();
+        let takes = |matched| {
+            let figures = Figures { id: member(2), matched, applied: 0, tag: 0 };
+            aggregation.takes_figures(9, &figures, parts.replica.raft(), &parts.peers, &mut parts.out)
+        };
+        assert_eq!([2, 1, 1].map(takes), [false, true, false]);
+    }
+
+    #[test]
+    fn an_agg_commit_is_missed_only_at_the_second_timeout_after_its_deadline() {
+        let (mut parts, mut aggregation) = armed();
+        let due = aggregation.next_due(parts.replica.raft()).unwrap();
+        let must_repeat = |now| {
+            aggregation.check_deadline(now);
+            aggregation.maintain(now, false, parts.replica.raft(), &parts.peers, &mut parts.out)
+        };
+        assert_eq!([due - Duration::from_nanos(1), due, due].map(must_repeat), [false, false, true]);
+        assert_eq!(aggregation.arm(), None);
+    }
+
+    #[test]
+    fn check_finds_an_agg_commit_that_is_awaited_without_an_arm_id() {
+        assert_eq!(armed().1.check(), Ok(()));
+        let (_, mut aggregation) = asked();
+        aggregation.sent(START, 1, 1);
+        assert_broken(aggregation.check(), "is awaited");
+    }
+}

@@ -489,3 +489,58 @@ impl Leader {
         (!raft.is_transferring() && !mutated!(DivergedLeads)).then_some(to)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    #[test]
+    fn a_leader_proposes_only_within_an_election_timeout_after_it_has_heard_a_quorum() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        assert_eq!([100, 101].map(|millis| leader.may_propose(at(millis), &parts.replica)), [true, false]);
+        parts.acknowledge(at(101), &mut leader, 3);
+        assert!(leader.may_propose(at(101), &parts.replica));
+    }
+
+    #[test]
+    fn an_acknowledgement_beyond_the_log_is_not_counted() {
+        let (mut parts, mut leader) = Parts::elected(|_| {});
+        for (matched, applied, is_counted) in [(1, 1, true), (2, 1, false), (1, 2, false)] {
+            let ack = AppendAck { matched, applied, ..AppendAck::default() };
+            assert_eq!(
+                leader.note_ack(START, member(2), &ack, parts.replica.raft(), &mut parts.out).is_some(),
+                is_counted
+            );
+        }
+    }
+
+    #[test]
+    fn the_leader_answers_for_a_failed_replier_once_it_has_applied_the_entry() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.log_request(1, 2);
+        parts.log_request(2, 3);
+        leader.inherit_from(member(2), parts.replica.raft().log());
+        let taken = [1, 3, 3].map(|applied| leader.take_inherited(applied, &mut parts.out));
+        assert_eq!(taken, [None, Some(request(1)), None]);
+    }
+
+    #[test]
+    fn a_hint_makes_the_leader_fetch_only_unknown_requests() {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.log_request(1, 2);
+        parts.insert_request(2);
+        let identities = [1, 2, 3].map(|seq| request(seq).0.identity);
+        let hint = Hint { identities: identities.into() };
+        leader.handle_hint(START, member(2), &hint, parts.replica.raft(), &mut parts.bodies, &mut parts.out);
+        assert_eq!(identities.map(|identity| parts.bodies.stop_fetching(&identity)), [false, false, true]);
+    }
+
+    #[test]
+    fn check_finds_followers_that_are_not_the_members() {
+        let (parts, mut leader) = Parts::leading(|_| {});
+        assert_eq!(leader.check(parts.peers.members(), parts.replica.raft()), Ok(()));
+        leader.set_members(&[member(2)], parts.replica.raft());
+        assert_broken(leader.check(parts.peers.members(), parts.replica.raft()), "not the members");
+    }
+}

@@ -251,6 +251,7 @@ impl ByteWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::fixture::*;
 
     #[test]
     fn the_byte_window_forgets_applied_and_retracted_bodies() {
@@ -264,5 +265,56 @@ mod tests {
         assert_eq!((window.len(), window.bytes()), (1, 20));
         window.applied(9);
         assert_eq!((window.len(), window.bytes()), (0, 0));
+    }
+
+    /// Makes a batch of `count` waiting requests, behind entry 1. Returns the orderer, the length
+    /// of the batch, and whether it has stalled.
+    fn batch(count: u64, configure: fn(&mut NodeConfig)) -> (Orderer, (usize, bool)) {
+        let (mut parts, leader) = Parts::leading(configure);
+        (1..=count).for_each(|seq| parts.insert_request(seq));
+        let (raft, at) = (parts.replica.raft(), Position { last: 1, applied: 1, time: START });
+        let mut orderer = Orderer::new(&parts.config, raft, 1, &parts.bodies);
+        let (entries, is_stalled) =
+            orderer.next_batch(START, at, leader.replicator(), raft, &parts.intake, &parts.bodies);
+        (orderer, (entries.len(), is_stalled))
+    }
+
+    #[test]
+    fn a_full_window_or_the_lack_of_a_replier_stalls_the_ordering() {
+        let room_for_three: [fn(&mut NodeConfig); 3] = [
+            |config| config.limits.window_entries_max = 3,
+            |config| config.limits.window_bytes_max = 15,
+            |config| config.limits.replier_queue_max = 1,
+        ];
+        for limit in room_for_three {
+            assert_eq!([3, 4].map(|count| batch(count, limit).1), [(3, false), (3, true)]);
+        }
+        assert_eq!(batch(4, |config| config.limits.batch_entries_max = 3).1, (3, false), "the next batch may follow");
+    }
+
+    #[test]
+    fn a_request_is_refused_when_followers_may_have_dropped_its_body() {
+        for (millis, pending) in [(999, 1), (1000, 0)] {
+            let (mut parts, _) = Parts::leading(|_| {});
+            parts.insert_request(1);
+            let mut orderer = Orderer::new(&parts.config, parts.replica.raft(), 1, &parts.bodies);
+            orderer.drop_unorderable(
+                at(millis),
+                parts.replica.raft(),
+                &mut parts.intake,
+                &mut parts.bodies,
+                &mut parts.out,
+            );
+            assert_eq!((orderer.pending(), parts.bodies.unordered().len()), (pending, pending));
+            assert_eq!(parts.outputs().len(), 1 - pending, "the DROP");
+        }
+    }
+
+    #[test]
+    fn check_finds_a_batch_that_was_neither_proposed_nor_retracted() {
+        let (mut orderer, _) = batch(1, |_| {});
+        assert_broken(orderer.check(1), "beyond entry 1");
+        orderer.retract(2);
+        assert_eq!(orderer.check(1), Ok(()));
     }
 }

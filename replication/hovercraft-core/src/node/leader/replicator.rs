@@ -793,3 +793,85 @@ impl Progress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Receiver, previous index and last index of each message, which must be an Append.
+    fn appends(sent: Vec<(To, Message)>) -> Vec<(To, LogIndex, LogIndex)> {
+        let range = |(to, message)| match message {
+            Message::Append(append) => (to, append.prev, append.last()),
+            other => panic!("{other:?}"),
+        };
+        sent.into_iter().map(range).collect()
+    }
+
+    #[test]
+    fn followers_in_step_share_one_append_except_in_mode_raft() {
+        let copies = vec![(To::Member(2), 1, 3), (To::Member(3), 1, 3)];
+        for (mode, expected) in [(Mode::Hovercraft, vec![(To::Group, 1, 3)]), (Mode::Raft, copies)] {
+            let (mut parts, mut leader) = Parts::leading(|config| config.mode = mode);
+            parts.extend(blanks(2));
+            assert_eq!(appends(parts.replicate(START, &mut leader)), expected);
+        }
+    }
+
+    #[test]
+    fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
+        for (acknowledging, to) in [(None, To::Group), (Some(2), To::Member(3))] {
+            let (mut parts, mut leader) = Parts::leading(|_| {});
+            parts.extend(blanks(1));
+            parts.replicate(START, &mut leader);
+            acknowledging.into_iter().for_each(|from| parts.acknowledge(START, &mut leader, from));
+            let due = leader.replicator.next_repeat().unwrap();
+            for (now, expected) in [(due - Duration::from_nanos(1), vec![]), (due, vec![(to, 1, 2)])] {
+                leader.repeat_unacknowledged(now, parts.replica.raft(), &mut parts.out);
+                assert_eq!(appends(parts.sent()), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_replier_was_heard_lately_and_has_less_than_a_window_to_apply() {
+        let (_, leader) = Parts::leading(|config| config.limits.window_entries_max = 4);
+        let can_reply = |(millis, last)| leader.replicator.can_reply(at(millis), NodeId(2), last);
+        assert_eq!([(50, 3), (51, 3), (50, 4)].map(can_reply), [true, false, false]);
+    }
+
+    #[test]
+    fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
+        let notice = (To::Group, Message::CommitNotice(CommitNotice { commit: 2 }));
+        for (early_commit, is_awaited, expected) in
+            [(false, true, vec![notice]), (false, false, vec![]), (true, true, vec![])]
+        {
+            let (mut parts, mut leader) = Parts::leading(|config| config.early_commit = early_commit);
+            parts.extend(blanks(1));
+            parts.replicate(START, &mut leader);
+            parts.acknowledge(START, &mut leader, 2);
+            let raft = parts.replica.raft();
+            leader.replicator.replicate(START, START, |_, _| is_awaited, &mut leader.aggregation, raft, &mut parts.out);
+            assert_eq!(parts.sent(), expected);
+        }
+    }
+
+    #[test]
+    fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() {
+        for (ticks, heartbeats) in [(Timing::ELECTION_TICKS - 1, 1), (Timing::ELECTION_TICKS, 0)] {
+            let (mut parts, mut leader) = Parts::leading(|_| {});
+            let mut election = Election::new(&parts.config);
+            (0..ticks).for_each(|_| leader.replicator.count_silence(START, &mut election, &mut parts.replica));
+            leader.replicator.owe_heartbeat();
+            assert_eq!(parts.replicate(START, &mut leader).len(), heartbeats);
+        }
+    }
+
+    #[test]
+    fn check_finds_a_follower_that_was_sent_more_than_the_log_has() {
+        let (parts, mut leader) = Parts::leading(|_| {});
+        assert_eq!(leader.replicator.check(parts.peers.members(), parts.replica.raft()), Ok(()));
+        leader.replicator.followers[0].was_sent(START, 2);
+        assert_broken(leader.replicator.check(parts.peers.members(), parts.replica.raft()), "a follower has more");
+    }
+}

@@ -246,3 +246,56 @@ impl Outbox {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    #[test]
+    fn a_stop_drops_all_outputs_that_wait() {
+        let mut parts = Parts::new(|_| {});
+        parts.out.send(NodeId(2), 1, &Message::TimeoutNow);
+        parts.out.stop(StopReason::HasExecuted { index: 1 });
+        assert!(matches!(parts.outputs()[..], [Output::Stop(_)]));
+    }
+
+    #[test]
+    fn a_message_to_a_node_without_an_address_is_counted_and_dropped() {
+        let mut parts = Parts::new(|_| {});
+        (3..=4).for_each(|to| parts.out.send(NodeId(to), 1, &Message::TimeoutNow));
+        assert_eq!(parts.sent(), [(To::Member(3), Message::TimeoutNow)]);
+        assert_eq!(parts.out.counters().peer_messages_without_address, 1);
+    }
+
+    #[test]
+    fn only_the_mode_with_an_aggregator_sends_to_one() {
+        for (mode, sent) in [(Mode::Hovercraft, 0), (Mode::HovercraftPlusPlus, 1)] {
+            let mut parts = Parts::new(|config| config.mode = mode);
+            parts.out.set_aggregator(Some(address(6000)));
+            parts.out.send_to_aggregator(1, &Message::TimeoutNow);
+            assert_eq!(parts.sent().len(), sent);
+        }
+    }
+
+    #[test]
+    fn a_message_one_byte_past_the_packet_length_is_split_but_a_probe_never() {
+        let (mut parts, message) = (Parts::new(|_| {}), Message::Probe(600));
+        parts.out.set_packet_max(512);
+        parts.out.send_whole(Destination::Group, &message);
+        let [Output::Peers { packet, .. }] = &parts.outputs()[..] else { panic!("the probe is split") };
+        for (packet_max, packets) in [(packet.len(), 1), (packet.len() - 1, 2)] {
+            parts.out.set_packet_max(packet_max);
+            parts.out.send_to(Destination::Group, 0, &message);
+            assert_eq!(parts.outputs().len(), packets);
+        }
+    }
+
+    #[test]
+    fn check_finds_a_stop_that_has_not_stopped_the_node() {
+        let mut out = Parts::new(|_| {}).out;
+        assert_eq!(out.check(), Ok(()));
+        out.push(Output::Stop(StopReason::HasExecuted { index: 1 }));
+        assert_broken(out.check(), "tells the driver to stop");
+    }
+}

@@ -130,3 +130,47 @@ impl Belonging {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+    use crate::node::output::Output;
+
+    #[test]
+    fn only_messages_that_can_be_of_this_group_and_cluster_are_admitted() {
+        let (mut parts, ours) = (Parts::new(|_| {}), settings().cluster);
+        let admits = |(group, cluster)| {
+            parts.peers.belonging.admits(
+                CLIENT,
+                &Envelope { group: GroupId(group), cluster, ..envelope(2) },
+                &mut parts.out,
+            )
+        };
+        assert_eq!(
+            [(1, ours), (1, ClusterId::UNKNOWN), (2, ours), (1, ClusterId(ours.0 + 1))].map(admits),
+            [true, true, false, false]
+        );
+    }
+
+    #[test]
+    fn other_clusters_at_the_limit_and_one_past_it() {
+        let mut belonging = Parts::new(|_| {}).peers.belonging;
+        for other in 1..=NEIGHBOURS_MAX + 1 {
+            belonging.report_misdirected(Misdirected { from: CLIENT, cluster: Some(other as u64) });
+            assert_eq!(belonging.neighbours.len(), other.min(NEIGHBOURS_MAX));
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_a_node_has_founded_outlasts_a_restart_and_the_settings_in_its_log() {
+        let mut parts = Parts::new(|config| config.durable = true);
+        parts.peers.belonging.found(&mut parts.replica, &mut parts.out);
+        parts.replica.persist(&mut parts.snapshots, &mut parts.out);
+        let Some(Output::Persist(batch)) = parts.out.pop() else { panic!("the id is not stored") };
+        let stored = Stored { boot_ids: batch.boot_ids, ..Stored::default() };
+        let mut restarted = Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);
+        restarted.follow_settings(&mut parts.replica, &mut parts.out);
+        assert!(restarted.id() == parts.peers.cluster() && !restarted.id().agrees_with(settings().cluster));
+    }
+}

@@ -77,7 +77,7 @@ impl Inquiries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{Incarnation, NodeId};
+    use crate::node::fixture::member;
 
     #[test]
     fn strangers_at_the_limit_and_one_past_it() {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn each_member_is_asked_in_turn_while_no_leader_is_heard() {
-        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let sources = [2, 3].map(member);
         let patience = Duration::from_nanos(10);
         let mut inquiries = Inquiries::new(Instant::ZERO);
         let mut search = |at| inquiries.search(Instant::from_nanos(at), patience, &sources);

@@ -108,14 +108,10 @@ impl Introductions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{Incarnation, NodeId};
+    use crate::node::fixture::member;
     use crate::starts::Start;
 
     const INTERVAL: Duration = Duration::from_nanos(10);
-
-    fn member(id: u16) -> MemberId {
-        MemberId::new(NodeId(id), Incarnation(1))
-    }
 
     #[test]
     fn a_durable_process_introduces_itself_and_begins_to_wait_when_its_start_is_stored() {

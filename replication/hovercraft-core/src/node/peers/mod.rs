@@ -862,3 +862,69 @@ fn message_max(request_max: usize) -> usize {
 fn is_whole(packet: &[u8]) -> bool {
     Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && packet.is_last())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    fn refusal(boot_id: u64) -> Refused {
+        Refused { reason: Refusal::OtherProcess, boot_id, process: 0, stored: 0 }
+    }
+
+    #[test]
+    fn a_second_process_with_the_identity_of_a_member_is_refused() {
+        let mut parts = Parts::new(|_| {});
+        assert!(matches!(parts.receive(envelope(2), &Message::TimeoutNow), Received::Member(..)));
+        assert!(matches!(
+            parts.receive(Envelope { boot_id: 99, ..envelope(2) }, &Message::TimeoutNow),
+            Received::Nothing
+        ));
+        assert_eq!(parts.sent(), [(To::Member(2), Message::Refused(refusal(99)))]);
+    }
+
+    #[test]
+    fn a_refusal_is_never_answered() {
+        let mut parts = Parts::new(|_| {});
+        parts.receive(envelope(2), &Message::TimeoutNow);
+        for other_process_or_stranger in [Envelope { boot_id: 99, ..envelope(2) }, envelope(4)] {
+            parts.receive(other_process_or_stranger, &Message::Refused(refusal(parts.config.boot_id)));
+            assert!(parts.outputs().is_empty());
+        }
+    }
+
+    #[test]
+    fn the_refusal_of_a_member_stops_only_the_process_that_it_names() {
+        let mut parts = Parts::new(|_| {});
+        for (boot_id, stops) in [(99, false), (parts.config.boot_id, true)] {
+            parts.receive(envelope(2), &Message::Refused(refusal(boot_id)));
+            assert_eq!(parts.out.is_stopped(), stops);
+        }
+    }
+
+    #[test]
+    fn a_stranger_is_not_believed_but_asked_for_the_membership() {
+        let mut parts = Parts::new(|_| {});
+        assert!(matches!(parts.receive(envelope(4), &Message::TimeoutNow), Received::News));
+        assert!(matches!(parts.sent()[..], [(To::Member(4), Message::MembersQuery(_))]));
+    }
+
+    #[test]
+    fn a_welcome_waits_until_the_start_of_the_process_is_persisted() {
+        let mut parts = Parts::new(|config| config.durable = true);
+        parts.persist();
+        parts.receive(envelope(2), &Message::MembersQuery(MembersQuery { starts: Starts::default() }));
+        assert!(matches!(parts.sent()[..], [(_, Message::Members(_))]));
+        parts.persist();
+        parts.peers.handle_persisted(START, &parts.replica, &mut parts.out);
+        assert_eq!(parts.sent(), [(To::Member(2), Message::Welcome(Welcome { boot_id: 2, process: 0 }))]);
+    }
+
+    #[test]
+    fn check_finds_routes_that_differ_from_the_roster() {
+        let mut parts = Parts::new(|_| {});
+        assert_eq!(parts.peers.check(parts.replica.raft(), &parts.out), Ok(()));
+        parts.out.set_routes(&[(NodeId(2), CLIENT)].into());
+        assert_broken(parts.peers.check(parts.replica.raft(), &parts.out), "other addresses");
+    }
+}

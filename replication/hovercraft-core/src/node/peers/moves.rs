@@ -273,3 +273,65 @@ pub(super) struct Sender<'a> {
     /// The cluster of this node, as far as it is known.
     pub(super) cluster: ClusterId,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Lets a process of member 2 send a message from the addresses of node 9. Returns the number
+    /// in the Locate that it gets.
+    fn send_from_elsewhere(parts: &mut Parts, boot_id: u64, proof: Option<u64>) -> Option<u64> {
+        let envelope = Envelope { boot_id, ..envelope(2) };
+        let sender = Sender { from: addresses(9).peers, envelope: &envelope, cluster: parts.peers.cluster() };
+        let (moves, roster, raft) = (&mut parts.peers.moves, &mut parts.peers.roster, parts.replica.raft());
+        match proof.map(|proof| Located { proof, addresses: addresses(9), name: None }) {
+            Some(located) => moves.handle_located(sender, &located, roster, raft, &mut parts.out),
+            None => _ = moves.locate(sender, roster, raft, &mut parts.out),
+        }
+        parts
+            .sent()
+            .pop()
+            .and_then(|(_, message)| if let Message::Locate(proof) = message { Some(proof) } else { None })
+    }
+
+    /// A leader that has heard member 2 at its old address.
+    fn leading() -> Parts {
+        let (mut parts, _) = Parts::leading(|_| {});
+        parts.receive(envelope(2), &Message::TimeoutNow);
+        parts
+    }
+
+    #[test]
+    fn a_new_address_is_recorded_only_after_the_member_has_returned_the_number() {
+        let mut parts = leading();
+        let next = |parts: &mut Parts, may_change| {
+            let next = parts.peers.moved_membership(START, may_change, parts.replica.raft())?;
+            Some(next.get(member(2))?.addresses)
+        };
+        let proof = send_from_elsewhere(&mut parts, 2, None);
+        assert_eq!(next(&mut parts, true), None);
+        send_from_elsewhere(&mut parts, 2, proof);
+        assert_eq!([false, true].map(|may_change| next(&mut parts, may_change)), [None, Some(addresses(9))]);
+    }
+
+    #[test]
+    fn a_wrong_number_gets_one_more_attempt() {
+        let mut parts = leading();
+        let second = send_from_elsewhere(&mut parts, 2, Some(0)).unwrap();
+        assert_eq!(send_from_elsewhere(&mut parts, 2, Some(second ^ 2)), None);
+        assert_eq!(parts.peers.roster.relocated().count(), 0);
+    }
+
+    #[test]
+    fn another_process_cannot_move_a_member() {
+        let mut parts = leading();
+        assert_eq!(send_from_elsewhere(&mut parts, 99, None), None);
+        let overheard = send_from_elsewhere(&mut parts, 2, None);
+        send_from_elsewhere(&mut parts, 99, overheard);
+        assert_eq!(
+            (parts.peers.roster.relocated().count(), parts.out.counters().peer_messages_ignored_other_process),
+            (0, 1)
+        );
+    }
+}

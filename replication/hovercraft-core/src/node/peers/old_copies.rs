@@ -116,3 +116,37 @@ impl OldCopies {
         false
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// A process that has loaded 4 batches, after member 2 has said that it had stored 5.
+    fn refused(parts: &mut Parts) -> OldCopies {
+        let mut copies = OldCopies::new(START, member(1), 4, None);
+        assert!(copies.may_stand(START));
+        copies.handle_refusal(START, NodeId(2), 5, parts.replica.raft(), &mut parts.out);
+        copies
+    }
+
+    #[test]
+    fn an_old_copy_takes_no_part_in_elections_until_an_operator_accepts_it() {
+        let mut parts = Parts::new(|_| {});
+        let (mut copies, vote) = (refused(&mut parts), Message::Vote(vote(false)));
+        assert!(!copies.may_stand(START) && !copies.may_handle(&vote, &mut parts.out));
+        copies.accept();
+        assert!(copies.may_stand(START) && copies.may_handle(&vote, &mut parts.out));
+    }
+
+    #[test]
+    fn an_old_copy_stops_when_it_hears_a_leader_or_is_one() {
+        let mut parts = Parts::new(|_| {});
+        let copies = refused(&mut parts);
+        assert!(!parts.out.is_stopped());
+        assert!(!copies.may_handle(&Message::Append(append(0, blanks(1))), &mut parts.out) && parts.out.is_stopped());
+        let (mut parts, _) = Parts::elected(|_| {});
+        refused(&mut parts);
+        assert!(parts.out.is_stopped());
+    }
+}

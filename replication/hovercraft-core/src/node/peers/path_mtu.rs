@@ -95,3 +95,43 @@ impl PathMtu {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Lets members 2 and 3 answer probes of these lengths, one pair per round; 0 is no answer.
+    /// Returns the packet length after each round.
+    fn lengths<const N: usize>(answers: [[usize; 2]; N]) -> [usize; N] {
+        let Parts { peers, mut out, .. } = Parts::new(|_| {});
+        let (mut paths, mut now) = (PathMtu::default(), START);
+        paths.set_limit(1472, 0, &mut out);
+        paths.probe(now, &peers.roster, &mut out);
+        answers.map(|round| {
+            for (node, len) in (2..).zip(round).filter(|(_, len)| *len > 0) {
+                paths.handle_probed(NodeId(node), (len - PROBE_LEN) as u16);
+            }
+            now += INTERVAL;
+            assert!(paths.probe(now, &peers.roster, &mut out));
+            out.packet_max()
+        })
+    }
+
+    #[test]
+    fn the_narrowest_path_decides_but_not_a_member_that_is_down() {
+        assert_eq!(lengths([[1472, 1372]]), [1372]);
+        assert_eq!(lengths([[1472, 0]]), [1472]);
+    }
+
+    #[test]
+    fn a_length_is_believed_only_if_it_was_probed_and_answered() {
+        assert_eq!(lengths([[0, 0], [1400, 1400]]), [BASE_PACKET_MAX; 2]);
+    }
+
+    #[test]
+    fn a_length_is_lowered_after_three_failed_rounds_and_raised_at_once() {
+        let (wide, narrow) = ([1472, 1472], [1472, 932]);
+        assert_eq!(lengths([wide, narrow, narrow, narrow, wide]), [1472, 1472, 1472, 932, 1472]);
+    }
+}

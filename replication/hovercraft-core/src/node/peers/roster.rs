@@ -334,8 +334,9 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::id::{GroupId, Incarnation};
+    use crate::id::GroupId;
     use crate::membership::Addresses;
+    use crate::node::fixture::member;
     use crate::starts::Start;
 
     #[test]
@@ -408,10 +409,6 @@ mod tests {
         let mut roster = Roster::new(member(1), group(1, &[1, 2]), [], &[]);
         let noted = [2, 2, 3].map(|version| roster.note_foreign_version(address(2), version));
         assert_eq!(noted, [true, false, true]);
-    }
-
-    fn member(id: u16) -> MemberId {
-        MemberId::new(NodeId(id), Incarnation(1))
     }
 
     fn envelope(id: u16, boot_id: u64, process: u32, stored: u64) -> Envelope {

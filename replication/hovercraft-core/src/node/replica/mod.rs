@@ -376,3 +376,52 @@ impl Replica {
         self.persistence.check()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Append;
+    use crate::node::fixture::*;
+
+    #[test]
+    fn a_vote_waits_for_the_disk() {
+        let mut parts = Parts::new(|config| config.durable = true);
+        parts.step(|raft| raft.step_vote(member(2), 1, &vote(false)));
+        assert_eq!((parts.sent(), parts.replica.is_term_safe()), (vec![], false));
+        parts.persist();
+        assert_eq!(parts.sent(), [(To::Member(2), Message::VoteReply(granted()))]);
+    }
+
+    #[test]
+    fn only_a_node_without_a_disk_acknowledges_entries_at_once() {
+        assert_eq!(Parts::following(|_| {}).extend(blanks(1)), [Duty::Acknowledge]);
+        assert_eq!(Parts::following(|config| config.durable = true).extend(blanks(1)), []);
+    }
+
+    #[test]
+    fn the_request_of_a_replaced_entry_can_be_ordered_again() {
+        let mut parts = Parts::following(|_| {});
+        parts.log_request(1, 2);
+        assert!(parts.bodies.unordered().is_empty());
+        parts.step(|raft| raft.step_append(member(3), 2, Append { entries_term: 2, ..append(0, blanks(1)) }));
+        assert!(parts.bodies.unordered().contains(&request(1).0.identity));
+    }
+
+    #[test]
+    fn compaction_spares_unapplied_entries_and_those_behind_a_held_snapshot() {
+        for (applied, held, first) in [(6, None, 5), (2, None, 3), (6, Some(1), 2)] {
+            let mut parts = Parts::following(|config| config.limits.retention.entries_max = 2);
+            parts.extend(blanks(6));
+            parts.replica.compact(applied, held);
+            assert_eq!(parts.replica.raft().log().first(), first, "{applied} {held:?}");
+        }
+    }
+
+    #[test]
+    fn check_finds_a_step_that_was_not_carried_out() {
+        let mut replica = Parts::following(|_| {}).replica;
+        assert_eq!(replica.check(), Ok(()));
+        replica.step(|raft| raft.step_append(member(2), 1, append(0, blanks(1))));
+        assert_broken(replica.check(), "left behind");
+    }
+}

@@ -288,3 +288,72 @@ impl Persistence {
 fn stored(record: &LogRecord) -> StoredRecord {
     StoredRecord { term: record.term, entry: record.entry.to_bytes(), body: record.body.clone() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// A node that has entered term 1, and written that as batch 1.
+    fn in_new_term(parts: &mut Parts) -> Persistence {
+        let mut persistence = Persistence::new(true, HardState::default(), 0, Starts::default());
+        persistence.hard_state_is(HardState { term: 1, vote: None });
+        write(&mut persistence, parts);
+        persistence
+    }
+
+    /// Returns whether a batch was written.
+    fn write(persistence: &mut Persistence, parts: &mut Parts) -> bool {
+        persistence.persist(parts.replica.raft(), &mut parts.snapshots, &mut parts.out);
+        !parts.outputs().is_empty()
+    }
+
+    #[test]
+    fn votes_at_the_limit_and_one_past_it_and_an_old_copy_sends_none() {
+        for (may_promise, sent) in [(true, PROMISES_MAX), (false, 0)] {
+            let mut parts = Parts::new(|_| {});
+            let mut persistence = in_new_term(&mut parts);
+            for _ in 0..=PROMISES_MAX {
+                persistence.promise(NodeId(2), 1, Message::Vote(vote(false)), &mut parts.out);
+            }
+            persistence.persisted_up_to(1);
+            persistence.release_promises(may_promise, &mut parts.out);
+            assert_eq!((parts.sent().len(), parts.out.counters().votes_dropped), (sent, 1));
+        }
+    }
+
+    #[test]
+    fn records_that_a_later_batch_replaces_do_not_count_as_persisted() {
+        for (changed, reached) in [(4, (3, Some(1))), (3, (2, None))] {
+            let mut parts = Parts::following(|_| {});
+            let mut persistence = in_new_term(&mut parts);
+            parts.extend(blanks(3));
+            persistence.changed_from(1);
+            write(&mut persistence, &mut parts);
+            persistence.changed_from(changed);
+            assert_eq!(persistence.persisted_up_to(2), Some(reached));
+        }
+    }
+
+    #[test]
+    fn news_about_other_members_wait_one_round_and_promise_nothing() {
+        let mut parts = Parts::new(|_| {});
+        let mut persistence = in_new_term(&mut parts);
+        persistence.note_peers(&[PeerStorage { member: member(2), process: 1, stored: 9 }]);
+        assert!(!write(&mut persistence, &mut parts));
+        persistence.note_peers(&[]);
+        assert!(write(&mut persistence, &mut parts));
+        persistence.persisted_up_to(2);
+        assert_eq!(persistence.promised(), 1);
+    }
+
+    #[test]
+    fn check_finds_a_vote_that_waits_for_a_persisted_batch() {
+        let mut parts = Parts::new(|_| {});
+        let mut persistence = in_new_term(&mut parts);
+        persistence.promise(NodeId(2), 1, Message::Vote(vote(false)), &mut parts.out);
+        assert_eq!(persistence.check(), Ok(()));
+        persistence.persisted_up_to(1);
+        assert_broken(persistence.check(), "a vote waits");
+    }
+}

@@ -465,3 +465,83 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         sessionless: ordered.filter(|(_, identity, _)| !later.contains(identity)).collect(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+    use crate::node::output::Output;
+
+    /// A snapshot of entry 3, with four chunks.
+    const INFO: SnapshotInfo = SnapshotInfo { id: 9, index: 3, term: 1, len: 30_000 };
+
+    /// A durable follower that has executed so many entries, and takes a snapshot after three.
+    fn executed(entries: usize) -> Parts {
+        let mut parts = Parts::following(|config| {
+            config.durable = true;
+            (config.limits.snapshots.after_entries, config.limits.snapshots.reads_in_flight_max) = (3, 2);
+        });
+        parts.extend(blanks(entries));
+        parts.persist();
+        parts.commit();
+        parts
+    }
+
+    /// Whether a snapshot is begun at this time.
+    fn begins(parts: &mut Parts, now: Instant) -> bool {
+        parts.snapshots.take_if_due(now, parts.replica.raft(), &parts.execution, &parts.bodies, &mut parts.out);
+        matches!(parts.work()[..], [Work::Snapshot(_)])
+    }
+
+    fn fetch(parts: &mut Parts, min: LogIndex, count: u32) {
+        let fetch = SnapshotFetch { id: 0, min, first: 0, count };
+        parts.snapshots.handle_fetch(START, member(3), &fetch, parts.replica.raft(), &parts.execution, &mut parts.out);
+    }
+
+    #[test]
+    fn one_snapshot_is_begun_when_the_journal_has_grown_and_the_next_after_a_pause_if_it_fails() {
+        assert!(!begins(&mut executed(2), START));
+        let mut parts = executed(3);
+        assert_eq!([START, START].map(|now| begins(&mut parts, now)), [true, false]);
+        parts.snapshots.handle_not_taken(START, 3, &mut parts.out);
+        assert_eq!([9999, 10_000].map(|millis| begins(&mut parts, at(millis))), [false, true]);
+    }
+
+    #[test]
+    fn the_journal_is_compacted_once_and_only_after_the_archive_has_the_snapshot() {
+        let mut parts = executed(3);
+        assert!(begins(&mut parts, START));
+        assert_eq!(parts.snapshots.compaction(3), None);
+        parts.snapshots.handle_taken(START, INFO, &parts.execution, &mut parts.out);
+        assert_eq!([2, 3, 3].map(|persisted| parts.snapshots.compaction(persisted)), [None, Some((3, 1)), None]);
+    }
+
+    #[test]
+    fn a_snapshot_is_promised_to_another_node_only_of_committed_entries() {
+        for (min, soon) in [(2, true), (3, false)] {
+            let mut parts = executed(2);
+            fetch(&mut parts, min, 1);
+            assert_eq!(parts.sent(), [(To::Member(3), Message::SnapshotMissing(SnapshotMissing { id: 0, min, soon }))]);
+            assert_eq!(begins(&mut parts, START), soon);
+        }
+    }
+
+    #[test]
+    fn chunks_that_are_read_at_the_limit_and_one_past_it() {
+        for (count, refused) in [(2, 0), (3, 1)] {
+            let mut parts = executed(3);
+            parts.snapshots.keep(START, INFO);
+            fetch(&mut parts, 3, count);
+            assert!(matches!(parts.outputs()[..], [Output::Archive(_), Output::Archive(_)]));
+            assert_eq!(parts.out.counters().snapshot_chunks_refused, refused);
+        }
+    }
+
+    #[test]
+    fn check_finds_a_snapshot_of_uncommitted_entries() {
+        let mut parts = executed(3);
+        assert!(begins(&mut parts, START));
+        assert_eq!(parts.snapshots.check(parts.replica.raft()), Ok(()));
+        assert_broken(parts.snapshots.check(executed(2).replica.raft()), "not committed");
+    }
+}

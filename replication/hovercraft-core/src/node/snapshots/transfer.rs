@@ -634,7 +634,9 @@ fn ranges(numbers: &[u64]) -> Vec<(u64, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{Incarnation, NodeId};
+    use crate::node::fixture::*;
+    use crate::node::output::Output;
+    use crate::snapshot::{CHUNK_LEN, Chunk};
 
     #[test]
     fn consecutive_chunks_are_asked_for_together() {
@@ -646,7 +648,7 @@ mod tests {
 
     #[test]
     fn a_source_that_takes_a_snapshot_is_asked_32_times_and_then_left() {
-        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
         let questions = |receiver: &mut Receiver| (0..).find(|_| !receiver.waits_for_source(Instant::ZERO));
         assert_eq!(questions(&mut receiver), Some(SOONS_MAX));
@@ -659,10 +661,62 @@ mod tests {
 
     #[test]
     fn the_transfer_begins_anew_when_all_sources_failed_and_one_has_no_such_snapshot() {
-        let sources = [2, 3].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
+        let sources = [2, 3].map(member);
         let mut receiver = Receiver::new(Instant::ZERO, 1, sources.to_vec());
         assert!(!receiver.next_source(Instant::ZERO, true));
         assert!(receiver.next_source(Instant::ZERO, false));
         assert!(!receiver.next_source(Instant::ZERO, false) && !receiver.next_source(Instant::ZERO, false));
+    }
+
+    /// A follower of member 2 that has asked member 3 for a snapshot of at least entry 3.
+    fn asking() -> (Parts, Transfer) {
+        let mut parts = Parts::following(|_| {});
+        let mut transfer = Transfer::new(&parts.config);
+        transfer.catch_up(START, 3, parts.peers.sources(), parts.replica.raft(), &parts.execution, &mut parts.out);
+        assert!(matches!(parts.sent()[..], [(To::Member(3), Message::SnapshotFetch(_))]), "the leader is asked last");
+        (parts, transfer)
+    }
+
+    /// Receives chunk 1 of a snapshot of this index. Returns whether the archive gets it.
+    fn receive(parts: &mut Parts, transfer: &mut Transfer, from: u16, index: LogIndex) -> bool {
+        let (info, bytes) = (SnapshotInfo { id: index, index, term: 1, len: 30_000 }, vec![7; CHUNK_LEN]);
+        let chunk = Chunk { number: 1, checksum: chunk_checksum(1, &bytes), bytes: bytes.into() };
+        transfer.handle_chunk(
+            START,
+            member(from),
+            SnapshotChunk { info, chunk },
+            parts.replica.raft(),
+            &parts.execution,
+            &mut parts.out,
+        );
+        parts.outputs().iter().any(|output| matches!(output, Output::Archive(ArchiveWork::Receive(_))))
+    }
+
+    #[test]
+    fn a_chunk_is_taken_once_from_the_asked_source_if_its_snapshot_is_new_enough() {
+        let (mut parts, mut transfer) = asking();
+        let taken =
+            [(2, 3), (3, 2), (3, 3), (3, 3)].map(|(from, index)| receive(&mut parts, &mut transfer, from, index));
+        assert_eq!(taken, [false, false, true, false]);
+    }
+
+    #[test]
+    fn the_transfer_ends_when_appends_have_brought_all_that_the_snapshot_has() {
+        for (entries, goes_on) in [(2, true), (3, false)] {
+            let (mut parts, mut transfer) = asking();
+            parts.extend(blanks(entries));
+            parts.commit();
+            transfer.advance(START, parts.replica.raft(), &parts.execution, &mut parts.out);
+            assert_eq!(transfer.next_due().is_some(), goes_on);
+        }
+    }
+
+    #[test]
+    fn check_finds_a_chunk_beyond_the_snapshot() {
+        let (mut parts, mut transfer) = asking();
+        receive(&mut parts, &mut transfer, 3, 3);
+        assert_eq!(transfer.check(), Ok(()));
+        transfer.receiver.as_mut().unwrap().chunks.as_mut().unwrap().again.insert(4);
+        assert_broken(transfer.check(), "beyond the snapshot");
     }
 }
