@@ -47,7 +47,10 @@ const WANTS_VOTE: MemberRole = MemberRole::Learner { promote: true };
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
     /// Only the leader can carry out the command.
-    #[error("this node does not lead; {}", leader.map_or("no leader is known, try again".to_owned(), |leader| format!("node {leader} does")))]
+    #[error(
+        "this node does not lead; {}",
+        leader.map_or("no leader is known, try again".to_owned(), |leader| format!("node {leader} does"))
+    )]
     NotLeader {
         /// The leader, if this node knows it.
         leader: Option<NodeId>,
@@ -71,8 +74,8 @@ pub enum CommandError {
     },
     /// The group still has a majority.
     #[error(
-        "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other nodes \
-         acknowledge would be lost. Remove the lost nodes with `hovercraft cluster remove`"
+        "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other \
+         nodes acknowledge would be lost. Remove the lost nodes with `hovercraft cluster remove`"
     )]
     NotLost {
         /// The leader that this node follows.

@@ -65,7 +65,7 @@
 //! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
 //! | `election` | suspicion of the leader, and turns to stand for election |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
-//! | `replica` | Raft, its log, and what is persisted |
+//! | `replica` | Raft, its log, and their persistence |
 //! | `snapshots` | taking, keeping, serving and receiving snapshots |
 //! | `intake` | requests of clients, refusals, reports to gateways |
 //! | `execution` | the progress of the applier, panics, comparison of states |

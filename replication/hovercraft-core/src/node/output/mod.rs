@@ -91,10 +91,10 @@ pub enum StopReason {
     /// A peer remembers another process with this node's identity (protocol.md §7.5).
     #[error(
         "node {by} has already heard another process that was {me:?}. A node that keeps its log in memory, or has lost \
-         its data directory, has forgotten its vote and its acknowledgements, so it must not use the same identity again \
-         (protocol.md §7.5). If its data directory still exists, start it with that. Otherwise start it with `--join` and an \
-         empty data directory: the group then admits it as a new member, which receives a copy of everything. Keep the \
-         present data until you know that nothing is missing"
+         its data directory, has forgotten its vote and its acknowledgements, so it must not use the same identity \
+         again (protocol.md §7.5). If its data directory still exists, start it with that. Otherwise start it with \
+         `--join` and an empty data directory: the group then admits it as a new member, which receives a copy of \
+         everything. Keep the present data until you know that nothing is missing"
     )]
     OtherProcess {
         /// The peer that remembers the other process.
@@ -104,9 +104,10 @@ pub enum StopReason {
     },
     /// The node continues from an old copy of its data, and the other members have a leader.
     #[error(
-        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks that one: it \
-         is an old copy, or a power failure has taken its end. So the node has forgotten votes and acknowledgements \
-         (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a new member"
+        "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
+         that one: it is an old copy, or a power failure has taken its end. So the node has forgotten votes and \
+         acknowledgements (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a \
+         new member"
     )]
     OldCopy {
         /// The peer that knows of the later batch.
@@ -121,8 +122,8 @@ pub enum StopReason {
     /// The group has admitted this node again, as a later incarnation.
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
-         since then. If the new incarnation is not running as another process, start this node with `--join` and another \
-         data directory (protocol.md §7.5)"
+         since then. If the new incarnation is not running as another process, start this node with `--join` and \
+         another data directory (protocol.md §7.5)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.
@@ -144,8 +145,8 @@ pub enum StopReason {
     /// The group executes a version of the service that this program does not have (protocol.md
     /// §7.11).
     #[error(
-        "the group executes version {needed} of the service, but this program has only version {has}. Start this node with \
-         the same program as the other nodes: an upgraded group never goes back to an earlier version"
+        "the group executes version {needed} of the service, but this program has only version {has}. Start this node \
+         with the same program as the other nodes: an upgraded group never goes back to an earlier version"
     )]
     ServiceTooOld {
         /// The version of this program.
@@ -156,9 +157,9 @@ pub enum StopReason {
     /// The group skips an entry on which the service has panicked here, but this node can no longer
     /// restore the state before that entry.
     #[error(
-        "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before it. \
-         Start the node again: with durability `os` or `sync` it executes its log without the entry, and with `memory` \
-         it receives the state of another node"
+        "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before \
+         it. Start the node again: with durability `os` or `sync` it executes its log without the entry, and with \
+         `memory` it receives the state of another node"
     )]
     CannotSkip {
         /// Index of the entry.
@@ -166,8 +167,9 @@ pub enum StopReason {
     },
     /// This node has executed an entry that the group skips.
     #[error(
-        "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. Keep \
-         its data directory for an investigation, and start it as a new member with `--join` and another directory"
+        "the group skips entry {index}, but this node has executed it, so its state differs from that of the others. \
+         Keep its data directory for an investigation, and start it as a new member with `--join` and another \
+         directory"
     )]
     HasExecuted {
         /// Index of the entry.

@@ -1,4 +1,4 @@
-//! The replica: Raft with its log, and what of both is on the disk (protocol.md §6.1, §6.2, §11).
+//! The replica: Raft with its log, and the persistence of both (protocol.md §6.1, §6.2, §11).
 //!
 //! Other parts read Raft through [`Replica::raft`], and may raise its commit index. Anything else
 //! that changes Raft is a *step* ([`Replica::step`], [`Replica::propose`]). After each step the
