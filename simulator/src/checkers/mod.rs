@@ -153,7 +153,7 @@ pub struct Checkers {
     /// Number of callbacks of each node's service so far.
     callbacks: BTreeMap<NodeId, u64>,
     /// Scanned part of each node's log.
-    seen: BTreeMap<NodeId, scan::Seen>,
+    seen: BTreeMap<NodeId, Seen>,
 }
 
 impl Checkers {

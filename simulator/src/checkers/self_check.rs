@@ -43,6 +43,11 @@ impl SelfCheck {
         if self.steps != 0 {
             return Ok(());
         }
+        // A deliberate mistake must be found by its effect, not by a core that notices it.
+        #[cfg(feature = "mutations")]
+        if hovercraft_core::mutation::active().is_some() {
+            return Ok(());
+        }
         check().map_err(|what| Violation::InconsistentState { party: self.party, what })
     }
 }
