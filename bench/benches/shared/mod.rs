@@ -8,10 +8,10 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
+use hovercraft_core::requests::unordered::{UnorderedLimits, UnorderedSet};
 use hovercraft_core::service::Timers;
-use hovercraft_core::unordered::{UnorderedLimits, UnorderedSet};
 use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use measure::latencies::Latencies;
 use r2p2::message::{MessageHead, write_packets};

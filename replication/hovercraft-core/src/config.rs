@@ -5,15 +5,15 @@ use std::time::Duration;
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
-use crate::fetcher::FetchLimits;
 use crate::id::{GroupId, MemberId, NodeId};
 use crate::log::Retention;
+use crate::log::pending_appends::PendingAppendLimits;
+use crate::log::settings::Settings;
 use crate::membership::{Addresses, Membership};
-use crate::pending_appends::PendingAppendLimits;
-use crate::repliers::ReplierChoice;
-use crate::sessionless_dedup::SessionlessDedupLimits;
-use crate::settings::Settings;
-use crate::unordered::UnorderedLimits;
+use crate::requests::fetcher::FetchLimits;
+use crate::requests::repliers::ReplierChoice;
+use crate::requests::sessionless_dedup::SessionlessDedupLimits;
+use crate::requests::unordered::UnorderedLimits;
 
 /// The proof that a node continues from an old copy of its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

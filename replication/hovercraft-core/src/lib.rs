@@ -26,16 +26,10 @@ macro_rules! mutated {
 
 pub mod admin;
 pub mod applier;
-mod blocks;
-mod checkpoints;
 pub mod client;
+mod collections;
 pub mod config;
-mod config_history;
 pub mod consensus;
-mod digest_map;
-pub mod entry;
-mod fair_queue;
-pub mod fetcher;
 pub mod id;
 pub mod log;
 pub mod membership;
@@ -43,22 +37,15 @@ pub mod message;
 #[cfg(feature = "mutations")]
 pub mod mutation;
 pub mod node;
-pub mod pending_appends;
-pub mod repliers;
-mod request_index;
+pub mod requests;
 pub mod service;
 pub mod session;
-pub mod sessionless_dedup;
-pub mod settings;
 pub mod snapshot;
-pub mod starts;
 pub mod storage;
-mod storage_error;
-pub mod unordered;
-pub mod upkeep;
 
 pub use config::{Limits, Mode, NodeConfig, Timing};
 pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
+pub use log::settings::Settings;
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
 pub use r2p2::Instant;
@@ -66,4 +53,3 @@ pub use service::{
     Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd, SnapshotView, StateMachine,
     TooManyTimers, UnixTime,
 };
-pub use settings::Settings;

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft_core::config::NodeConfig;
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::storage::{HardState, Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, Class, GroupId, Incarnation, MemberId, Membership, Node, NodeId};
 use hovercraft_runtime::storage::{DiskStorage, Safety};

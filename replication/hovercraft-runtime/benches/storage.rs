@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::entry::ENTRY_LEN;
+use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::storage::{Persist, Storage, StoredRecord};
 use hovercraft_core::{Addresses, GroupId, Incarnation, MemberId, Membership, NodeId};
 use hovercraft_runtime::storage::{DiskStorage, Safety};

@@ -3,7 +3,7 @@
 #[doc(inline)]
 pub use hovercraft_core::config::Mode;
 #[doc(inline)]
-pub use hovercraft_core::repliers::ReplierChoice;
+pub use hovercraft_core::requests::repliers::ReplierChoice;
 #[doc(inline)]
 pub use hovercraft_runtime::config::{
     Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,

@@ -3,7 +3,7 @@
 //! with its body, and a node acknowledges only the persisted part of its log.
 
 use bytes::Bytes;
-use hovercraft_core::entry::{Entry, EntryKind, identity};
+use hovercraft_core::log::entry::{Entry, EntryKind, identity};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::DigestKey;
 

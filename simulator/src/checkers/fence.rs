@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::applier::Effect;
-use hovercraft_core::entry::Entry;
+use hovercraft_core::log::entry::Entry;
 
 use super::{Result, Violation};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use hovercraft_core::entry::Entry;
+use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId, Term};
 
 use super::{Result, Violation, bound};

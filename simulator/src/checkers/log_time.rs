@@ -2,7 +2,7 @@
 //! time that has passed on the leader's own clock since its election (protocol.md §3.3).
 
 use hovercraft_core::LogIndex;
-use hovercraft_core::entry::{Entry, EntryKind};
+use hovercraft_core::log::entry::{Entry, EntryKind};
 use r2p2::Instant;
 
 use super::{Result, Violation};

@@ -98,17 +98,18 @@ mod violation;
 pub mod votes;
 pub mod window;
 
-use std::collections::{BTreeMap};
+use std::collections::BTreeMap;
 
-use bytes::{Bytes};
+use bytes::Bytes;
 use hovercraft_core::applier::{Applier, Effect};
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
-use hovercraft_core::log::{Log};
+use hovercraft_core::consensus::Role;
+use hovercraft_core::log::Log;
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::{Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term};
+use hovercraft_core::{
+    Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
+};
 use r2p2::{Address, DigestKey};
-use hovercraft_core::consensus::{Role};
-
 
 pub use violation::Violation;
 
@@ -405,9 +406,6 @@ fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
 #[cfg(test)]
 mod samples;
 
-
-
-
 /// Scanned part of a node's log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
@@ -596,4 +594,3 @@ impl Checkers {
         node.queues().try_for_each(|queue| memory::within(id, queue.what, queue.len, queue.max))
     }
 }
-

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use hovercraft_core::applier::Effect;
-use hovercraft_core::entry::{Entry, EntryKind};
+use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::{Class, LogIndex, NodeId};
 
 use super::{Result, Violation};

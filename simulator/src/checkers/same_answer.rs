@@ -5,7 +5,7 @@
 //! packets are not compared, because nodes may split them differently.
 
 use bytes::Bytes;
-use hovercraft_core::entry::Entry;
+use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{Header, MessageType, Packet, ReplyStatus};
 

@@ -1,6 +1,6 @@
 //! Nodes, memberships and entries for the tests of the checkers.
 
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::membership::{Member, MemberRole};
 use hovercraft_core::{Incarnation, MemberId, Membership, NodeId};
 use r2p2::Digest;

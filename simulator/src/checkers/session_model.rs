@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::applier::Effect;
-use hovercraft_core::entry::{Entry, EntryKind};
+use hovercraft_core::log::entry::{Entry, EntryKind};
+use hovercraft_core::log::upkeep::Upkeep;
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::upkeep::Upkeep;
 use r2p2::Instant;
 
 use super::{Result, Violation};

@@ -7,7 +7,7 @@
 //! data comes between.
 
 use bytes::Bytes;
-use hovercraft_core::entry::{Entry, RequestHead};
+use hovercraft_core::log::entry::{Entry, RequestHead};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};

@@ -1,7 +1,7 @@
 //! Violations, with the data that shows them.
 
 use hovercraft_core::applier::Effect;
-use hovercraft_core::entry::Entry;
+use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{Class, LogIndex, MemberId, Membership, NodeId, Term};
 use network_roles::credit::RpcId;
 use r2p2::{Address, Digest, Instant};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
-use hovercraft_core::repliers::ReplierChoice;
+use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::{Mode, Timing};
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::{Choice, RouterConfig};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Job, Route, Step, Work, poll_time};
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
 use hovercraft_core::{Class, Context, NodeId, QueryContext, Reply, StateMachine};
 use r2p2::wire::Session;

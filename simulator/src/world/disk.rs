@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use hovercraft_core::starts::Starts;
+use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, StoredRecord};
 use hovercraft_core::{LogIndex, MemberId, Term};
 use rand::rngs::SmallRng;
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     fn record(term: Term) -> StoredRecord {
-        StoredRecord { term, entry: [0; hovercraft_core::entry::ENTRY_LEN], body: Bytes::new() }
+        StoredRecord { term, entry: [0; hovercraft_core::log::entry::ENTRY_LEN], body: Bytes::new() }
     }
 
     fn batch(number: u64, first: LogIndex, terms: &[Term]) -> Persist {

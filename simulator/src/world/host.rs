@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::consensus::Role;
+use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::Machine;
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::settings::Settings;
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
     Addresses, Class, ClusterId, Destination, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::{Cluster, call, cluster_of, converge, drain};
 use bytes::Bytes;
-use hovercraft_core::entry::{Entry, EntryKind};
+use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message, Vote, Welcome};
 use hovercraft_core::storage::{HardState, Stored, StoredRecord};
 use hovercraft_core::{

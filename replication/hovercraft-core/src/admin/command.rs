@@ -44,7 +44,7 @@ pub enum AdminCommand {
         /// The new leader. If `None`, the leader chooses the node with the most complete log.
         to: Option<NodeId>,
     },
-    /// Change a setting of the cluster (see [`crate::settings::Settings::with`]).
+    /// Change a setting of the cluster (see [`crate::log::settings::Settings::with`]).
     Set {
         /// Name of the setting.
         name: String,

@@ -11,11 +11,11 @@ use r2p2::wire::{
 
 use super::unacknowledged::Outgoing;
 use super::{ApplierConfig, ApplierCounters, Transmit};
-use crate::entry::RequestHead;
 use crate::id::{ClusterId, LogIndex};
+use crate::log::entry::RequestHead;
+use crate::log::settings::Settings;
 use crate::service::Reply;
 use crate::session::{CachedReply, Remembered};
-use crate::settings::Settings;
 
 const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 

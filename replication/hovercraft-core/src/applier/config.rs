@@ -4,7 +4,7 @@ use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, PAYLOAD_MAX};
 
 use crate::id::NodeId;
-use crate::settings::Settings;
+use crate::log::settings::Settings;
 
 /// Configuration of an [`Applier`](super::Applier).
 ///

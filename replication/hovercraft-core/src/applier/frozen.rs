@@ -21,11 +21,11 @@ use r2p2::Instant;
 
 use super::failure::{RestoreError, catch};
 use super::unacknowledged::Unacknowledged;
-use crate::blocks::{BlockReader, BlockWriter};
 use crate::id::LogIndex;
+use crate::log::settings::Settings;
 use crate::service::{AgreedClock, Machine, SnapshotView, Timers, UnixTime};
 use crate::session::{SessionTable, SnapshotError};
-use crate::settings::Settings;
+use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
 /// Version of the snapshot format.
 const VERSION: u16 = 5;

@@ -15,6 +15,7 @@
 //! Which node answers decides only which packets are sent.
 
 mod answering;
+pub(crate) mod checkpoints;
 mod config;
 mod effect;
 mod failure;
@@ -35,14 +36,14 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::wire::{ReplyStatus, Session};
 
-pub use crate::checkpoints::Checkpoint;
-use crate::entry::{Entry, EntryKind, RequestHead};
+pub use crate::applier::checkpoints::Checkpoint;
 use crate::id::{LogIndex, NodeId};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::settings::Settings;
+use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
 use crate::service::{Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Lookup, SessionTable};
-use crate::settings::Settings;
-use crate::upkeep::Upkeep;
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};

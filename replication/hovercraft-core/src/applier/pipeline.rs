@@ -5,8 +5,8 @@ use r2p2::wire::Session;
 use super::health::Health;
 use super::replicated::Replicated;
 use super::{Committed, Work};
-use crate::entry::EntryKind;
 use crate::id::{LogIndex, NodeId};
+use crate::log::entry::EntryKind;
 use crate::session::excludes;
 
 /// Decides how far ahead a service may [begin](crate::StateMachine::begin) requests.

@@ -12,15 +12,15 @@ use super::answering::status_of;
 use super::failure::{Cause, Panic, RestoreError, catch};
 use super::frozen::{self, Frozen, Head, Tables};
 use super::unacknowledged::{Outgoing, Unacknowledged};
-use crate::entry::{Entry, RequestHead};
 use crate::id::LogIndex;
+use crate::log::entry::{Entry, RequestHead};
+use crate::log::settings::Settings;
+use crate::log::upkeep::SessionUpdate;
 use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Effects, Machine, Partitions, QueryContext, Reply, SessionEnd,
     Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, mix, mix_bytes};
-use crate::settings::Settings;
-use crate::upkeep::SessionUpdate;
 
 /// Number of messages after which one [`Work::Repeat`](super::Work::Repeat) begins with no further
 /// client.
@@ -465,7 +465,7 @@ impl Replicated {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::EntryKind;
+    use crate::log::entry::EntryKind;
     use crate::service::{IntoStateMachine, Service, SnapshotView};
 
     /// Greets each new session with a message and a timer. The timer panics.

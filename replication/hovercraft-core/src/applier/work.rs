@@ -4,8 +4,8 @@ use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
 
-use crate::entry::{Entry, RequestHead};
 use crate::id::LogIndex;
+use crate::log::entry::{Entry, RequestHead};
 use crate::snapshot::{SnapshotInfo, SnapshotWanted};
 
 /// A committed entry with its body.

@@ -29,12 +29,12 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::config::{NodeConfig, Timing};
-use crate::entry::Entry;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::entry::Entry;
+use crate::log::settings::Settings;
 use crate::log::{Log, LogRecord};
 use crate::membership::{MemberRole, Membership};
 use crate::message::{Append, AppendAck, AppendEntry, Vote, VoteReply};
-use crate::settings::Settings;
 use crate::storage::HardState;
 
 /// Maximum number of times that the election timeout is doubled: once for each successive term

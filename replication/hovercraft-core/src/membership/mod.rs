@@ -2,7 +2,7 @@
 //! (protocol.md §7.6).
 //!
 //! # Contract
-//! A log entry of kind [`Membership`](crate::entry::EntryKind::Membership) contains the *whole*
+//! A log entry of kind [`Membership`](crate::log::entry::EntryKind::Membership) contains the *whole*
 //! membership from there on. A node uses the latest one in its log, committed or not, as described
 //! in Raft's dissertation (§4.1 there). If that entry is replaced, the previous membership is in
 //! force again.

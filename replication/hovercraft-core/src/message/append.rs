@@ -5,8 +5,8 @@ use network_roles::message::{AppendHead, Writer};
 
 use super::MessageError;
 use super::reader::Reader;
-use crate::entry::{ENTRY_LEN, Entry};
 use crate::id::{LogIndex, Term};
+use crate::log::entry::{ENTRY_LEN, Entry};
 
 /// Entries to append after `prev` (protocol.md §5.4). All entries are of one term. If the term
 /// changes within a range of the log, the leader sends several Appends.

@@ -6,8 +6,8 @@ use r2p2::Digest;
 
 use super::MessageError;
 use super::reader::Reader;
-use crate::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::id::LogIndex;
+use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::session::mix_bytes;
 
 /// Maximum number of items in one Fetch or Hint: 50 items of 24 bytes fit a datagram.

@@ -30,7 +30,7 @@ pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, Snap
 
 use crate::id::{LogIndex, Term};
 use crate::membership::Membership;
-use crate::starts::{STARTS_MAX, Start, Starts};
+use crate::storage::starts::{STARTS_MAX, Start, Starts};
 
 /// A message between nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]

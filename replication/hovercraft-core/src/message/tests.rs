@@ -5,8 +5,8 @@ use r2p2::wire::Session;
 use r2p2::{Address, Digest, Instant};
 
 use super::*;
-use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::Addresses;
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 

@@ -5,7 +5,7 @@
 //! [`crate::membership`] says what the next membership of a change is; this module decides when a
 //! leader proposes it.
 //!
-//! The latest entry of kind [`Settings`](crate::entry::EntryKind::Settings) in the log says which
+//! The latest entry of kind [`Settings`](crate::log::entry::EntryKind::Settings) in the log says which
 //! settings are in force, so all replicas change over at the same index. The first leader of a
 //! cluster begins with those of its configuration, and draws the id.
 //!
@@ -29,12 +29,12 @@ use super::time::Timekeeper;
 use crate::admin::{AdminCommand, AdminReply, LeaderHint, Refusal, RefusalReason};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::entry::{Entry, EntryKind};
 use crate::id::{Incarnation, LogIndex, MemberId, NodeId};
 use crate::log::LogRecord;
+use crate::log::entry::{Entry, EntryKind};
+use crate::log::settings::{SettingError, Settings};
 use crate::membership::{Addresses, ChangeError, MemberRole, Membership};
 use crate::message::AppendEntry;
-use crate::settings::{SettingError, Settings};
 
 /// Number of terms that a node skips when it continues alone. The members that it lost may have
 /// elected leaders in the meantime.

@@ -20,16 +20,16 @@ use super::snapshots::Snapshots;
 use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::entry::{Entry, EntryKind, RequestHead, identity};
 use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId};
 use crate::log::Log;
+use crate::log::entry::{Entry, EntryKind, RequestHead, identity};
+use crate::log::settings::Settings;
 use crate::membership::{Addresses, Membership};
 use crate::message::{Append, AppendAck, AppendEntries, AppendEntry, Envelope, Message, Vote, VoteReply};
+use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::service::Class;
-use crate::sessionless_dedup::SessionlessDedup;
-use crate::settings::Settings;
-use crate::starts::Starts;
 use crate::storage::Stored;
+use crate::storage::starts::Starts;
 
 /// The time at which the parts are created. Builders that take no time use it too.
 pub(super) const START: Instant = Instant::ZERO;

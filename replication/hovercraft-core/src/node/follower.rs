@@ -19,13 +19,13 @@ use super::status::Queue;
 use super::time::Timekeeper;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::entry::EntryKind;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
+use crate::log::entry::EntryKind;
+use crate::log::pending_appends::PendingAppends;
+use crate::log::request_index::RequestIndex;
 use crate::membership::Membership;
 use crate::message::{AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message};
-use crate::pending_appends::PendingAppends;
-use crate::request_index::RequestIndex;
 
 /// Maximum number of entries by which a follower may be behind its leader when it hints at
 /// unordered requests. A leader recognises at least twice as many of its newest entries by their

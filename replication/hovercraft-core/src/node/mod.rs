@@ -129,22 +129,22 @@ use self::report::Report;
 use self::snapshots::{Meta, Snapshots, Transfer};
 use self::time::Timekeeper;
 use crate::admin::{AdminCommand, MembersReport, SnapshotsReport};
+use crate::applier::checkpoints::Checkpoint;
 use crate::applier::{Agenda, Halt, Work};
-use crate::checkpoints::Checkpoint;
 use crate::config::{Mode, NodeConfig, OldCopy};
 use crate::consensus::{Consensus, Role};
-use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, Incarnation, LogIndex, MemberId, NodeId, Term};
 use crate::log::LogRecord;
+use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{
     self, AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote,
 };
+use crate::requests::unordered::UnorderedSet;
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
-use crate::starts::{Start, Starts};
+use crate::storage::starts::{Start, Starts};
 use crate::storage::{StorageError, Stored};
-use crate::unordered::UnorderedSet;
 
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;

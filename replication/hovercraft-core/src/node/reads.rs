@@ -25,8 +25,8 @@ use super::status::Queue;
 use crate::applier::Work;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::entry::RequestHead;
 use crate::message::{Message, ReadIndex, ReadPlace};
 
 /// Time after which an unanswered question counts as lost.

@@ -13,8 +13,8 @@ use super::fixture::{addresses, group, member, settings};
 use super::snapshots::Meta;
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
-use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{GroupId, LogIndex, NodeId, Term};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::membership::{Member, MemberRole, Membership};
 use crate::message::{
     Append, AppendEntries, AppendEntry, Behind, Envelope, Installed, Message, SnapshotChunk, SnapshotFetch,

@@ -24,16 +24,16 @@ use super::peers::Peers;
 use super::replica::Replica;
 use super::status::Queue;
 use crate::applier::{Agenda, Work};
+use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::entry::{Entry, EntryKind, RequestHead};
-use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::Log;
+use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::settings::Settings;
+use crate::log::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
 use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
-use crate::settings::Settings;
-use crate::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
 
 /// Time for which the leader collects session updates, so that many clients share one entry.
 const COLLECT_FOR: Duration = Duration::from_millis(10);

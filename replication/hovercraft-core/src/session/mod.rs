@@ -24,8 +24,8 @@ use bytes::{Buf, BufMut};
 use r2p2::wire::{ReplyStatus, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
-use crate::entry::RequestHead;
 use crate::id::LogIndex;
+use crate::log::entry::RequestHead;
 use crate::service::{Caller, ClientId, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
 pub use cache::REPLY_COST;

@@ -9,7 +9,7 @@ use super::stream::{Joined, SnapshotHasher, cut};
 use super::{Archive, Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo};
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
-use crate::storage_error::StorageError;
+use crate::storage::error::StorageError;
 
 /// Keeps all snapshots in memory. To simulate a crash, clone it and call [`Archive::abandon`].
 #[derive(Clone, Debug, Default)]

@@ -28,6 +28,7 @@
 //! - The memory used does not depend on the size of a snapshot, except for [`MemoryArchive`], and
 //!   for one bit per chunk while receiving.
 
+pub(crate) mod blocks;
 mod memory;
 pub mod reception;
 pub mod stream;
@@ -39,7 +40,7 @@ use bytes::Bytes;
 
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
-use crate::storage_error::StorageError;
+use crate::storage::error::StorageError;
 
 pub use memory::MemoryArchive;
 pub use stream::{chunk_checksum, chunks_of};

@@ -9,7 +9,7 @@ use siphasher::sip::SipHasher13;
 use super::{CHUNK_LEN, Chunk, SnapshotInfo};
 use crate::id::{LogIndex, Term};
 use crate::service::SnapshotView;
-use crate::storage_error::StorageError;
+use crate::storage::error::StorageError;
 
 /// Maximum length of the metadata in bytes.
 const META_MAX: usize = 4 << 20;

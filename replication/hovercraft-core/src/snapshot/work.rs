@@ -10,7 +10,7 @@ use r2p2::wire::ClientKey;
 use super::{Archive, Chunk, Received, Sealed, SnapshotInfo};
 use crate::id::{LogIndex, NodeId, Term};
 use crate::service::SnapshotView;
-use crate::storage_error::StorageError;
+use crate::storage::error::StorageError;
 
 /// The receiver of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hovercraft_core::config::{Limits, SnapshotLimits, Timing};
 use hovercraft_core::log::Retention;
+use hovercraft_core::log::settings::LEASE_WAIT_S_MAX;
+use hovercraft_core::requests::unordered::UnorderedLimits;
 use hovercraft_core::session::{REPLY_COST, SessionLimits};
-use hovercraft_core::settings::LEASE_WAIT_S_MAX;
-use hovercraft_core::unordered::UnorderedLimits;
 use network_roles::gateway::GatewayConfig;
 use network_roles::router::{Choice, RouterConfig};
 use r2p2::Address;

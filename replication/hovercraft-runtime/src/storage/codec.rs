@@ -16,9 +16,9 @@
 use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
-use hovercraft_core::entry::ENTRY_LEN;
 use hovercraft_core::id::MemberId;
-use hovercraft_core::starts::{Start, Starts};
+use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::storage::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord};
 use siphasher::sip::SipHasher13;
 

@@ -61,7 +61,7 @@ pub(crate) use directory::{
 use directory::{lock, names_in, registers_path, remove_segment, segment_path, segments_in, spare_path};
 use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
-use hovercraft_core::starts::Starts;
+use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, io_error};
 pub use identity::Identity;
 use record::{SEGMENT_HEADER_LEN, SegmentHeader};

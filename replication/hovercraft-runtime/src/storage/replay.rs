@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use hovercraft_core::id::{LogIndex, MemberId, Term};
-use hovercraft_core::starts::Starts;
+use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, StoredRecord};
 
 /// Contents of the journal as far as it has been read.

@@ -73,7 +73,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use hovercraft_core::entry::ENTRY_LEN;
+    use hovercraft_core::log::entry::ENTRY_LEN;
     use hovercraft_core::storage::{Stored, StoredRecord};
 
     proptest! {

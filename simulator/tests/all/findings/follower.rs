@@ -1,7 +1,7 @@
 //! A single follower that receives Appends from the test.
 
 use hovercraft_core::config::Mode;
-use hovercraft_core::entry::{Entry, EntryKind};
+use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
 use hovercraft_core::{
     Destination, GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use hovercraft_core::entry::EntryKind;
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::message::{Envelope, Message, Refusal, Refused};
 use hovercraft_core::mutation::{self, Mutation};
 use hovercraft_core::node::{CommandError, StopReason};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
-use hovercraft_core::starts::STARTS_MAX;
+use hovercraft_core::storage::starts::STARTS_MAX;
 use simulator::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Rule;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Work};
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
 use hovercraft_core::service::{Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
-use hovercraft_core::upkeep::{SessionUpdate, Upkeep};
 use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};

@@ -9,7 +9,7 @@ use crate::applier::answering::{self, Answer, Answering, Origin};
 use crate::applier::failure::{Cause, Panic, catch};
 use crate::applier::replicated::Replicated;
 use crate::applier::{ApplierCounters, Transmit};
-use crate::entry::RequestHead;
+use crate::log::entry::RequestHead;
 use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
 
 /// Maximum size in bytes of a buffer for replies that is kept for another job.

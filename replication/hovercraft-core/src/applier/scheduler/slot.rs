@@ -7,8 +7,8 @@ use r2p2::{Address, Instant};
 
 use super::Job;
 use crate::applier::{Committed, Work};
-use crate::entry::{EntryKind, RequestHead};
 use crate::id::{LogIndex, NodeId};
+use crate::log::entry::{EntryKind, RequestHead};
 use crate::service::{Class, PartitionSet};
 
 /// A piece of work in the window.

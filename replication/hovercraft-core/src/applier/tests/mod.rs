@@ -15,11 +15,11 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, ReplyStatus};
 use r2p2::{DigestKey, Instant};
 
 use super::*;
-use crate::entry::identity;
 use crate::id::ClusterId;
+use crate::log::entry::identity;
+use crate::log::upkeep::SessionUpdate;
 use crate::service::{Class, ClientId, Context, StateMachine};
 use crate::session::mix_bytes;
-use crate::upkeep::SessionUpdate;
 
 /// A service that appends to a text, and panics or fails on demand.
 #[derive(Debug, Default)]

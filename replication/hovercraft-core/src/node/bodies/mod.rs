@@ -17,13 +17,13 @@ use super::output::Outbox;
 use super::status::Queue;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::entry::{RequestHead, identity};
-use crate::fetcher::Fetcher;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
 use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
-use crate::sessionless_dedup::SessionlessDedup;
-use crate::unordered::UnorderedSet;
+use crate::requests::fetcher::Fetcher;
+use crate::requests::sessionless_dedup::SessionlessDedup;
+use crate::requests::unordered::UnorderedSet;
 
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {

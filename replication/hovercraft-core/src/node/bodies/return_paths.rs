@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use r2p2::{Address, Digest};
 
-use crate::entry::RequestHead;
 use crate::id::LogIndex;
+use crate::log::entry::RequestHead;
 
 /// Number of the latest requests for a session that are remembered. An earlier one costs a client
 /// behind a symmetric NAT one retransmission.

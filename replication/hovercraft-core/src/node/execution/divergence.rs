@@ -13,7 +13,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::applier::Work;
-use crate::checkpoints::{Checkpoint, Checkpoints, Verdict};
+use crate::applier::checkpoints::{Checkpoint, Checkpoints, Verdict};
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::membership::Membership;

@@ -18,13 +18,13 @@ use self::lag::Lag;
 use super::bodies::Bodies;
 use super::output::{Outbox, StopReason};
 use super::status::Queue;
+use crate::applier::checkpoints::Checkpoint;
 use crate::applier::{Committed, Halt, Work};
-use crate::checkpoints::Checkpoint;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::entry::{Entry, EntryKind};
 use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
+use crate::log::entry::{Entry, EntryKind};
 use crate::message::StateHash;
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
 
@@ -457,9 +457,9 @@ fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: MemberId,
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::settings::Settings;
     use crate::message::AppendEntry;
     use crate::node::fixture::*;
-    use crate::settings::Settings;
 
     /// Index of each entry in this work, and whether it is executed without an answer.
     fn entries(work: Vec<Work>) -> Vec<(LogIndex, bool)> {

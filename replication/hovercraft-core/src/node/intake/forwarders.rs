@@ -10,8 +10,8 @@ use r2p2::wire::{Feedback, NodeAddresses, write_nodes};
 use r2p2::{Address, Instant};
 
 use crate::config::NodeConfig;
-use crate::entry::RequestHead;
 use crate::id::ClusterId;
+use crate::log::entry::RequestHead;
 use crate::membership::Membership;
 use crate::node::output::Outbox;
 

@@ -21,11 +21,11 @@ use crate::admin::{AdminCommand, AdminReply, RefusalReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::entry::{Entry, EntryKind, RequestHead};
 use crate::id::{ClusterId, LogIndex, NodeId};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
+use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
 use crate::service::Class;
-use crate::settings::Settings;
 
 /// The error with which a node answers a write of a client whose key lacks that right.
 pub const ONLY_READS: &str = "not executed: the key of this client permits only reads";

@@ -37,9 +37,9 @@ use super::replica::Replica;
 use super::status::{PeerStatus, Queue};
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
-use crate::entry::RequestHead;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::Log;
+use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
 
 /// State of a leader in its term.

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use r2p2::{Address, Digest, Instant};
 
 use super::replicator::Replicator;
+use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
-use crate::fair_queue::FairQueue;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::AppendEntry;
 use crate::node::bodies::{Bodies, Queued};
 use crate::node::intake::Intake;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
-use crate::repliers::Repliers;
+use crate::requests::repliers::Repliers;
 
 /// The requests that wait for a leader, and the nodes that owe answers.
 #[derive(Debug)]

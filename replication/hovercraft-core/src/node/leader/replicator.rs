@@ -18,8 +18,8 @@ use super::aggregation::Aggregation;
 use super::reach::Reach;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
-use crate::entry::ENTRY_LEN;
 use crate::id::{LogIndex, MemberId, NodeId};
+use crate::log::entry::ENTRY_LEN;
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
 };

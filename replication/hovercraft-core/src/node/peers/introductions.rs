@@ -12,7 +12,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::id::MemberId;
-use crate::starts::Starts;
+use crate::storage::starts::Starts;
 
 /// The introductions of this process, and the answers that it owes to those of other members.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ impl Introductions {
 mod tests {
     use super::*;
     use crate::node::fixture::member;
-    use crate::starts::Start;
+    use crate::storage::starts::Start;
 
     const INTERVAL: Duration = Duration::from_nanos(10);
 

@@ -39,11 +39,11 @@ use super::status::Queue;
 use crate::config::{NodeConfig, OldCopy};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
+use crate::log::settings::Settings;
 use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
 use crate::message::{Envelope, Figures, MembersQuery, Message, MessageError, Refusal, Refused, StateHash, Welcome};
-use crate::settings::Settings;
 use crate::snapshot::CHUNK_LEN;
-use crate::starts::Starts;
+use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
 /// First word of the hash in the tag of an acknowledgement. The first words of digests and

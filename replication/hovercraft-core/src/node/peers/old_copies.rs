@@ -2,7 +2,7 @@
 //!
 //! Such a node has forgotten votes and entries that it had promised to keep. All members remember
 //! the last batch that each of them has stored, and which process has written it (`roster`). They
-//! refuse a process whose data lacks that batch ([`crate::starts`]).
+//! refuse a process whose data lacks that batch ([`crate::storage::starts`]).
 //!
 //! A refused process takes no part in elections and stores nothing more. If the others have a
 //! leader, the process stops, and its driver lets the node join as a new member. Otherwise no

@@ -15,8 +15,8 @@ use crate::consensus::Consensus;
 use crate::id::{MemberId, NodeId};
 use crate::membership::{Addresses, Member, Membership};
 use crate::message::Envelope;
-use crate::starts::Starts;
 use crate::storage::PeerStorage;
+use crate::storage::starts::Starts;
 
 /// The members with which a node communicates.
 #[derive(Debug)]
@@ -337,7 +337,7 @@ mod tests {
     use crate::id::GroupId;
     use crate::membership::Addresses;
     use crate::node::fixture::member;
-    use crate::starts::Start;
+    use crate::storage::starts::Start;
 
     #[test]
     fn peers_follow_the_log_and_sources_the_latest_known_membership() {

@@ -29,7 +29,7 @@ use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::{Log, LogRecord, Retention};
 use crate::message::{AppendAck, AppendEntry, Message, Reject, Vote, VoteReply};
-use crate::starts::Starts;
+use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
 pub(super) use self::restore::{Restored, restore};

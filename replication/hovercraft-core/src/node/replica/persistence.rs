@@ -23,7 +23,7 @@ use crate::message::Message;
 use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
 use crate::node::status::Queue;
-use crate::starts::Starts;
+use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
 /// Maximum number of messages that wait for term and vote. Further ones are dropped; elections

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use crate::config::NodeConfig;
-use crate::entry::Entry;
+use crate::log::entry::Entry;
 use crate::log::{Log, LogRecord};
 use crate::node::snapshots::Meta;
-use crate::sessionless_dedup::SessionlessDedup;
+use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::storage::{HardState, StorageError, Stored, StoredRecord};
 
 /// State that a node derives from its storage.

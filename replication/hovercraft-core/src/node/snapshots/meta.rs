@@ -21,10 +21,10 @@ use r2p2::{Address, Digest, Instant};
 
 use crate::id::{ClusterId, LogIndex, Term};
 use crate::log::Log;
+use crate::log::settings::Settings;
 use crate::membership::Membership;
+use crate::requests::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
 use crate::session::{mix, mix_bytes};
-use crate::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
-use crate::settings::Settings;
 use crate::snapshot::SnapshotInfo;
 use crate::storage::StorageError;
 

@@ -35,11 +35,11 @@ use crate::admin::{AdminReply, ChunkReport, RefusalReason};
 use crate::applier::Work;
 use crate::config::{NodeConfig, SnapshotLimits};
 use crate::consensus::Consensus;
-use crate::entry::ENTRY_LEN;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::entry::ENTRY_LEN;
+use crate::log::settings::Settings;
 use crate::log::{Log, LogRecord};
 use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
-use crate::settings::Settings;
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
 
 pub(super) use self::meta::Meta;

@@ -1,7 +1,7 @@
 //! Partitions whose requests and replies are bytes.
 //!
 //! A snapshot has the number of partitions. Each partition follows with the number of its timers,
-//! the timers, and its state in [blocks](crate::blocks). A timer has its time, its id, and a bit
+//! the timers, and its state in [blocks](crate::snapshot::blocks). A timer has its time, its id, and a bit
 //! for each partition that it has declared. Numbers are u64 in network byte order.
 
 use std::io::{self, Read, Write};
@@ -11,10 +11,10 @@ use bytes::Bytes;
 use r2p2::Instant;
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
-use crate::blocks::{BlockReader, BlockWriter};
 use crate::service::{
     Bytewise, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, Timers,
 };
+use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
 /// A [`StateMachine`] whose long requests run on worker threads. Start it as
 /// `Parallel<Self, Bytewise>`.

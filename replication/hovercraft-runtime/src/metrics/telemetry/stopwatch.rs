@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use hovercraft_core::applier::{Committed, Work};
 use hovercraft_core::consensus::Role;
-use hovercraft_core::entry::EntryKind;
 use hovercraft_core::id::LogIndex;
+use hovercraft_core::log::entry::EntryKind;
 use hovercraft_core::node::Node;
 use r2p2::Instant;
 

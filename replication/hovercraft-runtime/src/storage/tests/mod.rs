@@ -7,8 +7,8 @@ mod versions;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use hovercraft_core::entry::ENTRY_LEN;
 use hovercraft_core::id::{GroupId, Incarnation, NodeId};
+use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::storage::StoredRecord;
 
@@ -16,7 +16,7 @@ use super::directory::{names_in, registers_path, segments_in};
 use super::record::SEGMENT_HEADER_LEN;
 use super::registers::{LOG_FILE, open_database};
 use super::*;
-use hovercraft_core::starts::Start;
+use hovercraft_core::storage::starts::Start;
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 

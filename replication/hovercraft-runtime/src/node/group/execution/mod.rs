@@ -177,7 +177,7 @@ mod tests {
     use r2p2::{Address, Digest};
 
     use super::*;
-    use hovercraft_core::entry::RequestHead;
+    use hovercraft_core::log::entry::RequestHead;
 
     #[test]
     fn replies_to_retransmissions_are_limited_and_entries_are_not() {
@@ -196,7 +196,7 @@ mod tests {
         assert_eq!((backlog.work.len(), backlog.replies_dropped), (QUEUE_FOR_ANSWERS_MAX, 1));
         let committed = hovercraft_core::applier::Committed {
             index: 1,
-            entry: hovercraft_core::entry::Entry::term_start(),
+            entry: hovercraft_core::log::entry::Entry::term_start(),
             body: bytes::Bytes::new(),
             replayed: false,
         };

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use hovercraft_core::applier::Work;
-use hovercraft_core::entry::EntryKind;
 use hovercraft_core::id::NodeId;
+use hovercraft_core::log::entry::EntryKind;
 use r2p2::Instant;
 
 /// Maximum time between two handovers of deferred entries to the apply thread.
@@ -50,7 +50,7 @@ impl Deferral {
 #[cfg(test)]
 mod tests {
     use hovercraft_core::applier::Committed;
-    use hovercraft_core::entry::Entry;
+    use hovercraft_core::log::entry::Entry;
 
     use super::*;
 

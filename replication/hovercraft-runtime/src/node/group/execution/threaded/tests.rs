@@ -13,7 +13,7 @@ use crate::node::group::archive::ArchiveThread;
 use crate::node::process::Sockets;
 use hovercraft_core::StateMachine;
 use hovercraft_core::applier::{ApplierConfig, Committed, Work};
-use hovercraft_core::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemoryArchive;
 

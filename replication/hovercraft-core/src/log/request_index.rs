@@ -6,7 +6,7 @@
 
 use r2p2::Digest;
 
-use crate::digest_map::{DigestMap, digest_map};
+use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::LogIndex;
 
 /// Maps identities of recent requests to log indices.

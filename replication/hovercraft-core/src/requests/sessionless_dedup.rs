@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
-use crate::digest_map::{DigestMap, digest_map};
-use crate::entry::Entry;
+use crate::collections::digest_map::{DigestMap, digest_map};
+use crate::log::entry::Entry;
 
 /// Time for which a follower expects the client's copy of a read whose entry has come first.
 const OVERTAKEN_FOR: Duration = Duration::from_millis(100);

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::{Digest, Instant, Shares};
 
-use crate::digest_map::{DigestMap, digest_map};
-use crate::entry::RequestHead;
+use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
+use crate::log::entry::RequestHead;
 
 /// Number of times that a follower sends a body to one leader before its hints about it end (§7.1).
 /// The second time makes up for a lost datagram, so that the client need not wait for its timeout.

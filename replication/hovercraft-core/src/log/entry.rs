@@ -5,9 +5,9 @@ use r2p2::wire::{ClientKey, Extensions, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
+use crate::log::settings::Settings;
+use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
-use crate::settings::Settings;
-use crate::upkeep::Upkeep;
 
 /// Length of an entry in bytes, in the log and in an Append. If a body travels with the entry, it
 /// follows.
@@ -32,7 +32,7 @@ pub enum EntryKind {
     Settings = 4,
     /// Keeps time and sessions: it fires timers and expires sessions that are due, keeps others
     /// alive, acknowledges messages and sets the time of day. The body, a
-    /// [`crate::upkeep::Upkeep`], travels and is stored with the entry.
+    /// [`crate::log::upkeep::Upkeep`], travels and is stored with the entry.
     Upkeep = 5,
 }
 

@@ -3,6 +3,13 @@
 //! [`Log`] is also the storage of the `raft` crate, which sees only the terms of the entries and
 //! not their contents.
 
+mod config_history;
+pub mod entry;
+pub mod pending_appends;
+pub(crate) mod request_index;
+pub mod settings;
+pub mod upkeep;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
@@ -10,12 +17,12 @@ use r2p2::{Digest, Instant};
 use raft::eraftpb::{ConfState, Entry as RaftEntry, HardState as RaftHardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
-use crate::config_history::ConfigHistory;
-use crate::entry::{ENTRY_LEN, Entry, EntryKind};
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::config_history::ConfigHistory;
+use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
+use crate::log::request_index::RequestIndex;
+use crate::log::settings::Settings;
 use crate::membership::Membership;
-use crate::request_index::RequestIndex;
-use crate::settings::Settings;
 use crate::storage::HardState;
 
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
@@ -328,7 +335,7 @@ impl Storage for Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::RequestHead;
+    use crate::log::entry::RequestHead;
 
     #[test]
     fn the_latest_entry_of_a_request_is_found() {

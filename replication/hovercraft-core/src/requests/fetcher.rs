@@ -8,7 +8,7 @@ use r2p2::{Digest, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::digest_map::{DigestMap, digest_map};
+use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::{LogIndex, MemberId};
 use crate::message::{Fetch, FetchItem};
 

@@ -140,7 +140,7 @@ impl PendingAppends {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::Entry;
+    use crate::log::entry::Entry;
     use crate::message::{AppendEntries, AppendEntry};
 
     #[test]

@@ -22,13 +22,16 @@
 //! later it may return any *prefix*, in the order: hard state, starts, compaction, the records one
 //! by one, and then the number. A store that cannot keep this order must make its batches atomic.
 
+pub(crate) mod error;
+pub mod starts;
+
 use bytes::Bytes;
 
-use crate::entry::ENTRY_LEN;
 use crate::id::{LogIndex, MemberId, Term};
+use crate::log::entry::ENTRY_LEN;
 use crate::snapshot::SnapshotInfo;
-use crate::starts::Starts;
-pub use crate::storage_error::{StorageError, io_error};
+pub use crate::storage::error::{StorageError, io_error};
+use crate::storage::starts::Starts;
 
 /// Term and vote, which Raft must never forget. They always change together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -44,7 +47,7 @@ pub struct HardState {
 pub struct StoredRecord {
     /// Term in which the entry was proposed.
     pub term: Term,
-    /// The encoded entry; see [`crate::entry::Entry::parse`].
+    /// The encoded entry; see [`crate::log::entry::Entry::parse`].
     pub entry: [u8; ENTRY_LEN],
     /// The request's body; empty if there is none.
     pub body: Bytes,

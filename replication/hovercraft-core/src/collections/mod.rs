@@ -1,0 +1,4 @@
+//! Containers that know nothing of the protocol.
+
+pub(crate) mod digest_map;
+pub(crate) mod fair_queue;
