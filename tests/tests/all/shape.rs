@@ -128,8 +128,8 @@ fn code_of(part: &str) -> String {
 
 /// The type whose own methods begin in this line. Implementations of traits may be anywhere.
 fn implemented_type(line: &str) -> Option<&str> {
-    let rest = line.strip_prefix("impl").filter(|rest| rest.ends_with('{') && !rest.contains(" for "))?;
-    let rest = if rest.starts_with('<') { rest.split_once("> ")?.1 } else { rest.strip_prefix(' ')? };
+    let rest = line.strip_prefix("impl")?.strip_suffix(" {").filter(|rest| !rest.contains(" for "))?;
+    let rest = if rest.starts_with('<') { rest.rsplit_once("> ")?.1 } else { rest.strip_prefix(' ')? };
     rest.split(|letter: char| !letter.is_alphanumeric()).next().filter(|name| name.starts_with(char::is_uppercase))
 }
 

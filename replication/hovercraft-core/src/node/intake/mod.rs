@@ -301,7 +301,7 @@ impl Intake {
 /// Requests for the log, their copies, and refusals.
 impl Intake {
     /// Takes a request into the unordered set, unless it is a copy. Only the leader reacts to the
-    /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry: until
+    /// copy of a request that is in the log (§7.8), and only once it has `applied` the entry. Until
     /// then the replier's answer is still to come.
     #[inline]
     pub(super) fn take(

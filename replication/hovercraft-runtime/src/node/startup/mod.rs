@@ -1,4 +1,4 @@
-//! What a node does before it runs: it finds out who it is, and loads its data. Also the commands
+//! The start of a node: it determines its identity, and loads its data. Also the commands
 //! that try a start, and that prepare one from a backup.
 
 mod boot_marker;
