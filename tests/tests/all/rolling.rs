@@ -55,7 +55,10 @@ fn restart_all_nodes_in_turn(durability: Durability, mode: Mode, start_load: fn(
         for id in 1..=3 {
             cluster.stop(id);
             load.answered(30);
-            let before = (1..=3).filter_map(|id| cluster.applied(id)).max().expect("two nodes answer");
+            // One status for both nodes, because each waits a second for the stopped node.
+            let status = cluster.status();
+            let nodes = status["nodes"].as_array().expect("`nodes` is a list");
+            let before = nodes.iter().filter_map(|node| node["applied"].as_u64()).max().expect("two nodes answer");
             cluster.start(id);
             // The command must end before it counts as hung, so that it can print its reason.
             cluster.cluster(&["wait", &id.to_string(), "--timeout", "55"]).good();
