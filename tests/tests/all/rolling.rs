@@ -27,6 +27,9 @@ fn rolling_restart_in_memory_rejoins_each_node() {
     restart_all_nodes_in_turn(Durability::Memory, Mode::Hovercraft, Load::pipelined);
 }
 
+/// The clients send as fast as they are answered, so each restarted node must catch up while the
+/// processors are busy. The leader does not slow clients down for it, and with more operations in
+/// flight that takes much longer.
 #[test]
 #[ignore = "second tier"]
 fn rolling_restart_under_saturation() {
