@@ -9,6 +9,7 @@ use r2p2::Instant;
 use r2p2::client::Ticket;
 
 use crate::flight::Party;
+use crate::recording::Fate;
 
 /// A fault of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,16 +33,8 @@ pub struct Event {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[allow(missing_docs)] // The fields describe a datagram and its number, or name a node.
 pub enum EventKind {
-    /// A datagram arrives.
-    Delivered { id: u64, from: Party, to: Party, what: &'static str, len: usize },
-    /// A datagram is lost at random.
-    Lost { id: u64, from: Party, to: Party, what: &'static str, len: usize },
-    /// A datagram is lost because of a rule or a partition.
-    Cut { id: u64, from: Party, to: Party, what: &'static str, len: usize },
-    /// A datagram arrives at a host without a running process.
-    Unheard { id: u64, from: Party, to: Party, what: &'static str, len: usize },
-    /// A datagram is dropped at a full queue or socket.
-    Overflowed { id: u64, from: Party, to: Party, what: &'static str, len: usize },
+    /// A datagram arrives, or is lost.
+    Datagram { id: u64, from: Party, to: Party, what: &'static str, len: usize, fate: Fate },
     /// A node starts.
     Started(u16),
     /// A node is killed.
@@ -90,14 +83,15 @@ impl fmt::Display for Event {
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Delivered { from, to, what, len, .. } => write!(f, "{from} -> {to}  {what} ({len} B)"),
-            Self::Lost { from, to, what, len, .. } => write!(f, "{from} -x {to}  {what} ({len} B) lost"),
-            Self::Cut { from, to, what, len, .. } => write!(f, "{from} -| {to}  {what} ({len} B) cut off"),
-            Self::Unheard { from, to, what, len, .. } => {
-                write!(f, "{from} -x {to}  {what} ({len} B) dropped: no process there")
-            }
-            Self::Overflowed { from, to, what, len, .. } => {
-                write!(f, "{from} -x {to}  {what} ({len} B) dropped: queue full")
+            Self::Datagram { from, to, what, len, fate, .. } => {
+                let (arrow, why) = match fate {
+                    Fate::InFlight | Fate::Delivered(_) => ("->", ""),
+                    Fate::Lost(_) => ("-x", " lost"),
+                    Fate::Cut(_) => ("-|", " cut off"),
+                    Fate::Unheard(_) => ("-x", " dropped: no process there"),
+                    Fate::Overflowed(_) => ("-x", " dropped: queue full"),
+                };
+                write!(f, "{from} {arrow} {to}  {what} ({len} B){why}")
             }
             Self::Started(id) => write!(f, "n{id} starts"),
             Self::Killed(id) => write!(f, "n{id} is killed"),

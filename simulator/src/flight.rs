@@ -5,8 +5,53 @@ use std::fmt;
 use bytes::Bytes;
 use hovercraft_core::message::{Envelope, Message};
 use r2p2::Instant;
+use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::Via;
-use r2p2::wire::{Header, MessageType, Packet};
+use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
+
+/// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
+/// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
+/// flipped bit counts as garbage, whatever it looks like.
+pub const KINDS: [(&str, &[u8]); 38] = [
+    ("request", &[]),
+    ("response", &[]),
+    ("event", &[]),
+    ("ack", &[]),
+    ("drop", &[]),
+    ("feedback", &[]),
+    ("append", &[1]),
+    ("append_ack", &[2]),
+    ("heartbeat", &[3]),
+    ("commit_notice", &[4]),
+    ("vote", &[5]),
+    ("vote_reply", &[6]),
+    ("timeout_now", &[7]),
+    ("fetch", &[8]),
+    ("bodies", &[9]),
+    ("hint", &[10]),
+    ("refused", &[11]),
+    ("members_query", &[12]),
+    ("members", &[13]),
+    ("welcome", &[33]),
+    ("behind", &[14]),
+    ("snapshot_fetch", &[15]),
+    ("snapshot_chunk", &[16]),
+    ("snapshot_missing", &[17]),
+    ("receiving", &[18]),
+    ("installed", &[19]),
+    ("arm", &[20]),
+    ("armed", &[21]),
+    ("agg_commit", &[22]),
+    ("read_index", &[23]),
+    ("read_place", &[24]),
+    ("state_hash", &[25]),
+    ("locate", &[26]),
+    ("located", &[27]),
+    ("probe", &[30, 31]),
+    ("deaf", &[40]),
+    ("fragment", &[]),
+    ("garbage", &[]),
+];
 
 /// A sender or receiver of datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -101,37 +146,16 @@ pub(crate) fn internal(packet: &Bytes) -> &'static str {
     if !view.is_first() {
         return "fragment";
     }
-    match view.payload().get(1) {
-        Some(1) => "append",
-        Some(2) => "append_ack",
-        Some(3) => "heartbeat",
-        Some(4) => "commit_notice",
-        Some(5) => "vote",
-        Some(6) => "vote_reply",
-        Some(7) => "timeout_now",
-        Some(8) => "fetch",
-        Some(9) => "bodies",
-        Some(10) => "hint",
-        Some(11) => "refused",
-        Some(12) => "members_query",
-        Some(13) => "members",
-        Some(14) => "behind",
-        Some(15) => "snapshot_fetch",
-        Some(16) => "snapshot_chunk",
-        Some(17) => "snapshot_missing",
-        Some(18) => "receiving",
-        Some(19) => "installed",
-        Some(20) => "arm",
-        Some(21) => "armed",
-        Some(22) => "agg_commit",
-        Some(23) => "read_index",
-        Some(24) => "read_place",
-        Some(25) => "state_hash",
-        Some(26) => "locate",
-        Some(27) => "located",
-        Some(30 | 31) => "probe",
-        Some(33) => "welcome",
-        Some(40) => "deaf",
-        _ => "fragment",
-    }
+    let Some(code) = view.payload().get(1) else { return "fragment" };
+    KINDS.iter().find(|(_, codes)| codes.contains(code)).map_or("fragment", |(name, _)| name)
+}
+
+/// Returns the datagrams of an encoded internal message, for forgeries.
+pub(crate) fn internal_packets(body: &[u8]) -> Vec<Bytes> {
+    let extensions = Extensions::default();
+    let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
+    let mut packets = Vec::new();
+    // A message that cannot be written has no datagrams.
+    _ = write_packets(&head, body, 1472, &mut |packet| packets.push(packet));
+    packets
 }

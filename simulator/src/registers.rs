@@ -103,25 +103,15 @@ impl StateMachine for Registers {
 
     fn apply(&mut self, _context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let Some(request) = Request::decode(request) else { return };
-        let answer = match request {
-            Request::Get(key) => self.value(key),
-            Request::Set(key, value) => {
-                let before = self.value(key);
-                self.set(key, value);
-                before
-            }
-            Request::Cas(key, old, new) => {
-                let before = self.value(key);
-                if before == old {
-                    self.set(key, new);
-                }
-                before
-            }
-            Request::Add(key, amount) => {
-                self.set(key, self.value(key).wrapping_add(amount));
-                self.value(key)
-            }
-        };
+        let (Request::Get(key) | Request::Set(key, _) | Request::Cas(key, ..) | Request::Add(key, _)) = request;
+        let before = self.value(key);
+        match request {
+            Request::Set(_, value) => self.set(key, value),
+            Request::Cas(_, old, new) if before == old => self.set(key, new),
+            Request::Add(_, amount) => self.set(key, before.wrapping_add(amount)),
+            Request::Get(_) | Request::Cas(..) => {}
+        }
+        let answer = if matches!(request, Request::Add(..)) { self.value(key) } else { before };
         reply.write(&answer.to_be_bytes());
     }
 

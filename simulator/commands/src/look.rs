@@ -47,14 +47,7 @@ impl RecordingArgs {
         recording: &Recording,
     ) -> Result<(), Failure> {
         if let Some(path) = &self.html {
-            let about = About {
-                title: format!("Run of seed {}", report.seed),
-                seed: Some(report.seed),
-                verdict: report.verdict.name().to_owned(),
-                verdict_text: report.verdict.to_string(),
-                draw: case.options().to_string().lines().map(str::to_owned).collect(),
-                command: target.replay_command(case),
-            };
+            let about = About::of(case, report, target.replay_command(case));
             write(path, page::page(recording, &about).as_bytes())?;
             tell(format!("wrote {}; open it in a browser", path.display()));
         }

@@ -4,9 +4,7 @@
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
-use std::sync::{Condvar, Mutex};
+use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
 use hovercraft_program::output::{EXIT_FAILED, Failure, grouped, say, tell, tell_progress};
@@ -130,24 +128,24 @@ impl Swarm {
             let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
             say(format!("swarm with seed {swarm_seed}{overrides}: {} on {threads} threads", bounds.join(" or ")));
         }
-        let (seeds, stop) = (Seeds::new(swarm_seed, first), AtomicBool::new(false));
-        let broken = Mutex::new(None::<Failure>);
-        let (summary, failed) = (Mutex::new(Summary::default()), Mutex::new(None::<Report>));
+        let (seeds, summary) = (Seeds::new(swarm_seed, first), Mutex::new(Summary::default()));
+        // The first failed run, or the first error of the file, ends the swarm.
+        let (failed, broken) = (OnceLock::new(), OnceLock::new());
         let (done, progress) = mpsc::channel::<()>();
         std::thread::scope(|scope| {
             for _ in 0..threads {
                 let done = done.clone();
-                let (seeds, stop, summary, failed, clock, broken) = (&seeds, &stop, &summary, &failed, &clock, &broken);
+                let (seeds, summary, failed, clock, broken) = (&seeds, &summary, &failed, &clock, &broken);
                 scope.spawn(move || {
                     let _done = done;
-                    while !stop.load(Ordering::Relaxed) {
+                    while failed.get().is_none() && broken.get().is_none() {
                         let late = self.limit().is_some_and(|limit| clock.now().since(r2p2::Instant::ZERO) >= limit);
                         let next = if late { None } else { seeds.begin(runs_max) };
                         let Some((number, seed)) = next else { break };
                         let case = Case { seed, overrides: overrides.clone() };
                         let report = target.simulation.run(&case);
                         seeds.end(number, &report);
-                        let mut summary = summary.lock().expect("no thread panics while it holds the lock");
+                        let mut summary = summary.lock().expect(UNPOISONED);
                         summary.add(&report);
                         if matches!(report.verdict, Verdict::Undecided(_)) {
                             summary.undecided.push(seed);
@@ -160,14 +158,10 @@ impl Swarm {
                                 say(format!("{}: {}", report.verdict.name(), target.replay_command(&case)));
                             }
                             if let Err(error) = saved.lock().expect(UNPOISONED).ended(target, number, failure) {
-                                stop.store(true, Ordering::Relaxed);
-                                broken.lock().expect(UNPOISONED).get_or_insert(error);
+                                _ = broken.set(error);
                             }
-                            continue;
-                        }
-                        if report.has_failed() {
-                            stop.store(true, Ordering::Relaxed);
-                            failed.lock().expect(UNPOISONED).get_or_insert(report);
+                        } else if report.has_failed() {
+                            _ = failed.set(report);
                         }
                     }
                 });
@@ -180,36 +174,29 @@ impl Swarm {
                 if let Some(saved) = saved {
                     if elapsed.as_secs() / 60 > minutes {
                         minutes = elapsed.as_secs() / 60;
-                        let runs = summary.lock().expect(UNPOISONED).runs;
+                        let runs = grouped(summary.lock().expect(UNPOISONED).runs);
                         let saved = saved.lock().expect(UNPOISONED);
-                        let failed = grouped(saved.failed_count());
-                        say(format!(
-                            "{minutes} min: {} runs now, {} in all, {failed} failed",
-                            grouped(runs),
-                            grouped(saved.next())
-                        ));
+                        let (all, failed) = (grouped(saved.next()), grouped(saved.failed_count()));
+                        say(format!("{minutes} min: {runs} runs now, {all} in all, {failed} failed"));
                         // The next minute tries again, and the end reports a failure.
                         _ = saved.save();
                     }
                     continue;
                 }
                 if !self.json && io::stderr().is_terminal() {
-                    let summary = summary.lock().expect("no thread panics while it holds the lock");
+                    let summary = summary.lock().expect(UNPOISONED);
                     let (runs, delivered) = (grouped(summary.runs), grouped(summary.delivered));
-                    tell_progress(format_args!(
-                        "\r{runs} runs, {delivered} datagrams, {:.0?} ",
-                        clock.now().since(r2p2::Instant::ZERO)
-                    ));
+                    tell_progress(format_args!("\r{runs} runs, {delivered} datagrams, {elapsed:.0?} "));
                 }
             }
         });
         if !self.json && io::stderr().is_terminal() {
             tell("");
         }
-        if let Some(failure) = broken.into_inner().expect(UNPOISONED) {
+        if let Some(failure) = broken.into_inner() {
             return Err(failure);
         }
-        Ok((summary.into_inner().expect(UNPOISONED), failed.into_inner().expect(UNPOISONED)))
+        Ok((summary.into_inner().expect(UNPOISONED), failed.into_inner()))
     }
 
     fn tell(target: Target<'_>, summary: &Summary, overrides: &Overrides, failed: Option<&(Case, Report)>) {
@@ -217,12 +204,8 @@ impl Swarm {
             say(format!("{table}\n"));
         }
         if let Some((count, shares)) = summary.failovers() {
-            let shares = shares.map(|(name, gap)| format!("{name} {gap:.3?}"));
-            say(format!(
-                "failovers: {}; time until clients got replies again: {}",
-                grouped(count as u64),
-                shares.join(", ")
-            ));
+            let shares = shares.map(|(name, gap)| format!("{name} {gap:.3?}")).join(", ");
+            say(format!("failovers: {}; time until clients got replies again: {shares}", grouped(count as u64)));
         }
         for &seed in &summary.undecided {
             let case = Case { seed, overrides: overrides.clone() };

@@ -134,11 +134,8 @@ impl Ended {
 
     fn replay(&self) -> Option<String> {
         let seed = self.hunt.found.as_ref()?.seed;
-        Some(format!(
-            "{} --mutation {}",
-            Target::new(&swarm::registers()).replay_command(&Case::of(seed)),
-            self.hunt.mutation
-        ))
+        let command = Target::new(&swarm::registers()).replay_command(&Case::of(seed));
+        Some(format!("{command} --mutation {}", self.hunt.mutation))
     }
 
     fn row(&self) -> [String; 7] {

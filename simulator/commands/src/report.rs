@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use hovercraft_program::output::{grouped, say};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use simulator::swarm::shrink::Shrunk;
 use simulator::swarm::{Case, Report, Verdict, faults};
-use simulator::world::{Fates, Traffic};
 
 use super::target::Target;
 
@@ -102,7 +101,7 @@ pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: 
         "virtual_seconds": report.time.as_secs_f64(),
         "operations": report.operations,
         "answered": report.answered,
-        "messages": messages(&report.traffic),
+        "messages": report.traffic.iter().map(|(kind, fates)| (kind.to_owned(), json!(fates))).collect::<Map<_, _>>(),
         "counters": report.tally,
         "faults": injected_faults(report).into_iter().collect::<BTreeMap<_, _>>(),
         "recent": report.recent,
@@ -136,21 +135,6 @@ pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 16] {
         ("hosts moved to another address", faults.moves),
         ("datagrams of a second cluster", faults.of_neighbour),
     ]
-}
-
-/// Number of messages of each kind, by what happened to them.
-pub(super) fn messages(traffic: &Traffic) -> Value {
-    let fates = |fates: Fates| {
-        json!({
-            "sent": fates.sent,
-            "delivered": fates.delivered,
-            "reordered": fates.reordered,
-            "lost": fates.lost,
-            "duplicated": fates.duplicated,
-            "corrupted": fates.corrupted,
-        })
-    };
-    traffic.iter().map(|(kind, of)| (kind.to_owned(), fates(of))).collect::<serde_json::Map<_, _>>().into()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use hovercraft_program::output::Failure;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use simulator::swarm::{Case, Overrides, Report};
 
@@ -14,17 +15,19 @@ use super::target::Target;
 const FAILED_MAX: usize = 1_000;
 
 /// Progress of a swarm.
-#[derive(Debug)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Saved {
+    #[serde(skip)]
     path: PathBuf,
     seed: u64,
     overrides: String,
     /// All runs with lower numbers have ended.
     next: u64,
     /// Further runs that have ended.
+    #[serde(skip)]
     ended: BTreeSet<u64>,
-    failed: Vec<Value>,
     failed_count: u64,
+    failed: Vec<Value>,
 }
 
 impl Saved {
@@ -35,33 +38,14 @@ impl Saved {
         let text = match hovercraft_runtime::trusted::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                let seed = seed.unwrap_or(new_seed);
-                let new = Self {
-                    path,
-                    seed,
-                    overrides,
-                    next: 0,
-                    ended: BTreeSet::new(),
-                    failed: Vec::new(),
-                    failed_count: 0,
-                };
+                let new = Self { path, seed: seed.unwrap_or(new_seed), overrides, ..Self::default() };
                 new.save()?;
                 return Ok(new);
             }
             Err(error) => return Err(Failure::new(format!("cannot read {shown}: {error}"))),
         };
-        let malformed = || Failure::usage(format!("{shown} is not the file of a swarm; choose another name"));
-        let json: Value = serde_json::from_str(&text).map_err(|_| malformed())?;
-        let number = |name: &str| json[name].as_u64().ok_or_else(malformed);
-        let saved = Self {
-            seed: number("seed")?,
-            overrides: json["overrides"].as_str().ok_or_else(malformed)?.to_owned(),
-            next: number("next")?,
-            ended: BTreeSet::new(),
-            failed: json["failed"].as_array().ok_or_else(malformed)?.clone(),
-            failed_count: number("failed_count")?,
-            path,
-        };
+        let malformed = |_| Failure::usage(format!("{shown} is not the file of a swarm; choose another name"));
+        let saved = Self { path, ..serde_json::from_str(&text).map_err(malformed)? };
         if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
             return Err(Failure::usage(format!("{shown} belongs to another swarm"))
                 .todo(format!("Use --seed {}{}, or another file.", saved.seed, saved.overrides)));
@@ -112,13 +96,7 @@ impl Saved {
 
     /// Replaces the file. If that is interrupted, the old file stays.
     pub(super) fn save(&self) -> Result<(), Failure> {
-        let json = json!({
-            "seed": self.seed,
-            "overrides": self.overrides,
-            "next": self.next,
-            "failed_count": self.failed_count,
-            "failed": self.failed,
-        });
+        let json = json!(self);
         let part = self.path.with_extension("part");
         let written = hovercraft_runtime::trusted::write(&part, format!("{json:#}\n"))
             .and_then(|()| std::fs::rename(&part, &self.path));

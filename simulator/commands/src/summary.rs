@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hovercraft_program::output::{Table, grouped};
+use serde::Serialize;
 use serde_json::{Value, json};
+use simulator::flight::KINDS;
 use simulator::swarm::Report;
 use simulator::swarm::coverage::STATES;
-use simulator::world::KINDS;
 
 use super::report;
 
@@ -34,8 +35,9 @@ pub(super) struct Summary {
 }
 
 /// Number of occurrences, and number of runs with at least one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 struct Count {
+    #[serde(rename = "count")]
     sum: u64,
     runs: u64,
 }
@@ -49,10 +51,6 @@ impl Count {
     /// Cells of a table. Zero is printed as "never", to stand out.
     fn cells(self) -> [String; 2] {
         if self.sum == 0 { ["never".to_owned(), String::new()] } else { [grouped(self.sum), grouped(self.runs)] }
-    }
-
-    fn to_json(self) -> Value {
-        json!({ "count": self.sum, "runs": self.runs })
     }
 }
 
@@ -101,7 +99,7 @@ impl Summary {
             faults.row([(*name).to_owned()].into_iter().chain(count.cells()));
         }
         let mut messages = Table::new(&[&["message"], &FATES[..], &["runs"]].concat());
-        for kind in KINDS {
+        for (kind, _) in KINDS {
             let counts = self.messages.get(kind).copied().unwrap_or_default();
             let [delivered, runs] = counts[0].cells();
             let others = counts[1..].iter().map(|count| count.cells()[0].clone());
@@ -119,13 +117,8 @@ impl Summary {
     }
 
     pub(super) fn to_json(&self, swarm_seed: u64) -> Value {
-        let counts = |counts: &BTreeMap<&'static str, Count>| -> BTreeMap<&'static str, Value> {
-            counts.iter().map(|(name, count)| (*name, count.to_json())).collect()
-        };
-        let message = |counts: &[Count; 5]| -> BTreeMap<&'static str, Value> {
-            FATES.into_iter().zip(counts).map(|(fate, count)| (fate, count.to_json())).collect()
-        };
-        let messages: BTreeMap<_, _> = self.messages.iter().map(|(kind, of)| (*kind, message(of))).collect();
+        let by_fate = |counts: [Count; 5]| FATES.into_iter().zip(counts).collect::<BTreeMap<_, _>>();
+        let messages: BTreeMap<_, _> = self.messages.iter().map(|(kind, counts)| (kind, by_fate(*counts))).collect();
         json!({
             "seed": swarm_seed,
             "runs": self.runs,
@@ -138,9 +131,9 @@ impl Summary {
                 let shares: BTreeMap<_, _> = shares.into_iter().map(|(name, gap)| (name, gap.as_micros())).collect();
                 json!({ "count": count, "micros": shares })
             }),
-            "faults": counts(&self.faults),
+            "faults": self.faults,
             "messages": messages,
-            "counters": counts(&self.tally),
+            "counters": self.tally,
             "undecided": self.undecided,
         })
     }

@@ -10,8 +10,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use hovercraft_core::service::Timers;
-use hovercraft_core::{ClientId, LogIndex, QueryContext, Reply, SessionEnd};
+use hovercraft_core::service::{Machine, Timers};
+use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
 
 /// Bytes of snapshots that are taken for comparison, on average for each call. So the states are
 /// compared after every call if they are small, and less often if they are large.
@@ -34,6 +34,20 @@ pub(crate) enum Action {
     Timer(u64),
     SessionOpened(ClientId),
     SessionClosed(ClientId, SessionEnd),
+}
+
+impl Action {
+    /// Calls the service. Only requests write to `reply`.
+    pub(super) fn execute(&self, machine: &mut dyn Machine, context: &mut Context<'_>, reply: &mut Reply) -> Answer {
+        match self {
+            Self::Write(request) => machine.apply(context, request, reply),
+            Self::Read(request) => machine.query(context, request, reply),
+            Self::Timer(id) => machine.timer(*id, context),
+            Self::SessionOpened(client) => machine.session_opened(*client, context),
+            Self::SessionClosed(client, reason) => machine.session_closed(*client, *reason, context),
+        }
+        if matches!(self, Self::Write(_) | Self::Read(_)) { Answer::of(reply) } else { Answer::None }
+    }
 }
 
 /// Result of a [`Call`].
@@ -237,11 +251,7 @@ impl Executed {
     }
 
     fn note(&mut self, index: LogIndex, request: &Bytes) {
-        if let Some(indices) = self.indices.get_mut(request) {
-            indices.insert(index);
-        } else {
-            self.indices.insert(request.clone(), [index].into());
-        }
+        self.indices.entry(request.clone()).or_default().insert(index);
     }
 
     fn keep_state(&mut self, at: Place, state: impl FnOnce() -> State) {

@@ -23,7 +23,7 @@ use r2p2::client::Outcome;
 use super::executed::{Action, Answer, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
-use super::plan::{ModelVerdict, Plan};
+use super::plan::Plan;
 use super::replay::replay;
 use crate::checkers::Violation;
 use crate::streams::stream;
@@ -85,11 +85,9 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     let mut undecided = Verdict::Clean;
     for model in &plan.models {
         match model(operations, &indices, BUDGET_DEFAULT) {
-            ModelVerdict::Linearizable => {}
-            ModelVerdict::NotLinearizable(part, verdict) => {
-                return Verdict::Safety(Violation::NotLinearizable { part, verdict });
-            }
-            ModelVerdict::Undecided(what) => undecided = Verdict::Undecided(what),
+            Verdict::Clean => {}
+            verdict @ Verdict::Undecided(_) => undecided = verdict,
+            failure => return failure,
         }
     }
     undecided
@@ -97,17 +95,14 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
 
 /// Describes an answer that no execution of the request has given.
 fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Operation) -> Option<String> {
-    let (_, outcome) = operation.end.as_ref()?;
-    let is_right = |answer: &Answer| match (answer, outcome) {
-        (Answer::Reply(reply), Outcome::Ok(received)) => reply == received,
-        (Answer::Error(message), Outcome::ServiceError(received)) => message == received,
-        // The node explains the limit to the client.
-        (Answer::TooLong, Outcome::ServiceError(_)) => true,
-        _ => false,
+    let received = match &operation.end.as_ref()?.1 {
+        Outcome::Ok(reply) => Answer::Reply(reply.clone()),
+        Outcome::ServiceError(message) => Answer::Error(message.clone()),
+        _ => return None,
     };
-    if !matches!(outcome, Outcome::Ok(_) | Outcome::ServiceError(_)) {
-        return None;
-    }
+    // If a reply is too long, the node explains the limit to the client.
+    let is_right =
+        |answer: &Answer| *answer == received || matches!((answer, &received), (Answer::TooLong, Answer::Error(_)));
     let is_known = |log: &Executed| match operation.index {
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
@@ -115,11 +110,7 @@ fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Oper
     if logs.iter().any(|log| is_known(log)) {
         return None;
     }
-    let received = match outcome {
-        Outcome::Ok(reply) => plan.texts.answer(&Answer::Reply(reply.clone())),
-        Outcome::ServiceError(message) => plan.texts.answer(&Answer::Error(message.clone())),
-        _ => return None,
-    };
+    let received = plan.texts.answer(&received);
     Some(format!(
         "client {} sent `{}` and received `{received}` for index {:?}, but no node has replied so there",
         operation.client,

@@ -76,13 +76,14 @@ pub use plan::SimulatedClient;
 pub use subject::{Subject, Value};
 
 use operation::Operation;
-use plan::{Generator, Invariant, ModelVerdict, Plan, Texts};
+use plan::{Generator, Invariant, Plan, Texts};
 
+use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
 use crate::swarm::case::Case;
 use crate::swarm::options::Options;
 use crate::swarm::phases::run_plan;
-use crate::swarm::verdict::Report;
+use crate::swarm::verdict::{Report, Verdict};
 
 /// Tests a service in simulated clusters. `new` creates its initial state, which must be the same
 /// on every node.
@@ -140,11 +141,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         self,
         draw: impl Fn(&mut SmallRng, &SimulatedClient) -> S::Request + Send + Sync + 'static,
     ) -> Self {
-        let draw = Arc::new(draw);
-        self.clients(move |_| {
-            let draw = draw.clone();
-            Box::new(move |rng, client| draw(rng, client))
-        })
+        self.encoded_requests(move |rng, client| S::encode(draw(rng, client)))
     }
 
     /// Sets the requests of the clients in their encoded form. See [`requests`](Self::requests).
@@ -353,7 +350,7 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
     budget: u64,
     read: &impl Fn(&Operation) -> Option<(Part, M::Op)>,
     answer: &impl Fn(&Bytes) -> Option<M::Ret>,
-) -> ModelVerdict {
+) -> Verdict {
     let mut parts = BTreeMap::<Part, (History<M::Op, M::Ret>, Vec<_>)>::new();
     for (operation, index) in operations.iter().zip(indices).filter(|(operation, _)| !operation.is_refused()) {
         let Some((part, op)) = read(operation) else { continue };
@@ -372,7 +369,7 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
         // A read sees the write at its own index.
         order.extend(index.map(|index| (index, operation.is_read, ticket)));
     }
-    let mut undecided = ModelVerdict::Linearizable;
+    let mut undecided = Verdict::Clean;
     for (part, (history, mut order)) in parts {
         order.sort_unstable_by_key(|(index, is_read, _)| (*index, *is_read));
         let order: Vec<_> = order.into_iter().map(|(.., ticket)| ticket).collect();
@@ -380,9 +377,12 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
         match verdict {
             Linearizability::Linearizable => {}
             Linearizability::NotLinearizable(_) => {
-                return ModelVerdict::NotLinearizable(format!("{part:?}"), verdict.to_string());
+                return Verdict::Safety(Violation::NotLinearizable {
+                    part: format!("{part:?}"),
+                    verdict: verdict.to_string(),
+                });
             }
-            Linearizability::Undecided(_) => undecided = ModelVerdict::Undecided(format!("part {part:?}: {verdict}")),
+            Linearizability::Undecided(_) => undecided = Verdict::Undecided(format!("part {part:?}: {verdict}")),
         }
     }
     undecided

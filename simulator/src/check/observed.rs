@@ -27,19 +27,13 @@ impl Observed {
     }
 
     /// Executes a call that may change the state, and records it.
-    fn call(
-        &mut self,
-        action: Action,
-        context: &mut Context<'_>,
-        reply_max: usize,
-        run: impl FnOnce(&mut dyn Machine, &mut Context<'_>) -> Answer,
-    ) {
-        let Some(log) = &self.log else { return drop(run(&mut *self.machine, context)) };
-        let call = Call { action, context: **context, reply_max };
+    fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
+        let Some(log) = &self.log else { return drop(action.execute(&mut *self.machine, context, reply)) };
+        let call = Call { action, context: **context, reply_max: reply.remaining() };
         let earlier = context.effects().messages.len();
         let answer = {
             let _reporter = PanicReporter { log, call: &call };
-            run(&mut *self.machine, context)
+            call.action.execute(&mut *self.machine, context, reply)
         };
         let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
         let state = || state_of(&*self.machine, context.effects());
@@ -84,10 +78,7 @@ impl Machine for Observed {
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.call(Action::Write(request.clone()), context, reply.remaining(), |machine, context| {
-            machine.apply(context, request, reply);
-            Answer::of(reply)
-        });
+        self.call(Action::Write(request.clone()), context, reply);
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
@@ -102,24 +93,15 @@ impl Machine for Observed {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.call(Action::Timer(id), context, 0, |machine, context| {
-            machine.timer(id, context);
-            Answer::None
-        });
+        self.call(Action::Timer(id), context, &mut Reply::new(0));
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.call(Action::SessionOpened(client), context, 0, |machine, context| {
-            machine.session_opened(client, context);
-            Answer::None
-        });
+        self.call(Action::SessionOpened(client), context, &mut Reply::new(0));
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.call(Action::SessionClosed(client, reason), context, 0, |machine, context| {
-            machine.session_closed(client, reason, context);
-            Answer::None
-        });
+        self.call(Action::SessionClosed(client, reason), context, &mut Reply::new(0));
     }
 
     fn state_hash(&self) -> Option<u64> {

@@ -13,6 +13,7 @@ use subject::{Value, shorten};
 use super::executed::{Action, Answer, Call, Done};
 use super::operation::Operation;
 use crate::swarm::options::Options;
+use crate::swarm::verdict::Verdict;
 
 /// A service under test, with its clients and checks.
 #[derive(Clone)]
@@ -65,16 +66,7 @@ pub(crate) type Generator = Box<dyn FnMut(&mut SmallRng, &mut SimulatedClient) -
 
 /// Compares the history of all clients with a model. Gets the operations, and the index at which
 /// each was executed, if it was. The last argument limits the search for another order.
-pub(crate) type Model = Arc<dyn Fn(&[Operation], &[Option<u64>], u64) -> ModelVerdict + Send + Sync>;
-
-/// Verdict of a [`Model`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum ModelVerdict {
-    Linearizable,
-    /// Part of the history, and why it is not linearizable.
-    NotLinearizable(String, String),
-    Undecided(String),
-}
+pub(crate) type Model = Arc<dyn Fn(&[Operation], &[Option<u64>], u64) -> Verdict + Send + Sync>;
 
 /// A condition that always holds.
 #[derive(Clone)]

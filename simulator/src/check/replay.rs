@@ -9,7 +9,7 @@ use hovercraft_core::{Context, LogIndex, Reply};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Answer, Call, Done, Executed, Finding, Replica, State};
+use super::executed::{Action, Call, Done, Executed, Finding, Replica, State};
 use super::observed::state_of;
 use super::plan::Plan;
 
@@ -48,28 +48,7 @@ impl ServiceCopy {
             self.effects.timers.cancel(id);
         }
         let context = &mut Context::new(call.context, &mut self.effects);
-        let answer = match &call.action {
-            Action::Write(request) => {
-                self.machine.apply(context, request, &mut reply);
-                Answer::of(&reply)
-            }
-            Action::Read(request) => {
-                self.machine.query(&call.context, request, &mut reply);
-                Answer::of(&reply)
-            }
-            Action::Timer(id) => {
-                self.machine.timer(*id, context);
-                Answer::None
-            }
-            Action::SessionOpened(client) => {
-                self.machine.session_opened(*client, context);
-                Answer::None
-            }
-            Action::SessionClosed(client, reason) => {
-                self.machine.session_closed(*client, *reason, context);
-                Answer::None
-            }
-        };
+        let answer = call.action.execute(&mut *self.machine, context, &mut reply);
         Done { answer, messages: std::mem::take(&mut self.effects.messages) }
     }
 }

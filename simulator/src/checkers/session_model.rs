@@ -124,9 +124,7 @@ impl SessionModel {
             Err(Violation::WrongEffect { index, entry: Box::new(*entry), found, expected })
         }
     }
-}
 
-impl SessionModel {
     /// Checks the number of sessions that a node has after the entry at `index`.
     ///
     /// # Errors

@@ -47,7 +47,7 @@ impl Latency {
     }
 
     /// Draws a latency.
-    pub(super) fn draw(&self, rng: &mut SmallRng) -> Duration {
+    pub(crate) fn draw(&self, rng: &mut SmallRng) -> Duration {
         match *self {
             Self::Constant(latency) => latency,
             Self::Uniform { min, max } => {

@@ -79,11 +79,6 @@ impl<D> Sockets<D> {
     pub fn is_empty(&self) -> bool {
         self.peers.datagrams.is_empty() && self.clients.datagrams.is_empty()
     }
-
-    /// Removes all datagrams, because the process has ended.
-    pub fn clear(&mut self) {
-        *self = Self::default();
-    }
 }
 
 #[cfg(test)]
@@ -113,7 +108,5 @@ mod tests {
         assert_eq!(sockets.pop(), Some(5));
         assert_eq!(sockets.pop(), Some(1));
         assert_eq!(sockets.push(Socket::Clients, 100, 6, bytes_max), Ok(()), "reading makes room");
-        sockets.clear();
-        assert!(sockets.is_empty());
     }
 }

@@ -19,6 +19,7 @@ mod data;
 use serde_json::Value;
 
 use crate::recording::Recording;
+use crate::swarm::{Case, Report};
 
 /// The script of the page. Its files share one scope, and run in this order.
 const SCRIPT: &str = concat!(
@@ -47,6 +48,20 @@ pub struct About {
     pub draw: Vec<String>,
     /// Command that replays the run.
     pub command: String,
+}
+
+impl About {
+    /// Describes a run of the swarm, which `command` replays.
+    pub fn of(case: &Case, report: &Report, command: String) -> Self {
+        Self {
+            title: format!("Run of seed {}", report.seed),
+            seed: Some(report.seed),
+            verdict: report.verdict.name().to_owned(),
+            verdict_text: report.verdict.to_string(),
+            draw: case.options().to_string().lines().map(str::to_owned).collect(),
+            command,
+        }
+    }
 }
 
 /// Returns the page as HTML.

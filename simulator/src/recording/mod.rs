@@ -45,7 +45,7 @@ impl Default for RecordingConfig {
 }
 
 /// A recorded run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Recording {
     config: RecordingConfig,
     /// Number of nodes. Their ids start at 1.
@@ -87,17 +87,7 @@ pub struct Moment {
 impl Recording {
     /// Creates an empty recording.
     pub fn new(config: RecordingConfig, nodes: u16, clients: usize) -> Self {
-        Self {
-            config,
-            nodes,
-            clients,
-            end: Instant::ZERO,
-            datagrams: VecDeque::new(),
-            moments: VecDeque::new(),
-            operations: VecDeque::new(),
-            open: BTreeMap::new(),
-            left_out: LeftOut::default(),
-        }
+        Self { config, nodes, clients, ..Self::default() }
     }
 
     /// Datagrams in the order of sending. A multicast appears once for each receiver.
@@ -167,11 +157,7 @@ impl Recording {
         let Event { at, what } = event;
         self.end = self.end.max(at);
         let (id, fate) = match what {
-            EventKind::Delivered { id, .. } => (id, Fate::Delivered(at)),
-            EventKind::Lost { id, .. } => (id, Fate::Lost(at)),
-            EventKind::Cut { id, .. } => (id, Fate::Cut(at)),
-            EventKind::Unheard { id, .. } => (id, Fate::Unheard(at)),
-            EventKind::Overflowed { id, .. } => (id, Fate::Overflowed(at)),
+            EventKind::Datagram { id, fate, .. } => (id, fate),
             EventKind::Invoked { .. } | EventKind::Ended { .. } => return,
             EventKind::Blocked { from, to, .. } if self.blocked_more(at, from, to) => return,
             _ => {

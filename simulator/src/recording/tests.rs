@@ -24,12 +24,8 @@ fn happen(recording: &mut Recording, nanos: u64, what: EventKind) {
     recording.happened(Event { at: at(nanos), what }, || "why".to_owned());
 }
 
-fn delivered(id: u64) -> EventKind {
-    EventKind::Delivered { id, from: Party::Node(1), to: Party::Node(2), what: "append", len: 1 }
-}
-
-fn lost(id: u64) -> EventKind {
-    EventKind::Lost { id, from: Party::Node(1), to: Party::Node(2), what: "append", len: 1 }
+fn ends(id: u64, fate: Fate) -> EventKind {
+    EventKind::Datagram { id, fate, from: Party::Node(1), to: Party::Node(2), what: "append", len: 1 }
 }
 
 #[test]
@@ -38,8 +34,8 @@ fn each_datagram_gets_its_fate() {
     for id in 1..=3 {
         send(&mut recording, id);
     }
-    happen(&mut recording, 20, delivered(2));
-    happen(&mut recording, 30, lost(1));
+    happen(&mut recording, 20, ends(2, Fate::Delivered(at(20))));
+    happen(&mut recording, 30, ends(1, Fate::Lost(at(30))));
     let fates: Vec<Fate> = recording.datagrams().map(|datagram| datagram.fate).collect();
     assert_eq!(fates, [Fate::Lost(at(30)), Fate::Delivered(at(20)), Fate::InFlight]);
     assert_eq!(recording.end, at(30));
@@ -55,8 +51,8 @@ fn the_oldest_records_are_dropped_first_and_counted() {
         recording.invoked(at(id), 0, Ticket(id), Kind::Write, Bytes::new());
     }
     // Records that are gone must not be mistaken for those that are left.
-    happen(&mut recording, 9, lost(1));
-    happen(&mut recording, 9, delivered(4));
+    happen(&mut recording, 9, ends(1, Fate::Lost(at(9))));
+    happen(&mut recording, 9, ends(4, Fate::Delivered(at(9))));
     assert_eq!(recording.datagrams().map(|datagram| datagram.id).collect::<Vec<_>>(), [4, 5]);
     assert_eq!(
         recording.datagrams().map(|datagram| datagram.fate.name()).collect::<Vec<_>>(),

@@ -20,6 +20,7 @@ pub struct Rule {
 
 type Condition = Box<dyn FnMut(&Flight<'_>) -> bool>;
 
+#[derive(Default)]
 struct Shared {
     kinds: &'static str,
     from: Option<Party>,
@@ -40,20 +41,8 @@ struct Shared {
 
 impl Rule {
     pub(super) fn add(world: &mut World, kinds: &'static str, holds: bool) -> Self {
-        let shared = Rc::new(RefCell::new(Shared {
-            kinds,
-            from: None,
-            to: None,
-            not_from: Vec::new(),
-            not_to: Vec::new(),
-            which: None,
-            every: 1,
-            first: u64::MAX,
-            matching: 0,
-            hits: 0,
-            passing: false,
-            held: holds.then(Vec::new),
-        }));
+        let held = holds.then(Vec::new);
+        let shared = Rc::new(RefCell::new(Shared { kinds, every: 1, first: u64::MAX, held, ..Shared::default() }));
         let rule = shared.clone();
         let number = world.lose_when(move |flight| rule.borrow_mut().stops(flight));
         Self { number, shared }

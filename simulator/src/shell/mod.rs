@@ -127,7 +127,7 @@ fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64
                         return;
                     }
                     let report = simulation.run(&Case::of(seed_of(swarm, number)));
-                    if matches!(report.verdict, Verdict::Clean | Verdict::Undecided(_)) {
+                    if !report.has_failed() {
                         continue;
                     }
                     end.fetch_min(number, Ordering::Relaxed);
@@ -150,7 +150,8 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
     for event in &report.recent[report.recent.len().saturating_sub(EVENTS_SHOWN)..] {
         println!("{event}");
     }
-    let page = recording.and_then(|recording| write(&page(&recording, &about(&case, &report))));
+    let page =
+        recording.and_then(|recording| write(&page(&recording, &About::of(&case, &report, replay_command(&case)))));
     if let Some(page) = page {
         println!("diagram: {}", page.display());
     }
@@ -167,18 +168,7 @@ fn replay(simulation: &Simulation, case: Case) -> Option<String> {
 fn write_page(simulation: &Simulation, case: &Case, failed: &Report) -> Option<PathBuf> {
     let fails_again = |(report, _): &(Report, _)| report.verdict.kind() == failed.verdict.kind();
     let (report, recording) = run_again(simulation, || simulation.record(case, DATAGRAMS_MAX), fails_again);
-    write(&page(&recording?, &about(case, &report)))
-}
-
-fn about(case: &Case, report: &Report) -> About {
-    About {
-        title: format!("Run of seed {}", report.seed),
-        seed: Some(report.seed),
-        verdict: report.verdict.name().to_owned(),
-        verdict_text: report.verdict.to_string(),
-        draw: case.options().to_string().lines().map(str::to_owned).collect(),
-        command: replay_command(case),
-    }
+    write(&page(&recording?, &About::of(case, &report, replay_command(case))))
 }
 
 /// Writes a page into the target directory of the test, or else into that for temporary files.

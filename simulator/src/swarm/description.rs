@@ -2,8 +2,11 @@
 
 use std::fmt;
 
+use network_roles::gateway::GatewayConfig;
+use network_roles::router::RouterConfig;
+
 use super::faults;
-use super::options::{GatewayDraw, Options, RouterDraw};
+use super::options::Options;
 
 /// Maximum number of faults that are listed one by one.
 const LISTED_MAX: usize = 12;
@@ -12,30 +15,20 @@ impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let percent = |share: f64| format!("{:.1}%", share * 100.0);
         writeln!(f, "seed       {}", self.seed)?;
+        let Self { nodes, replier_choice, early_commit, direct_reads, tick, stuck_after, .. } = self;
         writeln!(
             f,
-            "cluster    {} nodes, mode {}, replier choice {:?}, early commit {}, \
-             direct reads {}, tick {:?}, leader transfer after a hang of {:?}",
-            self.nodes,
-            self.mode.name(),
-            self.replier_choice,
-            self.early_commit,
-            self.direct_reads,
-            self.tick,
-            self.stuck_after
+            "cluster    {nodes} nodes, mode {}, replier choice {replier_choice:?}, early commit {early_commit}, \
+             direct reads {direct_reads}, tick {tick:?}, leader transfer after a hang of {stuck_after:?}",
+            self.mode.name()
         )?;
+        let Self { replier_queue_max, window_entries_max, batch_entries_max, retained_entries_max, .. } = self;
+        let Self { unordered_max, order_age_max, fetches_max, request_max, .. } = self;
         writeln!(
             f,
-            "limits     replier queue B {}, window P {}, batch {}, log {} entries, unordered set {} bodies, order age \
-             {:?}, fetches {}, request {} B",
-            self.replier_queue_max,
-            self.window_entries_max,
-            self.batch_entries_max,
-            self.retained_entries_max,
-            self.unordered_max,
-            self.order_age_max,
-            self.fetches_max,
-            self.request_max
+            "limits     replier queue B {replier_queue_max}, window P {window_entries_max}, batch \
+             {batch_entries_max}, log {retained_entries_max} entries, unordered set {unordered_max} bodies, order \
+             age {order_age_max:?}, fetches {fetches_max}, request {request_max} B"
         )?;
         writeln!(
             f,
@@ -44,13 +37,13 @@ impl fmt::Display for Options {
         )?;
         let faults =
             format!("crashes {}, pauses {}, cuts {}", self.gateway_crashes, self.gateway_pauses, self.gateway_cuts);
-        if let Some(RouterDraw { choice, bound, credit_deadline }) = self.router() {
+        if let Some(RouterConfig { choice, bound, credit_deadline, .. }) = self.router() {
             writeln!(
                 f,
                 "router     {choice:?}, at most {bound} requests per worker, credit deadline {credit_deadline:?}; \
                  {faults}"
             )?;
-        } else if let Some(GatewayDraw { in_flight_max, credit_deadline, delay_target }) = self.gateway {
+        } else if let Some(GatewayConfig { in_flight_max, credit_deadline, delay_target, .. }) = self.gateway {
             writeln!(
                 f,
                 "gateway    at most {in_flight_max} requests in flight, credit deadline {credit_deadline:?}, delay \
@@ -67,22 +60,13 @@ impl fmt::Display for Options {
             self.slow,
             self.deaf
         )?;
+        let Self { fault_time, fault_every, splits, one_way, partial, pauses, kills, forgeries, keys, .. } = self;
+        let Self { moves, multicast_failures, nats, .. } = self;
         writeln!(
             f,
-            "faults     for {:?}, interval unit {:?}: partitions (splits {}, one-way {}, partial {}), pauses {}, at \
-             most {} kills, forgeries {}, keys {}, moves {}, multicast failures {}, NATs {}, invalid messages {}",
-            self.fault_time,
-            self.fault_every,
-            self.splits,
-            self.one_way,
-            self.partial,
-            self.pauses,
-            self.kills,
-            self.forgeries,
-            self.keys,
-            self.moves,
-            self.multicast_failures,
-            self.nats,
+            "faults     for {fault_time:?}, interval unit {fault_every:?}: partitions (splits {splits}, one-way \
+             {one_way}, partial {partial}), pauses {pauses}, at most {kills} kills, forgeries {forgeries}, keys \
+             {keys}, moves {moves}, multicast failures {multicast_failures}, NATs {nats}, invalid messages {}",
             percent(self.imposters)
         )?;
         writeln!(
@@ -149,26 +133,16 @@ impl fmt::Display for Options {
             "sessions   at most {}, expire after {:?}, {} B of cached replies",
             self.sessions_max, self.session_expiry, self.reply_cache_bytes_max
         )?;
+        let Self { clients, plain_clients, operations, pipeline, think, registers, mix, policy, .. } = self;
+        let Self { seq_window, cancels, large, oversized, long_replies, wrong_kinds, rests, .. } = *self;
+        let [cancels, large, oversized, long_replies, wrong_kinds, rests] =
+            [cancels, large, oversized, long_replies, wrong_kinds, rests].map(percent);
         write!(
             f,
-            "workload   {} clients with sessions, {} without, {} operations each ({} in flight, mean pause {:?}), {} \
-             registers, get:set:cas:add {:?}, cancelled {}, large requests {}, oversized requests {}, long answers \
-             {}, wrong kinds {}, policy {:?}, window of {} seqs, rests until expiry {}",
-            self.clients,
-            self.plain_clients,
-            self.operations,
-            self.pipeline,
-            self.think,
-            self.registers,
-            self.mix,
-            percent(self.cancels),
-            percent(self.large),
-            percent(self.oversized),
-            percent(self.long_replies),
-            percent(self.wrong_kinds),
-            self.policy,
-            self.seq_window,
-            percent(self.rests)
+            "workload   {clients} clients with sessions, {plain_clients} without, {operations} operations each \
+             ({pipeline} in flight, mean pause {think:?}), {registers} registers, get:set:cas:add {mix:?}, cancelled \
+             {cancels}, large requests {large}, oversized requests {oversized}, long answers {long_replies}, wrong \
+             kinds {wrong_kinds}, policy {policy:?}, window of {seq_window} seqs, rests until expiry {rests}"
         )
     }
 }

@@ -115,10 +115,7 @@ impl Drill<'_> {
         if more > 0 && self.is_healthy {
             return Err(format!("{more} elections took place without any fault"));
         }
-        if self.options.mode == Mode::Unreplicated {
-            return Ok(());
-        }
-        if !self.is_healthy {
+        if self.options.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
         self.check_date(world)?;

@@ -62,12 +62,11 @@ struct Text(String);
 
 impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        let written = match field.name() {
+        // Writing to a string does not fail.
+        _ = match field.name() {
             "message" => write!(self.0, ": {value:?}"),
             name => write!(self.0, " {name}={value:?}"),
         };
-        // Writing to a string does not fail.
-        _ = written;
     }
 }
 

@@ -83,85 +83,71 @@ pub enum FaultKind {
     ArchiveFull,
 }
 
-impl FaultKind {
-    /// All kinds.
-    pub const ALL: [Self; 35] = [
-        Self::Split,
-        Self::OneWay,
-        Self::Partial,
-        Self::Isolation,
-        Self::Straggler,
-        Self::Pause,
-        Self::Kill,
-        Self::Break,
-        Self::Jump,
-        Self::Stall,
-        Self::Crash,
-        Self::Blackout,
-        Self::DiskFull,
-        Self::DiskFailure,
-        Self::SlowDisks,
-        Self::Join,
-        Self::Leave,
-        Self::Replace,
-        Self::Transfer,
-        Self::Move,
-        Self::NoMulticast,
-        Self::Nat,
-        Self::AggCrash,
-        Self::AggPause,
-        Self::AggCut,
-        Self::AggTwin,
-        Self::GatewayCrash,
-        Self::GatewayPause,
-        Self::GatewayCut,
-        Self::Forgery,
-        Self::Rollback,
-        Self::Setting,
-        Self::SlowService,
-        Self::WrongDate,
-        Self::ArchiveFull,
-    ];
+/// The name of a kind of fault, and how often such faults happen.
+pub(super) struct Profile {
+    pub(super) kind: FaultKind,
+    /// Name in overrides, and of the random stream.
+    pub(super) name: &'static str,
+    /// Mean interval between two faults and their mean duration, both in units of
+    /// [`Options::fault_every`].
+    pub(super) pace: (u32, u32),
+    /// Returns the maximum number of these faults in a run.
+    pub(super) count_max: fn(&Options) -> u32,
+}
 
+const fn kind(kind: FaultKind, name: &'static str, pace: (u32, u32), count_max: fn(&Options) -> u32) -> Profile {
+    Profile { kind, name, pace, count_max }
+}
+
+fn any(is_wanted: bool) -> u32 {
+    if is_wanted { FAULTS_MAX } else { 0 }
+}
+
+/// All kinds of temporary faults. A kind that is missing here never happens.
+pub(super) const PROFILES: &[Profile] = &[
+    kind(FaultKind::Split, "split", (4, 5), |o| any(o.splits)),
+    kind(FaultKind::OneWay, "oneway", (4, 5), |o| any(o.one_way)),
+    kind(FaultKind::Partial, "partial", (4, 5), |o| any(o.partial)),
+    kind(FaultKind::Isolation, "isolation", (6, 1), |o| any(o.isolations)),
+    kind(FaultKind::Straggler, "straggler", (2, 5), |o| any(o.stragglers)),
+    kind(FaultKind::Pause, "pause", (6, 6), |o| any(o.pauses)),
+    kind(FaultKind::Kill, "kill", (6, 0), |o| o.kills.into()),
+    kind(FaultKind::Break, "break", (6, 0), |o| any(o.breaks)),
+    kind(FaultKind::Jump, "jump", (6, 0), |o| any(!o.jump_max.is_zero())),
+    kind(FaultKind::Stall, "stall", (6, 0), |o| any(!o.stall_max.is_zero())),
+    // A router's workers have no disks, but they restart all the same.
+    kind(FaultKind::Crash, "crash", (3, 2), |o| any(o.crashes && (o.disk.is_some() || o.router().is_some()))),
+    kind(FaultKind::Blackout, "blackout", (12, 2), |o| any(o.blackouts && o.disk.is_some())),
+    kind(FaultKind::DiskFull, "diskfull", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
+    kind(FaultKind::DiskFailure, "diskfailure", (10, 4), |o| any(o.disk_faults && o.disk.is_some())),
+    kind(FaultKind::SlowDisks, "slowdisks", (8, 4), |o| any(o.slow_disks && o.disk.is_some())),
+    kind(FaultKind::Join, "join", (3, 0), |o| any(o.joins)),
+    kind(FaultKind::Leave, "leave", (3, 0), |o| any(o.leaves)),
+    kind(FaultKind::Replace, "replace", (3, 0), |o| any(o.replaces)),
+    kind(FaultKind::Transfer, "transfer", (4, 0), |o| any(o.transfers)),
+    // Only a log spreads new addresses, and only clients with a session ask for them.
+    kind(FaultKind::Move, "move", (6, 3), |o| any(o.moves && o.mode != Mode::Unreplicated && o.plain_clients == 0)),
+    kind(FaultKind::NoMulticast, "nomulticast", (8, 10), |o| any(o.multicast_failures && !o.unicast)),
+    kind(FaultKind::Nat, "nat", (4, 0), |o| any(o.nats && o.clients > 0 && o.router().is_none())),
+    kind(FaultKind::AggCrash, "aggcrash", (4, 2), |o| any(o.aggregator_crashes && o.aggregators() > 0)),
+    kind(FaultKind::AggPause, "aggpause", (4, 4), |o| any(o.aggregator_pauses && o.aggregators() > 0)),
+    kind(FaultKind::AggCut, "aggcut", (4, 5), |o| any(o.aggregator_cuts && o.aggregators() > 0)),
+    kind(FaultKind::AggTwin, "aggtwin", (4, 4), |o| any(o.aggregator_twins && o.aggregators() > 0)),
+    kind(FaultKind::GatewayCrash, "gatewaycrash", (6, 3), |o| any(o.gateway_crashes && o.has_frontend())),
+    kind(FaultKind::GatewayPause, "gatewaypause", (8, 3), |o| any(o.gateway_pauses && o.has_frontend())),
+    kind(FaultKind::GatewayCut, "gatewaycut", (6, 5), |o| any(o.gateway_cuts && o.has_frontend())),
+    kind(FaultKind::Forgery, "forgery", (1, 0), |o| any(o.forgeries)),
+    kind(FaultKind::Rollback, "rollback", (2, 0), |o| any(o.rolls_back())),
+    kind(FaultKind::Setting, "setting", (4, 0), |o| any(o.settings)),
+    kind(FaultKind::SlowService, "slowservice", (4, 5), |o| any(o.slow_services)),
+    kind(FaultKind::WrongDate, "wrongdate", (5, 0), |o| any(o.wrong_dates)),
+    kind(FaultKind::ArchiveFull, "archivefull", (6, 5), |o| any(o.disk_faults)),
+];
+
+impl FaultKind {
     /// Returns the name that overrides use.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Split => "split",
-            Self::OneWay => "oneway",
-            Self::Partial => "partial",
-            Self::Isolation => "isolation",
-            Self::Straggler => "straggler",
-            Self::Pause => "pause",
-            Self::Kill => "kill",
-            Self::Break => "break",
-            Self::Jump => "jump",
-            Self::Stall => "stall",
-            Self::Crash => "crash",
-            Self::Blackout => "blackout",
-            Self::DiskFull => "diskfull",
-            Self::DiskFailure => "diskfailure",
-            Self::SlowDisks => "slowdisks",
-            Self::Join => "join",
-            Self::Leave => "leave",
-            Self::Replace => "replace",
-            Self::Transfer => "transfer",
-            Self::Move => "move",
-            Self::NoMulticast => "nomulticast",
-            Self::Nat => "nat",
-            Self::AggCrash => "aggcrash",
-            Self::AggPause => "aggpause",
-            Self::AggCut => "aggcut",
-            Self::AggTwin => "aggtwin",
-            Self::GatewayCrash => "gatewaycrash",
-            Self::GatewayPause => "gatewaypause",
-            Self::GatewayCut => "gatewaycut",
-            Self::Forgery => "forgery",
-            Self::Rollback => "rollback",
-            Self::Setting => "setting",
-            Self::SlowService => "slowservice",
-            Self::WrongDate => "wrongdate",
-            Self::ArchiveFull => "archivefull",
-        }
+        PROFILES.iter().find(|profile| profile.kind == self).expect("every kind has a profile").name
     }
 }
 
@@ -186,12 +172,12 @@ impl FromStr for FaultId {
     fn from_str(text: &str) -> Result<Self, String> {
         let digits = text.find(|c: char| c.is_ascii_digit()).unwrap_or(text.len());
         let (name, number) = text.split_at(digits);
-        let kind = FaultKind::ALL.into_iter().find(|kind| kind.name() == name);
+        let kind = PROFILES.iter().find(|profile| profile.name == name).map(|profile| profile.kind);
         let number = number.parse().ok().filter(|number| *number > 0);
         match (kind, number) {
             (Some(kind), Some(number)) => Ok(Self { kind, number }),
             _ => {
-                let names: Vec<&str> = FaultKind::ALL.into_iter().map(FaultKind::name).collect();
+                let names: Vec<&str> = PROFILES.iter().map(|profile| profile.name).collect();
                 Err(format!("unknown fault '{text}'; use a kind ({}) followed by a number from 1", names.join(", ")))
             }
         }
@@ -211,83 +197,4 @@ pub enum LastingFault {
     SlowDisk,
     /// Multicast between the nodes reaches none of them.
     NoMulticast,
-}
-
-impl FaultKind {
-    /// Returns the maximum number of faults of this kind in a run.
-    pub(super) fn count_max(self, options: &Options) -> u32 {
-        let durable = options.disk.is_some();
-        let any = |wanted: bool| if wanted { FAULTS_MAX } else { 0 };
-        match self {
-            Self::Split => any(options.splits),
-            Self::OneWay => any(options.one_way),
-            Self::Partial => any(options.partial),
-            Self::Isolation => any(options.isolations),
-            Self::Straggler => any(options.stragglers),
-            Self::Pause => any(options.pauses),
-            Self::Kill => options.kills.into(),
-            Self::Break => any(options.breaks),
-            Self::Jump => any(!options.jump_max.is_zero()),
-            Self::Stall => any(!options.stall_max.is_zero()),
-            // A router's workers have no disks, but they restart all the same.
-            Self::Crash => any(options.crashes && (durable || options.router().is_some())),
-            Self::Blackout => any(options.blackouts && durable),
-            Self::DiskFull | Self::DiskFailure => any(options.disk_faults && durable),
-            Self::SlowDisks => any(options.slow_disks && durable),
-            Self::Join => any(options.joins),
-            Self::Leave => any(options.leaves),
-            Self::Replace => any(options.replaces),
-            Self::Transfer => any(options.transfers),
-            // Only a log spreads new addresses, and only clients with a session ask for them.
-            Self::Move => any(options.moves && options.mode != Mode::Unreplicated && options.plain_clients == 0),
-            Self::NoMulticast => any(options.multicast_failures && !options.unicast),
-            Self::Nat => any(options.nats && options.clients > 0 && options.router().is_none()),
-            Self::AggCrash => any(options.aggregator_crashes && options.aggregators() > 0),
-            Self::AggPause => any(options.aggregator_pauses && options.aggregators() > 0),
-            Self::AggCut => any(options.aggregator_cuts && options.aggregators() > 0),
-            Self::AggTwin => any(options.aggregator_twins && options.aggregators() > 0),
-            Self::GatewayCrash => any(options.gateway_crashes && options.has_frontend()),
-            Self::GatewayPause => any(options.gateway_pauses && options.has_frontend()),
-            Self::GatewayCut => any(options.gateway_cuts && options.has_frontend()),
-            Self::Forgery => any(options.forgeries),
-            Self::Rollback => any(options.rolls_back()),
-            Self::Setting => any(options.settings),
-            Self::SlowService => any(options.slow_services),
-            Self::WrongDate => any(options.wrong_dates),
-            Self::ArchiveFull => any(options.disk_faults),
-        }
-    }
-
-    /// Returns the mean interval between two faults of this kind and their mean duration, both in
-    /// units of [`Options::fault_every`].
-    pub(super) fn pace(self) -> (u32, u32) {
-        match self {
-            Self::Split | Self::OneWay | Self::Partial => (4, 5),
-            Self::Isolation => (6, 1),
-            Self::Straggler => (2, 5),
-            Self::Pause => (6, 6),
-            Self::Kill | Self::Jump | Self::Stall | Self::Break => (6, 0),
-            Self::Crash => (3, 2),
-            Self::Blackout => (12, 2),
-            Self::DiskFull | Self::DiskFailure => (10, 4),
-            Self::SlowDisks => (8, 4),
-            Self::Join | Self::Leave | Self::Replace => (3, 0),
-            Self::Transfer => (4, 0),
-            Self::Move => (6, 3),
-            Self::NoMulticast => (8, 10),
-            Self::Nat => (4, 0),
-            Self::AggCrash => (4, 2),
-            Self::AggPause | Self::AggTwin => (4, 4),
-            Self::AggCut => (4, 5),
-            Self::GatewayCrash => (6, 3),
-            Self::GatewayPause => (8, 3),
-            Self::GatewayCut => (6, 5),
-            Self::Forgery => (1, 0),
-            Self::Rollback => (2, 0),
-            Self::Setting => (4, 0),
-            Self::SlowService => (4, 5),
-            Self::WrongDate => (5, 0),
-            Self::ArchiveFull => (6, 5),
-        }
-    }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::fault_kinds::{FaultId, FaultKind};
+use super::fault_kinds::{FaultId, FaultKind, PROFILES, Profile};
 use super::options::Options;
 use crate::streams::stream;
 
@@ -39,11 +39,10 @@ impl fmt::Display for Fault {
 /// Returns the faults of a run, in the order in which they start.
 pub fn schedule(options: &Options) -> Vec<Fault> {
     let mut faults = Vec::new();
-    for kind in FaultKind::ALL {
-        let (every, lasts) = kind.pace();
-        let mut rng = stream(options.seed, kind.name(), 0);
+    for &Profile { kind, name, pace: (every, lasts), count_max } in PROFILES {
+        let mut rng = stream(options.seed, name, 0);
         let mut at = Duration::ZERO;
-        for number in 1..=kind.count_max(options) {
+        for number in 1..=count_max(options) {
             at += wait(&mut rng, options.fault_every * every);
             let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
             let lasts = if kind == FaultKind::Isolation { lasts + options.tick * 20 } else { lasts };

@@ -15,15 +15,12 @@ use bytes::Bytes;
 use hovercraft_core::message::{AggCommit, AppendAck, Envelope, Message};
 use network_roles::credit::RpcId;
 use r2p2::Address;
-use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{
-    Extensions, Feedback, Header, MessageType, NodeAddresses, Packet, Policy, write_feedback, write_nodes,
-};
+use r2p2::wire::{Feedback, Header, NodeAddresses, Packet, write_feedback, write_nodes};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use crate::flight::message;
-use crate::world::{aggregator_address, gateway_address, peer_address};
+use crate::flight::{internal_packets, message};
+use crate::world::{aggregator_address, client_address, gateway_address, peer_address};
 use crate::{Party, World};
 
 /// Address from which it sends.
@@ -55,11 +52,11 @@ impl Forger {
         world.lose_when(move |flight| {
             let mut heard = heard.borrow_mut();
             match (flight.what, flight.from, flight.to) {
-                ("request", Party::Client(_), Party::Gateway) => {
+                ("request", Party::Client(number), Party::Gateway) => {
                     let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
-                    let client = client_of(flight.from);
-                    let rpc = header.ok().zip(client).map(|(header, client)| RpcId { client, rid: header.rid });
-                    heard.requests.extend(rpc);
+                    heard
+                        .requests
+                        .extend(header.map(|header| RpcId { client: client_address(number), rid: header.rid }));
                     if heard.requests.len() > REQUESTS {
                         heard.requests.pop_front();
                     }
@@ -124,18 +121,7 @@ fn nodes(world: &World) -> impl Iterator<Item = Address> + use<> {
     (1..=world.hosts()).map(peer_address)
 }
 
-fn client_of(party: Party) -> Option<Address> {
-    match party {
-        Party::Client(number) => Some(crate::world::client_address(number)),
-        _ => None,
-    }
-}
-
 fn internal(envelope: &Envelope, message: &Message) -> Bytes {
-    let extensions = Extensions::default();
-    let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    let mut only = Bytes::new();
     // A longer message is split, and only its last packet is sent. That is a valid test too.
-    _ = write_packets(&head, &message.emit(envelope), 1472, &mut |packet| only = packet);
-    only
+    internal_packets(&message.emit(envelope)).pop().unwrap_or_default()
 }

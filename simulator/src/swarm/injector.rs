@@ -28,7 +28,7 @@ const OUTPUTS_MAX: u32 = 60;
 const DATE_ERROR_MAX: i64 = 5_000_000_000;
 
 /// Starts and ends faults when they are due.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Injector {
     /// Pending starts and ends, in order. The number distinguishes those at the same time.
     due: BTreeMap<(Instant, u64), FaultChange>,
@@ -61,18 +61,7 @@ impl Injector {
         if let Some((slow, processing)) = options.slow {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
-        let mut injector = Self {
-            due: BTreeMap::new(),
-            changes: 0,
-            cuts: BTreeMap::new(),
-            paused: BTreeMap::new(),
-            operator: Operator::default(),
-            down: BTreeMap::new(),
-            forger: Forger::default(),
-            impaired: BTreeMap::new(),
-            paths: PathFaults::default(),
-            stragglers: Stragglers::default(),
-        };
+        let mut injector = Self::default();
         world.impersonate(options.imposters);
         if options.forgeries {
             injector.forger.listen(world);
@@ -117,6 +106,14 @@ impl Injector {
     }
 
     fn start_fault(&mut self, options: &Options, world: &mut World, fault: Fault) {
+        self.inject(options, world, fault);
+        if !fault.lasts.is_zero() {
+            self.schedule(world.now() + fault.lasts, FaultChange::End(fault.id));
+        }
+    }
+
+    /// Makes a fault happen. Returns `None` if it finds no victim.
+    fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
         let rng = &mut SmallRng::seed_from_u64(fault.seed);
         match fault.id.kind {
             FaultKind::Split => self.cut(world, fault.id, sides(options, world.hosts(), rng, true)),
@@ -130,45 +127,39 @@ impl Injector {
                 }
             }
             FaultKind::Pause => {
-                if let Some(id) = victim(world, rng).filter(|id| !self.paused.contains_key(id)) {
-                    self.paused.insert(id, fault.id);
-                    world.pause(id);
-                }
+                let id = victim(world, rng).filter(|id| !self.paused.contains_key(id))?;
+                self.paused.insert(id, fault.id);
+                world.pause(id);
             }
             FaultKind::Kill => {
                 let spared = |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
-                if let Some(id) = victim(world, rng).filter(spared) {
-                    self.operator.mark_dead(id);
-                    world.kill(id);
-                }
+                let id = victim(world, rng).filter(spared)?;
+                self.operator.mark_dead(id);
+                world.kill(id);
             }
             FaultKind::Break => {
-                if let Some(id) = victim(world, rng) {
-                    for other in world.running().into_iter().filter(|other| *other != id) {
-                        if rng.random_bool(0.7) {
-                            world.break_connection(other, id);
-                        }
+                let id = victim(world, rng)?;
+                for other in world.running().into_iter().filter(|other| *other != id) {
+                    if rng.random_bool(0.7) {
+                        world.break_connection(other, id);
                     }
                 }
             }
             FaultKind::Jump => {
-                if let Some(party) = clock_owner(options, world, rng) {
-                    world.jump_clock(party, up_to(options.jump_max, rng));
-                }
+                let party = clock_owner(options, world, rng)?;
+                world.jump_clock(party, up_to(options.jump_max, rng));
             }
             FaultKind::Stall => {
-                if let Some(party) = clock_owner(options, world, rng) {
-                    world.set_clock_back(party, up_to(options.stall_max, rng));
-                }
+                let party = clock_owner(options, world, rng)?;
+                world.set_clock_back(party, up_to(options.stall_max, rng));
             }
             FaultKind::Crash => {
-                if let Some(id) = victim(world, rng) {
-                    self.down.insert(fault.id, vec![id]);
-                    if rng.random_bool(0.3) {
-                        world.resign(id);
-                    }
-                    world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
+                let id = victim(world, rng)?;
+                self.down.insert(fault.id, vec![id]);
+                if rng.random_bool(0.3) {
+                    world.resign(id);
                 }
+                world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
             FaultKind::Blackout => {
                 let all = world.running();
@@ -183,8 +174,9 @@ impl Injector {
                 let latency = Duration::from_micros(rng.random_range(1_000..50_000));
                 if rng.random_bool(0.5) {
                     world.set_disks(DiskConfig { latency, jitter: latency });
-                } else if let Some(id) = victim(world, rng) {
+                } else {
                     // This disk hangs.
+                    let id = victim(world, rng)?;
                     world
                         .host_mut(id)
                         .volume_mut()
@@ -193,16 +185,14 @@ impl Injector {
             }
             FaultKind::Setting => change_settings(options, world, rng),
             FaultKind::SlowService => {
-                if let Some(id) = victim(world, rng) {
-                    self.impaired.insert(fault.id, id);
-                    world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
-                }
+                let id = victim(world, rng)?;
+                self.impaired.insert(fault.id, id);
+                world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
             }
             FaultKind::ArchiveFull => {
-                if let Some(id) = victim(world, rng) {
-                    self.impaired.insert(fault.id, id);
-                    world.host_mut(id).volume_mut().set_archive_full(true);
-                }
+                let id = victim(world, rng)?;
+                self.impaired.insert(fault.id, id);
+                world.host_mut(id).volume_mut().set_archive_full(true);
             }
             FaultKind::WrongDate => {
                 for id in 1..=world.hosts() {
@@ -214,14 +204,12 @@ impl Injector {
             }
             FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
-                if let Some(id) = victim(world, rng) {
-                    self.paths.start(options, world, fault.id, id, rng);
-                }
+                let id = victim(world, rng)?;
+                self.paths.start(options, world, fault.id, id, rng);
             }
             FaultKind::Straggler => {
-                if let Some(id) = victim(world, rng) {
-                    self.stragglers.start(world, fault.id, id, rng);
-                }
+                let id = victim(world, rng)?;
+                self.stragglers.start(world, fault.id, id, rng);
             }
             FaultKind::GatewayCrash => world.kill_gateway(),
             FaultKind::GatewayPause => world.pause_gateway(),
@@ -229,9 +217,7 @@ impl Injector {
             FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
-            FaultKind::AggCrash => {
-                (0..world.aggregators()).for_each(|number| world.kill_aggregator(number));
-            }
+            FaultKind::AggCrash => (0..world.aggregators()).for_each(|number| world.kill_aggregator(number)),
             FaultKind::AggPause => {
                 world.pause_aggregator(0);
                 if rng.random_bool(0.5) {
@@ -244,9 +230,7 @@ impl Injector {
                 self.cut(world, fault.id, aggregator_pairs(number, world.hosts(), rng));
             }
         }
-        if !fault.lasts.is_zero() {
-            self.schedule(world.now() + fault.lasts, FaultChange::End(fault.id));
-        }
+        Some(())
     }
 
     fn end_fault(&mut self, options: &Options, world: &mut World, id: FaultId) {

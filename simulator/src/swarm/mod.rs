@@ -42,7 +42,7 @@ pub use case::Case;
 pub use explorer::Explorer;
 pub use fault_kinds::{FaultId, FaultKind, LastingFault};
 pub use faults::Fault;
-pub use options::{GatewayDraw, Options, RouterDraw};
+pub use options::Options;
 pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};

@@ -23,18 +23,13 @@ pub struct Hunt {
 }
 
 impl Hunt {
-    fn new(mutation: Mutation) -> Self {
-        Self { mutation, found: None, runs: 0, time: Duration::ZERO }
-    }
-
     /// Executes the run of a seed with the mutation, and returns its report. A run that also fails
     /// without the mutation proves nothing, and finds nothing.
     fn try_seed(&mut self, seed: u64) -> Report {
         let report = run_mutated(seed, self.mutation);
         self.runs += 1;
         self.time += report.time;
-        let failed = !matches!(report.verdict, Verdict::Clean | Verdict::Undecided(_));
-        if failed && run(seed).verdict == Verdict::Clean {
+        if report.has_failed() && run(seed).verdict == Verdict::Clean {
             self.found = Some(report.clone());
         }
         report
@@ -68,7 +63,7 @@ pub fn run_mutated(seed: u64, mutation: Mutation) -> Report {
 /// The run of the seed `first` comes before them; see [`recorded_seed`]. If it finds nothing, the
 /// swarm has the same runs as without it.
 pub fn hunt(mutation: Mutation, first: Option<u64>, swarm: u64, mut go_on: impl FnMut(u64) -> bool) -> Hunt {
-    let mut hunt = Hunt::new(mutation);
+    let mut hunt = Hunt { mutation, found: None, runs: 0, time: Duration::ZERO };
     if let Some(seed) = first {
         hunt.try_seed(seed);
     }

@@ -39,9 +39,9 @@ pub struct Options {
     /// Strategy by which leaders choose repliers.
     pub replier_choice: ReplierChoice,
     /// Settings of the gateway, if there is one.
-    pub gateway: Option<GatewayDraw>,
+    pub gateway: Option<GatewayConfig>,
     /// Settings of the router, used only in mode `unreplicated`; see [`Options::router`].
-    pub router_draw: Option<RouterDraw>,
+    pub router_draw: Option<RouterConfig>,
     /// Whether the gateway or router crashes and restarts.
     pub gateway_crashes: bool,
     /// Whether the gateway or router is paused.
@@ -220,28 +220,6 @@ pub struct Options {
     pub large_states: bool,
 }
 
-/// Drawn settings of a gateway.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct GatewayDraw {
-    /// Maximum number of requests in flight.
-    pub in_flight_max: usize,
-    /// Time after which an unanswered request loses its credit.
-    pub credit_deadline: Duration,
-    /// Target for the delay of requests, if any.
-    pub delay_target: Option<Duration>,
-}
-
-/// Drawn settings of a router.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RouterDraw {
-    /// Strategy by which it chooses a worker.
-    pub choice: Choice,
-    /// Maximum number of unanswered requests per worker.
-    pub bound: usize,
-    /// Time after which an unanswered request loses its credit.
-    pub credit_deadline: Duration,
-}
-
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
 const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
 
@@ -282,8 +260,8 @@ impl Options {
     }
 
     /// Returns the router's settings, if the run has a router. Its workers are independent nodes.
-    pub fn router(&self) -> Option<RouterDraw> {
-        self.router_draw.filter(|_| self.mode == Mode::Unreplicated)
+    pub fn router(&self) -> Option<&RouterConfig> {
+        self.router_draw.as_ref().filter(|_| self.mode == Mode::Unreplicated)
     }
 
     /// Returns whether clients send to a gateway or router.
@@ -381,21 +359,11 @@ impl Options {
             config.client.packet_max -= r2p2::FORWARDED_LEN;
         }
         if let Some(router) = self.router() {
-            config.router = Some(RouterConfig {
-                choice: router.choice,
-                bound: router.bound,
-                credit_deadline: router.credit_deadline,
-                ..RouterConfig::default()
-            });
+            config.router = Some(router.clone());
             config.client.policy = Some(Policy::LoadBalanced);
             config.client.give_up = ROUTED_GIVE_UP;
-        } else if let Some(gateway) = self.gateway {
-            config.gateway = Some(GatewayConfig {
-                in_flight_max: gateway.in_flight_max,
-                credit_deadline: gateway.credit_deadline,
-                delay_target: gateway.delay_target,
-                ..GatewayConfig::default()
-            });
+        } else if let Some(gateway) = &self.gateway {
+            config.gateway = Some(gateway.clone());
             config.client.unicast_after = AROUND_GATEWAY_AFTER;
         }
         config
@@ -440,15 +408,17 @@ impl Options {
             aggregator_pauses: draw.chance("aggregator pauses", 0.5),
             aggregator_cuts: draw.chance("aggregator cuts", 0.5),
             aggregator_twins: draw.chance("aggregator twins", 0.5),
-            gateway: has_gateway.then(|| GatewayDraw {
+            gateway: has_gateway.then(|| GatewayConfig {
                 in_flight_max: *draw.pick("gateway in flight", &[1, 3, 10, 1024]),
                 credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
                 delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
+                ..GatewayConfig::default()
             }),
-            router_draw: has_router.then(|| RouterDraw {
+            router_draw: has_router.then(|| RouterConfig {
                 choice: *draw.pick("router choice", &CHOICES),
                 bound: draw.range("router bound", 1..=3),
                 credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
+                ..RouterConfig::default()
             }),
             moves: draw.chance("moves", 0.2),
             multicast_failures: draw.chance("multicast failures", 0.15),

@@ -34,17 +34,7 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
 
 /// Draws connections between an aggregator and some nodes, in one direction or both.
 pub(super) fn aggregator_pairs(number: u16, hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = Vec::new();
-    for id in 1..=hosts {
-        let (node, aggregator) = (Party::Node(id), Party::Aggregator(number));
-        match rng.random_range(0..6) {
-            0 => pairs.push((node, aggregator)),
-            1 => pairs.push((aggregator, node)),
-            2 => pairs.extend([(node, aggregator), (aggregator, node)]),
-            _ => {}
-        }
-    }
-    pairs
+    some_directions((1..=hosts).map(|id| (Party::Node(id), Party::Aggregator(number))), rng)
 }
 
 /// Returns the connections between the leader, perhaps with one follower, and all other nodes.
@@ -70,14 +60,16 @@ pub(super) fn pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
 
 /// Draws connections between the gateway and some nodes, in one direction or both.
 pub(super) fn gateway_pairs(hosts: u16, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    let mut pairs = Vec::new();
-    for id in 1..=hosts {
-        match rng.random_range(0..6) {
-            0 => pairs.push((Party::Gateway, Party::Node(id))),
-            1 => pairs.push((Party::Node(id), Party::Gateway)),
-            2 => pairs.extend([(Party::Gateway, Party::Node(id)), (Party::Node(id), Party::Gateway)]),
-            _ => {}
-        }
-    }
-    pairs
+    some_directions((1..=hosts).map(|id| (Party::Gateway, Party::Node(id))), rng)
+}
+
+/// Draws for each connection whether it is cut in one direction, in both, or not at all.
+fn some_directions(connections: impl Iterator<Item = (Party, Party)>, rng: &mut SmallRng) -> Vec<(Party, Party)> {
+    let cut = |(a, b)| match rng.random_range(0..6) {
+        0 => vec![(a, b)],
+        1 => vec![(b, a)],
+        2 => vec![(a, b), (b, a)],
+        _ => Vec::new(),
+    };
+    connections.flat_map(cut).collect()
 }

@@ -174,7 +174,6 @@ mod tests {
     use super::*;
     use crate::Registers;
     use crate::check::executed::lock;
-    use crate::check::plan::ModelVerdict;
     use crate::swarm::{registers, run_options, seed_of};
 
     /// Registers that log an error from index 20 on.
@@ -226,7 +225,7 @@ mod tests {
             let indices = judge::indices(&lock(&log), &workload.operations);
             // Without a budget there is no search.
             let verdict = plan.models[0](&workload.operations, &indices, 0);
-            assert_eq!(verdict, ModelVerdict::Linearizable, "seed {}", options.seed);
+            assert_eq!(verdict, Verdict::Clean, "seed {}", options.seed);
         }
     }
 }

@@ -53,7 +53,7 @@ pub fn shrink(
         kind: report.verdict.kind(),
         best: (case.clone(), report.clone()),
         progress: Progress { tried: 0, kept: 0 },
-        over: matches!(report.verdict, Verdict::Clean | Verdict::Undecided(_)),
+        over: !report.has_failed(),
         run,
         goes_on,
     };

@@ -143,15 +143,11 @@ impl Workload {
                     world.close(number);
                 }
             }
-            let due: Vec<Ticket> = {
-                let outstanding = &self.clients[number].outstanding;
-                outstanding.iter().filter(|(_, (_, at))| *at <= now).map(|(ticket, _)| *ticket).collect()
-            };
-            for ticket in due {
-                if let Some((_, cancel_at)) = self.clients[number].outstanding.get_mut(&ticket) {
+            for (&ticket, (_, cancel_at)) in &mut self.clients[number].outstanding {
+                if *cancel_at <= now {
                     *cancel_at = Instant::FAR_FUTURE;
+                    world.cancel(number, ticket);
                 }
-                world.cancel(number, ticket);
             }
             while self.clients[number].left > 0
                 && self.clients[number].next <= now

@@ -80,9 +80,7 @@ impl Archive {
     }
 
     fn begin(&mut self) -> Option<Duration> {
-        let jitter = self.config.jitter.as_nanos() as u64;
-        let more = if jitter == 0 { 0 } else { self.rng.random_range(0..jitter) };
-        let whole = self.config.latency + Duration::from_nanos(more);
+        let whole = self.config.draw_duration(&mut self.rng);
         self.work.front().map(|job| match job {
             // Caches make these fast.
             Job::Work(ArchiveWork::Read { .. } | ArchiveWork::Receive(_)) => whole / 16,

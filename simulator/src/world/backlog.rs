@@ -54,8 +54,7 @@ impl Backlog {
 
     /// Discards everything, because the process has ended.
     pub(super) fn clear(&mut self) {
-        self.sockets.clear();
-        *self = Self { sockets: take(&mut self.sockets), generation: self.generation + 1, ..Self::default() };
+        *self = Self { generation: self.generation + 1, ..Self::default() };
     }
 
     /// Returns whether a datagram that arrives now need not wait for a pause or for other datagrams.

@@ -15,6 +15,7 @@ use hovercraft_core::{LogIndex, MemberId, Term};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::Latency;
 use crate::event::DiskFault;
 
 /// Speed of the disks.
@@ -29,6 +30,13 @@ pub struct DiskConfig {
 impl Default for DiskConfig {
     fn default() -> Self {
         Self { latency: Duration::from_micros(100), jitter: Duration::from_micros(100) }
+    }
+}
+
+impl DiskConfig {
+    /// Draws the duration of a sync.
+    pub(super) fn draw_duration(self, rng: &mut SmallRng) -> Duration {
+        Latency::jittered(self.latency, self.jitter).draw(rng)
     }
 }
 
@@ -96,9 +104,8 @@ impl Disk {
             self.write(&batch)?;
             self.syncing = Some(batch.number);
         }
-        let jitter = self.config.jitter.as_nanos() as u64;
-        let more = if jitter == 0 { 0 } else { self.rng.random_range(0..jitter) };
-        Ok(self.syncing.map(|_| self.config.latency + Duration::from_nanos(more)))
+        let duration = self.config.draw_duration(&mut self.rng);
+        Ok(self.syncing.map(|_| duration))
     }
 
     /// Handles a crash of the process or of the machine. All, some or none of the data that is not
@@ -140,16 +147,6 @@ impl Disk {
     /// Returns the current fault.
     pub(super) fn fault(&self) -> Option<DiskFault> {
         self.fault
-    }
-
-    /// Returns the term and vote that survive any crash.
-    pub(super) fn hard_state(&self) -> HardState {
-        self.synced.hard_state
-    }
-
-    /// Returns the term of the record at `index`, if the record survives any crash.
-    pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
-        self.synced.term_at(index)
     }
 
     fn take_written(&mut self) {
@@ -236,11 +233,11 @@ mod tests {
         assert_eq!(disk.submit(batch(1, 1, &[1])), Ok(sync));
         assert_eq!(disk.submit(batch(2, 2, &[1])), Ok(None));
         assert_eq!(disk.submit(batch(3, 3, &[1])), Ok(None));
-        assert_eq!(disk.term_at(1), None, "nothing is synced yet");
+        assert_eq!(disk.synced().term_at(1), None, "nothing is synced yet");
         assert_eq!(disk.end_sync(), Ok((1, sync)));
-        assert_eq!((disk.term_at(1), disk.term_at(2)), (Some(1), None));
+        assert_eq!((disk.synced().term_at(1), disk.synced().term_at(2)), (Some(1), None));
         assert_eq!(disk.end_sync(), Ok((3, None)));
-        assert_eq!((disk.term_at(3), disk.hard_state().term), (Some(1), 3));
+        assert_eq!((disk.synced().term_at(3), disk.synced().hard_state.term), (Some(1), 3));
     }
 
     #[test]

@@ -631,6 +631,6 @@ mod tests {
         assert!(!start(&mut host, &world).remembers);
         host.end_process(None);
         assert!(start(&mut host, &world).remembers && !host.is_gone());
-        assert!(!host.end_storage_work(Notice::Synced, 2, &mut Timeline::new()), "the sync of an earlier process");
+        assert!(!host.end_storage_work(Notice::Synced, 2, &mut Timeline::default()), "the sync of an earlier process");
     }
 }

@@ -11,8 +11,7 @@ use hovercraft_core::message::{
 use hovercraft_core::{GroupId, Incarnation, MemberId, Node, NodeId};
 use network_roles::Role;
 use network_roles::aggregator::{Aggregator, Counters};
-use r2p2::message::{MessageHead, write_packets};
-use r2p2::wire::{Extensions, MessageType, Policy};
+
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore};
@@ -20,7 +19,7 @@ use rand::{Rng, RngCore};
 use super::addresses::{PEER_PORT, peer_address};
 use super::config::WorldConfig;
 use crate::checkers::{self, Violation};
-use crate::flight::{Party, internal, message};
+use crate::flight::{Party, internal, internal_packets, message};
 use crate::streams::stream;
 
 /// Address of no node.
@@ -374,10 +373,7 @@ fn datagram(envelope: &Envelope, message: &Message, tail: Tail) -> Option<Bytes>
             *body.get_mut(at)? ^= 1;
         }
     }
-    let extensions = Extensions::default();
-    let head = MessageHead { kind: MessageType::RaftMessage, policy: Policy::Fixed, rid: 1, extensions };
-    let mut packets = Vec::new();
-    write_packets(&head, &body, 1472, &mut |packet| packets.push(packet)).ok()?;
+    let mut packets = internal_packets(&body);
     packets.pop().filter(|_| packets.is_empty())
 }
 

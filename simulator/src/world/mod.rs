@@ -70,7 +70,7 @@ pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
 pub use observer::Faults;
 pub use tally::CounterTotals;
-pub use traffic::{Fates, KINDS, Traffic};
+pub use traffic::{Fates, Traffic};
 pub use transit::Transit;
 pub use volume::{DataCopy, Volume};
 
@@ -93,7 +93,7 @@ use transit::Datagram;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Flight, Party, message};
 use crate::network::{Full, NetworkConfig};
-use crate::recording::{Recording, outcome_name};
+use crate::recording::{Fate, Recording, outcome_name};
 use crate::streams::stream;
 
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
@@ -138,7 +138,7 @@ impl World {
         let config = config.completed();
         let program = Program { make: make_service, classify };
         let mut world = Self {
-            timeline: Timeline::new(),
+            timeline: Timeline::default(),
             transit: Transit::new(&config),
             hosts: (1..=config.hosts()).map(|id| Host::new(id, &config)).collect(),
             clients: (0..config.clients).map(|number| ClientHost::new(number, &config)).collect(),
@@ -306,10 +306,9 @@ impl World {
         self.clients().for_each(|client| tally::add_client(&mut totals, client.counters()));
         // The counters of aggregators have their names also in a world without any.
         tally::add_aggregator(&mut totals, &Default::default());
-        self.aggregators
-            .iter()
-            .filter_map(RoleHost::core)
-            .for_each(|core| tally::add_aggregator(&mut totals, core.totals()));
+        for core in self.aggregators.iter().filter_map(RoleHost::core) {
+            tally::add_aggregator(&mut totals, core.totals());
+        }
         totals
     }
 
@@ -976,7 +975,6 @@ impl World {
     pub fn kill_aggregator(&mut self, number: u16) {
         let Some(core) = self.aggregators[usize::from(number)].kill() else { return };
         tally::add_aggregator(&mut self.ended_totals, core.totals());
-        self.observer.faults_mut().aggregator_kills += 1;
         self.record(EventKind::Aggregator(number, "is killed"));
     }
 
@@ -1068,7 +1066,6 @@ impl World {
     /// Kills the gateway or router: its state is lost.
     pub fn kill_gateway(&mut self) {
         if self.gateway.kill().is_some() {
-            self.observer.faults_mut().gateway_kills += 1;
             self.record(EventKind::Gateway("is killed"));
         }
     }
@@ -1138,14 +1135,7 @@ impl World {
     /// Cuts a node off from all other nodes, clients and aggregators, except for the nodes in
     /// `friends`.
     pub fn isolate(&mut self, id: u16, friends: &[u16]) {
-        let parties: Vec<Party> = self
-            .hosts
-            .iter()
-            .map(|host| Party::Node(host.id()))
-            .chain((0..self.clients.len()).map(Party::Client))
-            .chain((0..self.aggregators()).map(Party::Aggregator))
-            .collect();
-        for other in parties {
+        for other in self.nodes_and_clients().chain((0..self.aggregators()).map(Party::Aggregator)) {
             let friend = matches!(other, Party::Node(node) if friends.contains(&node) || node == id);
             if !friend {
                 self.block(Party::Node(id), other);
@@ -1221,6 +1211,10 @@ impl World {
     }
 
     // The path of a datagram.
+
+    fn nodes_and_clients(&self) -> impl Iterator<Item = Party> + use<> {
+        (1..=self.hosts()).map(Party::Node).chain((0..self.clients.len()).map(Party::Client))
+    }
 
     fn party(&self, address: Address) -> Party {
         addresses::party(address, self.config.hosts(), self.config.clients)
@@ -1323,11 +1317,8 @@ impl World {
         let Datagram { id, to, what, .. } = *datagram;
         let (from, len) = (self.party(datagram.from), datagram.packet.len());
         self.transit.count_delivery(self.now(), from, datagram);
-        self.record(if is_heard {
-            EventKind::Delivered { id, from, to, what, len }
-        } else {
-            EventKind::Unheard { id, from, to, what, len }
-        });
+        let fate = if is_heard { Fate::Delivered(self.now()) } else { Fate::Unheard(self.now()) };
+        self.record(EventKind::Datagram { id, from, to, what, len, fate });
         from
     }
 
@@ -1378,9 +1369,7 @@ impl World {
 
     /// Ends every standstill: all clocks continue from the time that they show.
     pub fn let_clocks_run(&mut self) {
-        let nodes = self.hosts.iter().map(|host| Party::Node(host.id()));
-        let parties: Vec<Party> = nodes.chain((0..self.clients.len()).map(Party::Client)).collect();
-        for party in parties {
+        for party in self.nodes_and_clients() {
             self.change_clock(party, Clock::go_on);
         }
     }

@@ -33,10 +33,7 @@ pub struct Faults {
     pub pauses: u64,
     /// Nodes restarted from their disks.
     pub restarts: u64,
-    /// Aggregators killed.
-    pub aggregator_kills: u64,
-    /// Gateways or routers killed.
-    pub gateway_kills: u64,
+
     /// Nodes admitted to the group and started.
     pub admissions: u64,
     /// Connections that broke while both processes lived.

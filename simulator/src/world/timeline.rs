@@ -35,7 +35,7 @@ pub(super) enum ScheduledEvent {
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
 /// The time of a world, and its future events.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Timeline {
     now: Instant,
     events: Schedule<ScheduledEvent>,
@@ -44,10 +44,6 @@ pub(super) struct Timeline {
 }
 
 impl Timeline {
-    pub(super) fn new() -> Self {
-        Self { now: Instant::ZERO, events: Schedule::default(), events_now: 0 }
-    }
-
     pub(super) fn now(&self) -> Instant {
         self.now
     }
@@ -106,7 +102,7 @@ mod tests {
 
     #[test]
     fn only_work_is_brought_forward() {
-        let mut timeline = Timeline::new();
+        let mut timeline = Timeline::default();
         timeline.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
         timeline.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
         assert!(timeline.advance(END).is_none());
@@ -119,7 +115,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "virtual time does not advance")]
     fn endless_events_at_one_instant_are_found() {
-        let mut timeline = Timeline::new();
+        let mut timeline = Timeline::default();
         for _ in 0..EVENTS_PER_INSTANT_MAX {
             timeline.schedule(Instant::ZERO, ScheduledEvent::Applied { id: 1 });
             timeline.advance(END);

@@ -1,54 +1,10 @@
 //! Statistics of every kind of message.
 
-use crate::flight::Party;
-
-/// Names of all kinds of datagrams, as in [`crate::Flight::what`]: messages between clients and
-/// nodes first, then internal messages (protocol.md §4). A datagram that arrives with a flipped bit
-/// counts as garbage, whatever it looks like.
-pub const KINDS: [&str; 38] = [
-    "request",
-    "response",
-    "event",
-    "ack",
-    "drop",
-    "feedback",
-    "append",
-    "append_ack",
-    "heartbeat",
-    "commit_notice",
-    "vote",
-    "vote_reply",
-    "timeout_now",
-    "fetch",
-    "bodies",
-    "hint",
-    "refused",
-    "members_query",
-    "members",
-    "welcome",
-    "behind",
-    "snapshot_fetch",
-    "snapshot_chunk",
-    "snapshot_missing",
-    "receiving",
-    "installed",
-    "arm",
-    "armed",
-    "agg_commit",
-    "read_index",
-    "read_place",
-    "state_hash",
-    "locate",
-    "located",
-    "probe",
-    "deaf",
-    "fragment",
-    "garbage",
-];
+use crate::flight::{KINDS, Party};
 
 /// Number of datagrams of one kind, by what happened to them. A multicast datagram counts once for
 /// each receiver.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Fates {
     /// Sent.
     pub sent: u64,
@@ -81,11 +37,7 @@ impl Default for Traffic {
 impl Traffic {
     /// Returns the statistics of every kind, including kinds that never occurred.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, Fates)> {
-        KINDS.into_iter().zip(self.fates)
-    }
-
-    pub(super) fn sent(&mut self, what: &str) {
-        self.of(what).sent += 1;
+        KINDS.into_iter().map(|(name, _)| name).zip(self.fates)
     }
 
     /// Counts a datagram that arrives. Datagrams that were sent later have higher numbers.
@@ -98,21 +50,10 @@ impl Traffic {
         fates.reordered += u64::from(is_late);
     }
 
-    pub(super) fn lost(&mut self, what: &str) {
-        self.of(what).lost += 1;
-    }
-
-    pub(super) fn duplicated(&mut self, what: &str) {
-        self.of(what).duplicated += 1;
-    }
-
-    pub(super) fn corrupted(&mut self, what: &str) {
-        self.of(what).corrupted += 1;
-    }
-
-    fn of(&mut self, what: &str) -> &mut Fates {
+    /// Returns the statistics of one kind, so that the caller can count a datagram.
+    pub(super) fn of(&mut self, what: &str) -> &mut Fates {
         // The comparison of one byte saves most calls of `memcmp`.
-        let is_it = |kind: &&str| kind.as_bytes().first() == what.as_bytes().first() && *kind == what;
+        let is_it = |(kind, _): &(&str, _)| kind.as_bytes().first() == what.as_bytes().first() && *kind == what;
         &mut self.fates[KINDS.iter().position(is_it).expect("`KINDS` lists every kind that `describe` returns")]
     }
 }
@@ -141,7 +82,7 @@ mod tests {
         let (a, b) = (Party::Node(1), Party::Node(2));
         let mut traffic = Traffic::default();
         for (from, to, number) in [(a, b, 2), (b, a, 1), (a, b, 1), (a, b, 3)] {
-            traffic.sent("append");
+            traffic.of("append").sent += 1;
             traffic.delivered(from, to, number, "append");
         }
         let append = traffic.iter().find(|(kind, _)| *kind == "append").unwrap().1;

@@ -16,7 +16,7 @@ use super::traffic::Traffic;
 use crate::event::EventKind;
 use crate::flight::{Flight, Party, describe, internal};
 use crate::network::{Crossing, Network, NetworkConfig};
-use crate::recording::Sent;
+use crate::recording::{Fate, Sent};
 use crate::streams::stream;
 
 /// Returns whether a datagram is lost.
@@ -75,7 +75,6 @@ pub struct Transit {
     /// Number of datagrams sent. Each receiver and each copy counts.
     sent: u64,
     delivered: u64,
-    lost: u64,
     trace: u64,
 }
 
@@ -96,7 +95,6 @@ impl Transit {
             traffic: Traffic::default(),
             sent: 0,
             delivered: 0,
-            lost: 0,
             trace: 0,
         }
     }
@@ -108,7 +106,7 @@ impl Transit {
 
     /// Returns the number of datagrams lost so far.
     pub fn lost(&self) -> u64 {
-        self.lost
+        self.traffic.iter().map(|(_, fates)| fates.lost).sum()
     }
 
     /// Returns the statistics of every kind of message so far.
@@ -177,10 +175,10 @@ impl Transit {
         observer: &mut Observer,
     ) {
         let (now, kind, corrupt) = (timeline.now(), datagram.what, self.network.config().corrupt);
-        self.traffic.sent(kind);
+        self.traffic.of(kind).sent += 1;
         if corrupt > 0.0 && self.corruption.random_bool(corrupt) {
             observer.faults_mut().corrupted += 1;
-            self.traffic.corrupted(kind);
+            self.traffic.of(kind).corrupted += 1;
             datagram.packet = flip_a_bit(datagram.packet, &mut stream(self.seed, "bit", self.sent));
             datagram.what = describe(now, from, datagram.to, datagram.via, &datagram.packet).what;
             datagram.is_corrupt = true;
@@ -196,25 +194,24 @@ impl Transit {
         let is_ruled_out = self.rules.iter_mut().any(|(_, rule)| rule(&flight));
         let faults = observer.faults_mut();
         let loss = if departed.is_none() {
-            Some((&mut faults.overflowed, EventKind::Overflowed { id, from, to, what, len }))
+            Some((&mut faults.overflowed, Fate::Overflowed(now)))
         } else if lost && from != to {
-            Some((&mut faults.lost, EventKind::Lost { id, from, to, what, len }))
+            Some((&mut faults.lost, Fate::Lost(now)))
         } else if is_ruled_out || !is_reachable || self.is_blocked(from, to) {
-            Some((&mut faults.cut, EventKind::Cut { id, from, to, what, len }))
+            Some((&mut faults.cut, Fate::Cut(now)))
         } else {
             None
         };
-        if let Some((count, event)) = loss {
+        if let Some((count, fate)) = loss {
             *count += 1;
-            self.lost += 1;
-            self.traffic.lost(kind);
-            return observer.record(now, event);
+            self.traffic.of(kind).lost += 1;
+            return observer.record(now, EventKind::Datagram { id, from, to, what, len, fate });
         }
         let has_link = from != to && self.network.has_links() && self.link_of(to).is_some();
         let event = if has_link { ScheduledEvent::Arrive } else { ScheduledEvent::Deliver };
         if let Some(copy_at) = copy_at {
             observer.faults_mut().duplicated += 1;
-            self.traffic.duplicated(kind);
+            self.traffic.of(kind).duplicated += 1;
             let id = self.number(&flight, [source, address], Sent { copy_of: Some(id), ..how }, observer);
             timeline.schedule(copy_at, event(Datagram { id, ..datagram.copy_for(to, address) }));
         }
@@ -226,7 +223,7 @@ impl Transit {
         let Datagram { to, via, what, ref packet, .. } = datagram;
         let flight = Flight { at: timeline.now(), from, to, via, what, packet };
         let id = self.number(&flight, [datagram.from, datagram.address], Sent::default(), observer);
-        self.traffic.sent(what);
+        self.traffic.of(what).sent += 1;
         timeline.schedule(timeline.now(), ScheduledEvent::Deliver(Datagram { id, ..datagram }));
     }
 
@@ -239,10 +236,10 @@ impl Transit {
     /// Records that the receiver's queue or socket had no room for a datagram of the party `from`.
     pub(super) fn overflowed(&mut self, now: Instant, from: Party, datagram: &Datagram, observer: &mut Observer) {
         let Datagram { id, to, what, ref packet, .. } = *datagram;
-        self.lost += 1;
-        self.traffic.lost(what);
+        self.traffic.of(what).lost += 1;
         observer.faults_mut().overflowed += 1;
-        observer.record(now, EventKind::Overflowed { id, from, to, what, len: packet.len() });
+        observer
+            .record(now, EventKind::Datagram { id, from, to, what, len: packet.len(), fate: Fate::Overflowed(now) });
     }
 
     /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the trace.
@@ -321,7 +318,7 @@ mod tests {
 
     /// Returns the time at which a datagram from `A` reaches `B`, if it does.
     fn arrival(transit: &mut Transit, is_reachable: bool) -> Option<Instant> {
-        let (mut timeline, mut observer) = (Timeline::new(), Observer::new(&WorldConfig::new(0, 2)));
+        let (mut timeline, mut observer) = (Timeline::default(), Observer::new(&WorldConfig::new(0, 2)));
         transit.cross(Some(Instant::ZERO), A, datagram("a"), is_reachable, &mut timeline, &mut observer);
         timeline.advance(Instant::FAR_FUTURE).map(|_| timeline.now())
     }

@@ -108,9 +108,9 @@ impl Volume {
 
     /// Checks that the entry `index` of the node's log survives any crash, if there is a disk.
     pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
-        let Some(disk) = &self.disk else { return Ok(()) };
+        let Some(stored) = self.stored() else { return Ok(()) };
         // Entries in a snapshot may be missing from the log on disk.
-        let safe = self.archive.term_at(index).or_else(|| disk.term_at(index));
+        let safe = self.archive.term_at(index).or_else(|| stored.term_at(index));
         persisted::counted(node.me().node(), index, node.consensus().log().term_at(index), safe)
     }
 
@@ -123,7 +123,7 @@ impl Volume {
         envelope: &Envelope,
         message: &Message,
     ) -> checkers::Result {
-        let Some(safe) = self.disk.as_ref().map(Disk::hard_state) else { return Ok(()) };
+        let Some(safe) = self.stored().map(|stored| stored.hard_state) else { return Ok(()) };
         let to = match to {
             Destination::Peer { node, .. } => Some(node),
             Destination::Group | Destination::Aggregator { .. } => None,

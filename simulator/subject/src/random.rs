@@ -3,14 +3,12 @@
 //!
 //! Numbers and texts are small and repeat often, so that requests refer to the same things.
 
-use std::fmt;
-
 use rand::Rng;
 use rand::rngs::SmallRng;
-use serde::de::value::U32Deserializer;
+use serde::de::value::{Error, U32Deserializer};
 use serde::de::{
-    self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess, SeqAccess,
-    VariantAccess, Visitor,
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, MapAccess, SeqAccess, VariantAccess,
+    Visitor,
 };
 
 /// Maximum number of items of a list or map.
@@ -34,7 +32,7 @@ pub(super) fn value<T: DeserializeOwned>(rng: &mut SmallRng) -> Result<T, String
     for _ in 0..ATTEMPTS {
         match T::deserialize(Random { rng, depth: 0 }) {
             Ok(value) => return Ok(value),
-            Err(RandomError(why)) => error = why,
+            Err(why) => error = why.to_string(),
         }
     }
     Err(error)
@@ -46,22 +44,12 @@ struct Random<'a> {
     depth: u32,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct RandomError(String);
-
-impl de::Error for RandomError {
-    fn custom<T: fmt::Display>(message: T) -> Self {
-        Self(message.to_string())
-    }
-}
-
-type Drawn<T> = Result<T, RandomError>;
+type Drawn<T> = Result<T, Error>;
 
 impl Random<'_> {
     fn part(&mut self) -> Drawn<Random<'_>> {
         if self.depth >= TOO_DEEP {
-            return Err(de::Error::custom("the type contains itself without an end"));
+            return Err(Error::custom("the type contains itself without an end"));
         }
         Ok(Random { rng: self.rng, depth: self.depth + 1 })
     }
@@ -91,10 +79,10 @@ macro_rules! draws {
 }
 
 impl<'de> Deserializer<'de> for Random<'_> {
-    type Error = RandomError;
+    type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Drawn<V::Value> {
-        Err(de::Error::custom("its format decides what it contains"))
+        Err(Error::custom("its format decides what it contains"))
     }
 
     draws!(
@@ -172,7 +160,7 @@ impl<'de> Deserializer<'de> for Random<'_> {
         visitor: V,
     ) -> Drawn<V::Value> {
         if variants.is_empty() {
-            return Err(de::Error::custom("the type has no values"));
+            return Err(Error::custom("the type has no values"));
         }
         let variant = self.rng.random_range(0..variants.len()) as u32;
         visitor.visit_enum(Variant { random: self.part()?, variant })
@@ -198,7 +186,7 @@ struct Items<'a> {
 }
 
 impl<'de> SeqAccess<'de> for Items<'_> {
-    type Error = RandomError;
+    type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<Option<T::Value>> {
         let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
@@ -208,7 +196,7 @@ impl<'de> SeqAccess<'de> for Items<'_> {
 }
 
 impl<'de> MapAccess<'de> for Items<'_> {
-    type Error = RandomError;
+    type Error = Error;
 
     fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Drawn<Option<T::Value>> {
         self.next_element_seed(seed)
@@ -225,17 +213,16 @@ struct Variant<'a> {
 }
 
 impl<'de> EnumAccess<'de> for Variant<'_> {
-    type Error = RandomError;
+    type Error = Error;
     type Variant = Self;
 
     fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Drawn<(T::Value, Self)> {
-        let variant: U32Deserializer<RandomError> = self.variant.into_deserializer();
-        Ok((seed.deserialize(variant)?, self))
+        Ok((seed.deserialize(U32Deserializer::<Error>::new(self.variant))?, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Variant<'_> {
-    type Error = RandomError;
+    type Error = Error;
 
     fn unit_variant(self) -> Drawn<()> {
         Ok(())

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use serde::de::value::Error;
 use serde::ser::{self, Serialize, Serializer};
 
 /// A value with its structure.
@@ -173,18 +174,7 @@ fn list<T>(
 #[derive(Clone, Copy, Debug)]
 struct Tree;
 
-/// Error of a `Serialize` implementation.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct SerializeError(String);
-
-impl ser::Error for SerializeError {
-    fn custom<T: fmt::Display>(message: T) -> Self {
-        Self(message.to_string())
-    }
-}
-
-type Result<T = Value> = std::result::Result<T, SerializeError>;
+type Result<T = Value> = std::result::Result<T, Error>;
 
 fn leaf(value: impl fmt::Debug) -> Result {
     Ok(Value::Leaf(format!("{value:?}")))
@@ -200,7 +190,7 @@ macro_rules! leaves {
 
 impl Serializer for Tree {
     type Ok = Value;
-    type Error = SerializeError;
+    type Error = Error;
     type SerializeSeq = Parts;
     type SerializeTuple = Parts;
     type SerializeTupleStruct = Parts;
@@ -212,12 +202,9 @@ impl Serializer for Tree {
     leaves!(
         serialize_bool bool, serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
         serialize_i128 i128, serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
-        serialize_u128 u128, serialize_f32 f32, serialize_f64 f64, serialize_char char, serialize_str &str
+        serialize_u128 u128, serialize_f32 f32, serialize_f64 f64, serialize_char char, serialize_str &str,
+        serialize_bytes &[u8]
     );
-
-    fn serialize_bytes(self, bytes: &[u8]) -> Result {
-        leaf(bytes)
-    }
 
     fn serialize_none(self) -> Result {
         Ok(Value::Leaf("None".to_owned()))
@@ -293,32 +280,22 @@ struct Parts {
     items: Vec<Value>,
 }
 
-impl Parts {
-    fn push<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-        self.items.push(value.serialize(Tree)?);
-        Ok(())
-    }
-
-    fn close(self) -> Result {
-        Ok(match self.name {
-            None => Value::List(self.items),
-            Some(name) => Value::Tuple(name, self.items),
-        })
-    }
-}
-
 macro_rules! parts {
     ($($trait:ident $method:ident),*) => {
         $(impl ser::$trait for Parts {
             type Ok = Value;
-            type Error = SerializeError;
+            type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<()> {
-                self.push(value)
+                self.items.push(value.serialize(Tree)?);
+                Ok(())
             }
 
             fn end(self) -> Result {
-                self.close()
+                Ok(match self.name {
+                    None => Value::List(self.items),
+                    Some(name) => Value::Tuple(name, self.items),
+                })
             }
         })*
     };
@@ -336,7 +313,7 @@ struct Entries {
 
 impl ser::SerializeMap for Entries {
     type Ok = Value;
-    type Error = SerializeError;
+    type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<()> {
         self.key = Some(key.serialize(Tree)?);
@@ -363,7 +340,7 @@ macro_rules! fields {
     ($($trait:ident),*) => {
         $(impl ser::$trait for Fields {
             type Ok = Value;
-            type Error = SerializeError;
+            type Error = Error;
 
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<()> {
                 self.fields.push((name, value.serialize(Tree)?));

@@ -7,7 +7,7 @@ use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
 use r2p2::client::Outcome;
 use simulator::registers::Request;
-use simulator::swarm::{self, GatewayDraw, Options, Verdict};
+use simulator::swarm::{self, Options, Verdict};
 use simulator::{Party, WorldConfig};
 
 fn behind_a_gateway(seed: u64, in_flight_max: usize, adapt: impl FnOnce(&mut WorldConfig)) -> Cluster {
@@ -112,10 +112,11 @@ fn credits_held_by_a_dead_replier_return() {
 fn swarm_runs_behind_gateways_are_clean() {
     for number in 0..20 {
         let mut options = Options::draw(swarm::seed_of(11, number));
-        options.gateway = Some(GatewayDraw {
+        options.gateway = Some(GatewayConfig {
             in_flight_max: [1, 3, 10, 1024][number as usize % 4],
             credit_deadline: Duration::from_millis([20, 100, 1_000][number as usize % 3]),
             delay_target: number.is_multiple_of(5).then_some(Duration::from_millis(5)),
+            ..GatewayConfig::default()
         });
         let report = swarm::run_options(&options);
         assert_eq!(report.verdict, Verdict::Clean, "{options}");

@@ -21,7 +21,7 @@ pub enum Choice {
 }
 
 /// Configuration of a [`Router`](super::Router).
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RouterConfig {
     /// How the router chooses a worker.
     pub choice: Choice,

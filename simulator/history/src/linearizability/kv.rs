@@ -149,15 +149,7 @@ impl Op {
 pub fn check(history: &History<Op, Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let scans = operations.iter().filter(|operation| matches!(operation.input, Op::Scan { .. })).count();
-    let mut report = Report {
-        verdict: Verdict::Linearizable,
-        operations: operations.len(),
-        unknown: history.unknown_count(),
-        not_executed: history.not_executed_count(),
-        scans,
-        partitions: 0,
-        explored: 0,
-    };
+    let mut report = Report { scans, ..Report::unchecked(history) };
     if let Some(at) = operations.iter().position(|operation| !has_possible_page(operation)) {
         let excerpt = excerpt::around::<MapModel>(&operations, &Stuck { at, because: Vec::new(), states: Vec::new() });
         report.verdict = Verdict::NotLinearizable(Violation { key: None, operations: operations.len(), excerpt });

@@ -127,6 +127,21 @@ pub struct Report {
     pub explored: u64,
 }
 
+impl Report {
+    /// Returns the report on a history in which no part has been checked, and so none has failed.
+    fn unchecked<I, O>(history: &History<I, O>) -> Self {
+        Self {
+            verdict: Verdict::Linearizable,
+            operations: history.operations().count(),
+            unknown: history.unknown_count(),
+            not_executed: history.not_executed_count(),
+            scans: 0,
+            partitions: 0,
+            explored: 0,
+        }
+    }
+}
+
 /// Whether a history is linearizable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
@@ -175,10 +190,10 @@ impl fmt::Display for Verdict {
         match self {
             Self::Linearizable => write!(f, "linearizable"),
             Self::NotLinearizable(Violation { key, operations, excerpt }) => {
-                write!(f, "not linearizable ({}, {operations} operations)\n{excerpt}", Part(key.as_ref()))
+                write!(f, "not linearizable ({}, {operations} operations)\n{excerpt}", part_name(key.as_ref()))
             }
             Self::Undecided(Undecided { key, operations, explored, excerpt }) => {
-                let part = Part(key.as_ref());
+                let part = part_name(key.as_ref());
                 write!(f, "undecided after {explored} states ({part}, {operations} operations)\n{excerpt}")
             }
         }
@@ -186,15 +201,8 @@ impl fmt::Display for Verdict {
 }
 
 /// Names a partition in a message.
-struct Part<'a>(Option<&'a Bytes>);
-
-impl fmt::Display for Part<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            Some(key) => write!(f, "key {key:?}"),
-            None => write!(f, "the whole history"),
-        }
-    }
+fn part_name(key: Option<&Bytes>) -> String {
+    key.map_or_else(|| "the whole history".to_owned(), |key| format!("key {key:?}"))
 }
 
 /// Checks a whole history without splitting it. `budget` is the number of states that the search
@@ -202,15 +210,7 @@ impl fmt::Display for Part<'_> {
 pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let part = check_part::<M>(None, &operations, budget);
-    Report {
-        verdict: part.verdict,
-        operations: operations.len(),
-        unknown: history.unknown_count(),
-        not_executed: history.not_executed_count(),
-        scans: 0,
-        partitions: 1,
-        explored: part.explored,
-    }
+    Report { verdict: part.verdict, partitions: 1, explored: part.explored, ..Report::unchecked(history) }
 }
 
 /// Checks a history for which the caller knows the order in which the operations took effect. If
@@ -221,15 +221,7 @@ pub fn check_in_order<M: Model>(history: &History<M::Op, M::Ret>, order: &[Ticke
     if certificate::replay::<M>(&operations, &history.places(order)).is_err() {
         return check::<M>(history, budget);
     }
-    Report {
-        verdict: Verdict::Linearizable,
-        operations: operations.len(),
-        unknown: history.unknown_count(),
-        not_executed: history.not_executed_count(),
-        scans: 0,
-        partitions: 1,
-        explored: 0,
-    }
+    Report { partitions: 1, ..Report::unchecked(history) }
 }
 
 /// The result for one partition.
