@@ -20,6 +20,7 @@ use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use network_roles::Role;
 use network_roles::router::{Choice, Router, RouterConfig, Transmit};
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};

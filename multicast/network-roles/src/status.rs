@@ -23,10 +23,10 @@ pub struct RoleStatus {
     pub address: String,
 }
 
-/// Named value.
+/// A counter, or another number with a name, in the report of a node or a role.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct CounterValue {
-    /// Name of the value.
+    /// Name of the number: the part of the system, a dot, and what is counted.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The value. Counters start at 0 when the process starts.

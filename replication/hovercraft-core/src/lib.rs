@@ -8,6 +8,9 @@
 //! must do. There are two drivers: the crate `hovercraft-runtime`, and the simulator. Services use
 //! the crate `hovercraft` instead of this one.
 
+#[macro_use(invariant)]
+extern crate r2p2;
+
 /// Whether the deliberate mistake of this name is active; see `mutation`. Only test builds have
 /// mutations. In all other builds the answer is the constant `false`, so the mistake is not
 /// compiled.

@@ -139,6 +139,7 @@ impl Routing {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use network_roles::Role;
     use r2p2::Forwarder;
     use r2p2::feedback::Outbox;
     use r2p2::message::{MessageHead, write_packets};

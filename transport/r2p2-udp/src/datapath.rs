@@ -24,9 +24,6 @@ pub const DATAGRAM_MAX: usize = 65_507;
 ///
 /// Every method panics if a [`SocketId`] does not belong to this datapath.
 pub trait Datapath {
-    /// Returns which optional features this datapath supports.
-    fn capabilities(&self) -> Capabilities;
-
     /// Appends datagrams that wait on `socket` to `batch`, without blocking. Stops after `budget`
     /// datagrams or when none are left. If several datagrams arrive in one buffer, all of them are
     /// taken, so the result may exceed `budget`.
@@ -78,17 +75,11 @@ pub enum Wake {
     Deadline,
 }
 
-/// Optional features of a datapath.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// Features of UDP sockets that not every kernel has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Capabilities {
-    /// A datagram to a multicast address reaches all members of the group.
-    pub multicast: bool,
     /// Several datagrams to one receiver (a *run*) are sent and received as one buffer.
     pub segmentation_offload: bool,
-    /// Datagrams are sent from the caller's memory without copying.
-    pub zero_copy: bool,
-    /// Datagrams carry their arrival time.
-    pub timestamps: bool,
     /// [`SocketCounters::datagrams_dropped_kernel`] is meaningful.
     pub kernel_drops: bool,
 }

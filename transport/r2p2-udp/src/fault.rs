@@ -7,7 +7,7 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::datapath::{Capabilities, Datapath, Outgoing, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use crate::datapath::{Datapath, Outgoing, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 
 /// Fault probabilities of one socket, from 0 to 1 per datagram.
 ///
@@ -137,10 +137,6 @@ impl<D: Datapath> Faulty<D> {
 }
 
 impl<D: Datapath> Datapath for Faulty<D> {
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let Faults { receive_loss, receive_duplication, .. } = self.socket(socket).faults;
         if receive_loss == 0.0 && receive_duplication == 0.0 {
@@ -326,10 +322,6 @@ mod tests {
     }
 
     impl Datapath for Memory {
-        fn capabilities(&self) -> Capabilities {
-            Capabilities::default()
-        }
-
         fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
             let waiting = &mut self.waiting[socket.0];
             let count = budget.min(waiting.len());

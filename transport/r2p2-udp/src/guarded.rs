@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 use r2p2_seal::{Batch, Guard, WallTime};
 
-use crate::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use crate::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use crate::random;
 
 /// Datapath that seals and opens all datagrams of another one. Without a guard, it changes nothing.
@@ -48,10 +48,6 @@ impl<D: Datapath> Guarded<D> {
 }
 
 impl<D: Datapath> Datapath for Guarded<D> {
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let first = batch.len();
         let taken = self.inner.receive(socket, budget, batch)?;

@@ -11,21 +11,7 @@ use crate::wire::{Extensions, Forwarded, HEADER_LEN, HEADER_LEN_MAX, Header, Mes
 const CHUNK: usize = 64 << 10;
 
 /// Bytes that forwarding adds to a packet.
-pub const FORWARDED_LEN: usize =
-    Extensions { forwarded: Some(Forwarded { client: Address::NONE, hop: 0 }), ..NONE }.header_len() - HEADER_LEN;
-
-const NONE: Extensions = Extensions {
-    session: None,
-    entry_index: None,
-    status: None,
-    digest: None,
-    no_handshake: false,
-    forwarded: None,
-    admin: false,
-    epoch: None,
-    cluster: None,
-    key: None,
-};
+pub const FORWARDED_LEN: usize = Extensions::FORWARDED_LEN;
 
 /// Writer of forwarded requests, and of DROPs to clients.
 #[derive(Debug, Default)]
@@ -47,8 +33,8 @@ impl Forwarder {
         if header.extensions.forwarded.is_some() || header_len > HEADER_LEN_MAX {
             return None;
         }
-        let fixed =
-            Header { extensions: Extensions { forwarded: Some(Forwarded { client, hop: 1 }), ..NONE }, ..*header };
+        let forwarded = Some(Forwarded { client, hop: 1 });
+        let fixed = Header { extensions: Extensions { forwarded, ..Extensions::default() }, ..*header };
         let bytes = packet.bytes();
         let buffer = self.room(bytes.len() + FORWARDED_LEN);
         buffer.resize(HEADER_LEN + FORWARDED_LEN, 0);
@@ -121,7 +107,7 @@ mod tests {
     #[test]
     fn forwarding_only_adds_the_extension() {
         let session = Some(Session { client: 1, seq: 2, first_unacked: 1 });
-        for extensions in [NONE, Extensions { session, no_handshake: true, ..NONE }] {
+        for extensions in [Extensions::default(), Extensions { session, no_handshake: true, ..Extensions::default() }] {
             for body in [&b""[..], b"body"] {
                 let forwarded = forward(&packet(extensions, body)).unwrap();
                 let expected = Extensions { forwarded: Some(Forwarded { client: CLIENT, hop: 1 }), ..extensions };
@@ -139,11 +125,11 @@ mod tests {
 
     #[test]
     fn refuses_a_second_forwarding_and_too_long_headers() {
-        let already = Extensions { forwarded: Some(Forwarded { client: CLIENT, hop: 1 }), ..NONE };
+        let already = Extensions { forwarded: Some(Forwarded { client: CLIENT, hop: 1 }), ..Extensions::default() };
         assert_eq!(forward(&packet(already, b"")), None);
         // Padding can extend a header to any length.
         for (padding, fits) in [(HEADER_LEN_MAX - HEADER_LEN - FORWARDED_LEN, true), (247 - FORWARDED_LEN + 1, false)] {
-            let mut bytes = packet(NONE, b"");
+            let mut bytes = packet(Extensions::default(), b"");
             bytes.resize(HEADER_LEN + padding, 0);
             bytes[1] = bytes.len() as u8;
             assert_eq!(forward(&bytes).is_some(), fits, "{padding}");
@@ -153,11 +139,11 @@ mod tests {
     #[test]
     fn packets_share_one_allocation() {
         let mut forwarder = Forwarder::new();
-        assert_eq!(forwarder.write_drop(0x1234, &NONE), write_drop(0x1234));
-        let request = Extensions { key: ClientKey::of_answer(7), entry_index: Some(9), ..NONE };
+        assert_eq!(forwarder.write_drop(0x1234, &Extensions::default()), write_drop(0x1234));
+        let request = Extensions { key: ClientKey::of_answer(7), entry_index: Some(9), ..Extensions::default() };
         assert_eq!(forwarder.write_drop(0x1234, &request), write_drop_for(0x1234, &request));
-        let first = forwarder.write_drop(1, &NONE);
-        let second = forwarder.write_drop(2, &NONE);
+        let first = forwarder.write_drop(1, &Extensions::default());
+        let second = forwarder.write_drop(2, &Extensions::default());
         assert_eq!(first.as_ptr().wrapping_add(first.len()), second.as_ptr());
     }
 }

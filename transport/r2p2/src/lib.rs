@@ -24,6 +24,18 @@ macro_rules! mutated {
     };
 }
 
+/// Returns an error with the formatted message from a `check` method, unless the condition holds.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! invariant {
+    ($holds:expr, $($message:tt)+) => {
+        let holds: bool = $holds;
+        if !holds {
+            return Err(format!($($message)+));
+        }
+    };
+}
+
 mod address;
 pub mod client;
 mod counters;
@@ -33,6 +45,7 @@ mod forward;
 pub mod message;
 #[cfg(feature = "mutations")]
 pub mod mutation;
+mod ordered_slab;
 pub mod reassembly;
 mod recurring;
 mod rtt;
@@ -46,6 +59,7 @@ pub use address::Address;
 pub use digest::{Digest, DigestKey, digest, digest_of};
 pub use forward::{FORWARDED_LEN, Forwarder};
 pub use message::{Message, MessageHead};
+pub use ordered_slab::{Handle, OrderedSlab};
 pub use recurring::Recurring;
 pub use rtt::RttEstimator;
 pub use shares::Shares;

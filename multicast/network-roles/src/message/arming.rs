@@ -110,7 +110,7 @@ impl Arm {
             return Err(MessageError::BadValue("first index of the term"));
         }
         let unicast = from.bool()?;
-        let count = count(from, ARM_MEMBER_LEN)?;
+        let count = from.count(MEMBERS_MAX, ARM_MEMBER_LEN, "number of members")?;
         let mut members: Vec<ArmMember> = Vec::with_capacity(count);
         for _ in 0..count {
             let node = node(from)?;
@@ -173,7 +173,7 @@ impl AggCommit {
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let (arm, epoch, commit) = (arm_id(from)?, from.u64()?, from.number()?);
-        let count = count(from, FIGURES_LEN)?;
+        let count = from.count(MEMBERS_MAX, FIGURES_LEN, "number of members")?;
         let mut members = Vec::with_capacity(count);
         for _ in 0..count {
             let node = node(from)?;
@@ -185,17 +185,6 @@ impl AggCommit {
         }
         Ok(Self { arm, epoch, commit, members })
     }
-}
-
-fn count(from: &mut Reader<'_>, item_len: usize) -> Result<usize, MessageError> {
-    let count = from.u32()? as usize;
-    if count > MEMBERS_MAX {
-        return Err(MessageError::BadValue("number of members"));
-    }
-    if count > from.remaining() / item_len {
-        return Err(MessageError::Truncated);
-    }
-    Ok(count)
 }
 
 fn node(from: &mut Reader<'_>) -> Result<NodeId, MessageError> {

@@ -67,11 +67,6 @@ impl Writer {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Returns the written bytes, so that the caller can append to them.
-    pub fn buffer(&mut self) -> &mut Vec<u8> {
-        &mut self.0
-    }
-
     /// Returns the written bytes.
     pub fn finish(self) -> Vec<u8> {
         self.0
@@ -183,6 +178,23 @@ impl<'a> Reader<'a> {
     pub fn number(&mut self) -> Result<u64, MessageError> {
         let number = self.u64()?;
         if number < NUMBER_MAX { Ok(number) } else { Err(MessageError::BadValue("term or index")) }
+    }
+
+    /// Reads the number of items in a list, so that a sender cannot cause a large allocation.
+    ///
+    /// # Errors
+    /// The number, which the error calls `name`, exceeds `max`. Or the rest of the message is too
+    /// short for so many items of `item_len_min` bytes.
+    #[inline]
+    pub fn count(&mut self, max: usize, item_len_min: usize, name: &'static str) -> Result<usize, MessageError> {
+        let count = self.u32()? as usize;
+        if count > max {
+            return Err(MessageError::BadValue(name));
+        }
+        if count > self.remaining() / item_len_min {
+            return Err(MessageError::Truncated);
+        }
+        Ok(count)
     }
 
     /// Checks that no bytes are left.

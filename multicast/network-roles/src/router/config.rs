@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use r2p2::Address;
+use serde::{Deserialize, Serialize};
 
 /// How the router chooses a worker.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Choice {
     /// Join the bounded shortest queue: each worker has at most [`RouterConfig::bound`] requests,
     /// and the others wait in the router.

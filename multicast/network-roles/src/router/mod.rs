@@ -37,7 +37,6 @@
 
 mod config;
 mod counters;
-mod role;
 mod waiting;
 mod workers;
 
@@ -47,11 +46,12 @@ mod tests;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use r2p2::reassembly::Reject;
 use r2p2::wire::{Answered, Extensions, HEADER_LEN, Header, MessageType, Packet, Policy};
-use r2p2::{Address, Forwarder};
-use r2p2::{Instant, reassembly::Reject};
+use r2p2::{Address, Forwarder, Instant};
 
 use crate::credit::{Credits, CreditsCounters, Held, RpcId};
+use crate::{Output, Role, To};
 
 pub use config::{Choice, RouterConfig};
 pub use counters::{RouterCounters, RouterGauges, WorkerGauges};
@@ -99,48 +99,7 @@ impl Router {
         }
     }
 
-    /// Processes a UDP payload from `from`. No input causes a panic.
-    pub fn handle_packet(&mut self, now: Instant, from: Address, bytes: &[u8]) {
-        self.counters.packets_received += 1;
-        let packet = match Packet::new_checked(bytes) {
-            Ok(packet) => packet,
-            Err(error) => return self.reject(error.into()),
-        };
-        match packet.kind() {
-            MessageType::Request => match Header::parse(&packet) {
-                Ok(header) => self.handle_request(now, from, &packet, &header),
-                Err(error) => self.reject(error.into()),
-            },
-            MessageType::Feedback => self.handle_feedback(now, from, &packet),
-            MessageType::Response
-            | MessageType::Ack
-            | MessageType::Drop
-            | MessageType::RaftRequest
-            | MessageType::RaftReply
-            | MessageType::RaftMessage
-            | MessageType::Event => self.counters.packets_refused_unexpected_type += 1,
-        }
-    }
-
-    /// Returns expired credits, evicts silent workers, and refuses requests that have waited too
-    /// long.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
-            self.workers.relieve(owner);
-        }
-        for gone in self.workers.pop_silent(now, self.config.silence) {
-            tracing::info!(worker = %gone, "worker evicted: it did not register again in time");
-            self.counters.workers_evicted += 1;
-            self.credits.forget_sender(gone);
-        }
-        self.send_waiting(now);
-        while let Some((rpc, extensions)) = self.waiting.pop_old(now) {
-            self.counters.requests_refused_waited_too_long += 1;
-            self.refuse(rpc, &extensions);
-        }
-    }
-
-    /// Returns when to call [`handle_timeout`](Self::handle_timeout), or `None` if no timeout is
+    /// Returns when to call [`handle_timeout`](Role::handle_timeout), or `None` if no timeout is
     /// needed.
     pub fn next_timeout(&self) -> Option<Instant> {
         let silent = self.workers.next_silent(self.config.silence);
@@ -175,6 +134,78 @@ impl Router {
     /// Returns the address of each worker and the number of its unanswered requests.
     pub fn workers(&self) -> impl Iterator<Item = (Address, usize)> {
         self.workers.iter()
+    }
+}
+
+impl Role for Router {
+    const NAME: &'static str = "router";
+
+    /// Processes a UDP payload from `from`. No input causes a panic.
+    fn handle_packet(&mut self, now: Instant, from: Address, bytes: &[u8]) {
+        self.counters.packets_received += 1;
+        let packet = match Packet::new_checked(bytes) {
+            Ok(packet) => packet,
+            Err(error) => return self.reject(error.into()),
+        };
+        match packet.kind() {
+            MessageType::Request => match Header::parse(&packet) {
+                Ok(header) => self.handle_request(now, from, &packet, &header),
+                Err(error) => self.reject(error.into()),
+            },
+            MessageType::Feedback => self.handle_feedback(now, from, &packet),
+            MessageType::Response
+            | MessageType::Ack
+            | MessageType::Drop
+            | MessageType::RaftRequest
+            | MessageType::RaftReply
+            | MessageType::RaftMessage
+            | MessageType::Event => self.counters.packets_refused_unexpected_type += 1,
+        }
+    }
+
+    /// Returns expired credits, evicts silent workers, and refuses requests that have waited too
+    /// long.
+    fn handle_timeout(&mut self, now: Instant) {
+        while let Some((_, Held { owner, .. })) = self.credits.pop_expired(now) {
+            self.workers.relieve(owner);
+        }
+        for gone in self.workers.pop_silent(now, self.config.silence) {
+            tracing::info!(worker = %gone, "worker evicted: it did not register again in time");
+            self.counters.workers_evicted += 1;
+            self.credits.forget_sender(gone);
+        }
+        self.send_waiting(now);
+        while let Some((rpc, extensions)) = self.waiting.pop_old(now) {
+            self.counters.requests_refused_waited_too_long += 1;
+            self.refuse(rpc, &extensions);
+        }
+    }
+
+    fn poll_output(&mut self, _: Instant) -> Output {
+        match self.poll_transmit() {
+            Some(Transmit { from: Some(from), to, packet }) => Output::SendAs { from, to, packet },
+            Some(Transmit { from: None, to, packet }) => Output::Send { to: To::One(to), packet },
+            None => Output::Timeout(self.next_timeout().unwrap_or(Instant::FAR_FUTURE)),
+        }
+    }
+
+    fn counters(&self) -> Vec<(String, u64)> {
+        let all = Self::counters(self).iter().chain(self.credits_counters().iter());
+        all.map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    fn gauges(&self) -> Vec<(String, u64)> {
+        let own = RouterGauges {
+            in_flight_requests: self.in_flight() as u64,
+            waiting_requests: self.waiting() as u64,
+            workers: self.workers().count() as u64,
+        };
+        let mut all: Vec<_> = own.iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        for (address, unanswered) in self.workers() {
+            let worker = WorkerGauges { worker_in_flight_requests: unanswered as u64 };
+            all.extend(worker.iter().map(|(name, value)| (format!("{name}.{address}"), value)));
+        }
+        all
     }
 }
 

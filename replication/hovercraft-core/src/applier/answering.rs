@@ -229,13 +229,10 @@ impl Answering {
     }
 
     /// Checks that answers follow `settings`, which are in force. Returns the violated invariant.
-    pub(super) fn check(&self, settings: &Settings) -> Result<(), &'static str> {
-        if self.origin.cluster != settings.cluster {
-            return Err("answers name the cluster of the settings in force");
-        }
-        if self.reply.as_bytes().len() + self.reply.remaining() != settings.reply_max {
-            return Err("replies have the maximum length of the settings in force");
-        }
+    pub(super) fn check(&self, settings: &Settings) -> Result<(), String> {
+        invariant!(self.origin.cluster == settings.cluster, "answers name the cluster of the settings in force");
+        let reply_max = self.reply.as_bytes().len() + self.reply.remaining();
+        invariant!(reply_max == settings.reply_max, "replies have the maximum length of the settings in force");
         Ok(())
     }
 }

@@ -69,11 +69,10 @@ impl Health {
     }
 
     /// Checks the place of a panic against the applied index. Returns the violated invariant.
-    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
-        match self.halt() {
-            Some(halt) if halt.index != applied + 1 => Err("a service halts at the entry after the applied one"),
-            _ => Ok(()),
-        }
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
+        let is_next = self.halt().is_none_or(|halt| halt.index == applied + 1);
+        invariant!(is_next, "a service halts at the entry after the applied one");
+        Ok(())
     }
 }
 

@@ -552,7 +552,7 @@ impl Applier {
     ///
     /// # Errors
     /// The first violated invariant.
-    pub fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), String> {
         self.health.check(self.applied())?;
         self.answering.check(self.settings())?;
         self.pipeline.check(self.applied())?;

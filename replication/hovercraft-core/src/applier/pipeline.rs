@@ -49,10 +49,9 @@ impl Pipeline {
     }
 
     /// Checks the requests in flight after the entry at `applied`. Returns the violated invariant.
-    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
-        if self.begun > applied + self.depth as u64 {
-            return Err("at most IN_FLIGHT_MAX requests have begun and are not complete");
-        }
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
+        let fits = self.begun <= applied + self.depth as u64;
+        invariant!(fits, "at most IN_FLIGHT_MAX requests have begun and are not complete");
         Ok(())
     }
 

@@ -448,16 +448,13 @@ impl Replicated {
     }
 
     /// Checks the invariants that hold between two entries. Returns the first violated one.
-    pub(super) fn check(&self) -> Result<(), &'static str> {
+    pub(super) fn check(&self) -> Result<(), String> {
         self.sessions.check()?;
         self.effects.timers.check()?;
         self.unacknowledged.check()?;
-        if self.has_new_messages() {
-            return Err("the messages of an entry are posted with that entry");
-        }
-        if self.unacknowledged.clients().any(|client| self.sessions.owner(client).is_none()) {
-            return Err("only open sessions have unacknowledged messages");
-        }
+        invariant!(!self.has_new_messages(), "the messages of an entry are posted with that entry");
+        let are_open = self.unacknowledged.clients().all(|client| self.sessions.owner(client).is_some());
+        invariant!(are_open, "only open sessions have unacknowledged messages");
         Ok(())
     }
 }

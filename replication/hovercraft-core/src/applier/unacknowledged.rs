@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use r2p2::Instant;
+use r2p2::{Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
-use crate::session::{Handle, OrderedSlab, SnapshotError, mix, mix_bytes};
+use crate::session::{SnapshotError, mix, mix_bytes};
 
 /// Maximum number of unacknowledged messages of one session. One more drops the oldest.
 pub const MESSAGES_MAX: usize = 1024;
@@ -34,7 +34,7 @@ const REPEAT_AFTER_MAX: Duration = Duration::from_secs(2);
 const REPEATED_MAX: usize = 16;
 
 /// The unacknowledged messages of all sessions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Unacknowledged {
     queues: BTreeMap<u64, Queue>,
     /// All messages, in log order.
@@ -89,18 +89,6 @@ pub(super) struct Outgoing<'a> {
     pub(super) first: u64,
     pub(super) index: LogIndex,
     pub(super) body: Option<&'a Bytes>,
-}
-
-impl Default for Unacknowledged {
-    fn default() -> Self {
-        Self {
-            queues: BTreeMap::new(),
-            messages: OrderedSlab::new(),
-            bytes: 0,
-            sum: 0,
-            repetition: Repetition::default(),
-        }
-    }
 }
 
 impl Queue {
@@ -263,18 +251,16 @@ impl Unacknowledged {
     }
 
     /// Checks the sums and the schedule against the messages. Returns the violated invariant.
-    pub(super) fn check(&self) -> Result<(), &'static str> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let queues = self.queues.iter().map(|(client, queue)| queue.hash(*client));
         let sum = queues.chain(self.messages.iter().map(|message| message.hash)).fold(0, u64::wrapping_add);
-        if sum != self.sum || self.messages.iter().map(Message::cost).sum::<usize>() != self.bytes {
-            return Err("the hash and the size of the unacknowledged messages are those of their contents");
-        }
+        let is_counted = sum == self.sum && self.messages.iter().map(Message::cost).sum::<usize>() == self.bytes;
+        invariant!(is_counted, "the hash and the size of the unacknowledged messages are those of their contents");
         let Repetition { fresh, due } = &self.repetition;
         for (client, queue) in &self.queues {
             let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.repeat.0, *client)));
-            if schedules != usize::from(queue.acknowledged + 1 < queue.next) {
-                return Err("exactly the sessions with unacknowledged messages are scheduled for a repetition");
-            }
+            let is_right = schedules == usize::from(queue.acknowledged + 1 < queue.next);
+            invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a repetition");
         }
         Ok(())
     }

@@ -1,10 +1,9 @@
 //! The Append message, which carries entries from the leader to its followers.
 
 use bytes::Bytes;
-use network_roles::message::{AppendHead, Writer};
+use network_roles::message::{AppendHead, Reader, Writer};
 
 use super::MessageError;
-use super::reader::Reader;
 use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
@@ -72,7 +71,8 @@ impl Append {
         }
     }
 
-    pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count } = AppendHead::parse(from)?;
         let count = count as usize;
         if count > from.remaining() / (ENTRY_LEN + 1) {
@@ -81,7 +81,8 @@ impl Append {
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
             let entry = Entry::parse(from.slice(ENTRY_LEN)?).ok_or(MessageError::BadValue("entry"))?;
-            let body = if from.bool()? { Some(from.bytes(entry.request.body_len as usize)?) } else { None };
+            let body =
+                if from.bool()? { Some(message.slice_ref(from.slice(entry.request.body_len as usize)?)) } else { None };
             if !body.as_ref().map_or(!entry.brings_body(), |body| entry.fits_body(body)) {
                 return Err(MessageError::BadValue("entry's own body"));
             }

@@ -1,11 +1,10 @@
 //! Fetch, Bodies and Hint: recovery of request bodies that multicast has lost (protocol.md §7.1).
 
 use bytes::Bytes;
-use network_roles::message::Writer;
+use network_roles::message::{Reader, Writer};
 use r2p2::Digest;
 
 use super::MessageError;
-use super::reader::Reader;
 use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::session::mix_bytes;
@@ -88,10 +87,7 @@ impl Fetch {
 
 impl Bodies {
     pub(super) fn emit(&self, to: &mut Writer) {
-        to.u32(self.missing.len() as u32);
-        for identity in &self.missing {
-            to.u128(identity.0);
-        }
+        emit_identities(&self.missing, to);
         to.u32(self.found.len() as u32);
         for Body { head, body } in &self.found {
             to.u8(u8::from(head.session.is_some()));
@@ -102,12 +98,9 @@ impl Bodies {
         }
     }
 
-    pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let missing_count = count(from, 16)?;
-        let mut missing = Vec::with_capacity(missing_count);
-        for _ in 0..missing_count {
-            missing.push(Digest(from.u128()?));
-        }
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
+        let missing = parse_identities(from)?;
         let found_count = count(from, 1 + HEAD_LEN + CHECKSUM_LEN)?;
         let mut found = Vec::with_capacity(found_count);
         for _ in 0..found_count {
@@ -117,7 +110,7 @@ impl Bodies {
             if from.u64()? != mix_bytes(&bytes) && !mutated!(FetchedHeadUnchecked) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }
-            found.push(Body { head, body: from.bytes(head.body_len as usize)? });
+            found.push(Body { head, body: message.slice_ref(from.slice(head.body_len as usize)?) });
         }
         Ok(Self { found, missing })
     }
@@ -125,29 +118,23 @@ impl Bodies {
 
 impl Hint {
     pub(super) fn emit(&self, to: &mut Writer) {
-        to.u32(self.identities.len() as u32);
-        for identity in &self.identities {
-            to.u128(identity.0);
-        }
+        emit_identities(&self.identities, to);
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let count = count(from, 16)?;
-        let mut identities = Vec::with_capacity(count);
-        for _ in 0..count {
-            identities.push(Digest(from.u128()?));
-        }
-        Ok(Self { identities })
+        Ok(Self { identities: parse_identities(from)? })
     }
 }
 
+fn emit_identities(identities: &[Digest], to: &mut Writer) {
+    to.u32(identities.len() as u32);
+    identities.iter().for_each(|identity| to.u128(identity.0));
+}
+
+fn parse_identities(from: &mut Reader<'_>) -> Result<Vec<Digest>, MessageError> {
+    (0..count(from, 16)?).map(|_| from.u128().map(Digest)).collect()
+}
+
 fn count(from: &mut Reader<'_>, item_len_min: usize) -> Result<usize, MessageError> {
-    let count = from.u32()? as usize;
-    if count > ITEMS_MAX {
-        return Err(MessageError::BadValue("number of items"));
-    }
-    if count > from.remaining() / item_len_min {
-        return Err(MessageError::Truncated);
-    }
-    Ok(count)
+    from.count(ITEMS_MAX, item_len_min, "number of items")
 }

@@ -1,9 +1,9 @@
 //! The answer of a member that was found at a new address (protocol.md §7.14).
 
-use network_roles::message::Writer;
+use network_roles::message::{Reader, Writer};
 use r2p2::Address;
 
-use super::{MessageError, Reader};
+use super::MessageError;
 use crate::membership::{Addresses, HostName};
 
 /// A member's proof that it receives messages at a new address.

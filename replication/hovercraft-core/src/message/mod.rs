@@ -12,7 +12,6 @@ mod append;
 mod bodies;
 mod kind;
 mod located;
-mod reader;
 mod snapshot;
 
 use bytes::Bytes;
@@ -21,11 +20,11 @@ use r2p2::Instant;
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Body, Fetch, FetchItem, Hint, ITEMS_MAX};
 pub use located::Located;
+use network_roles::message::Reader;
 pub use network_roles::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
     Reject, VERSION,
 };
-use reader::Reader;
 pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
 use crate::id::{LogIndex, Term};
@@ -398,7 +397,7 @@ impl Message {
             return Err(MessageError::BadValue("term"));
         }
         let message = match kind {
-            kind::APPEND => Self::Append(Append::parse(&mut from)?),
+            kind::APPEND => Self::Append(Append::parse(bytes, &mut from)?),
             kind::APPEND_ACK => Self::AppendAck(AppendAck::parse(&mut from)?),
             kind::HEARTBEAT => Self::Heartbeat(Heartbeat {
                 is_copy: from.bool()?,
@@ -425,7 +424,7 @@ impl Message {
             }),
             kind::TIMEOUT_NOW => Self::TimeoutNow,
             kind::FETCH => Self::Fetch(Fetch::parse(&mut from)?),
-            kind::BODIES => Self::Bodies(Bodies::parse(&mut from)?),
+            kind::BODIES => Self::Bodies(Bodies::parse(bytes, &mut from)?),
             kind::HINT => Self::Hint(Hint::parse(&mut from)?),
             kind::REFUSED => {
                 let reason = match from.u8()? {
@@ -449,8 +448,7 @@ impl Message {
             kind::WELCOME => Self::Welcome(Welcome { boot_id: from.u64()?, process: from.u32()? }),
             kind::MEMBERS => {
                 let len = from.u32()? as usize;
-                let bytes = from.bytes(len)?;
-                Self::Members(Membership::parse(&bytes).ok_or(MessageError::BadValue("membership"))?)
+                Self::Members(Membership::parse(from.slice(len)?).ok_or(MessageError::BadValue("membership"))?)
             }
             kind::LOCATE => Self::Locate(from.u64()?),
             kind::LOCATED => Self::Located(Located::parse(&mut from)?),
@@ -469,7 +467,7 @@ impl Message {
                 Self::StateHash(StateHash { index: from.number()?, hash: from.u64()?, program: from.u32()? })
             }
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
-            kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(&mut from)?),
+            kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),
             kind::SNAPSHOT_MISSING => Self::SnapshotMissing(SnapshotMissing::parse(&mut from)?),
             kind::RECEIVING => Self::Receiving(Receiving { index: from.number()? }),
             kind::INSTALLED => Self::Installed(Installed { index: from.number()?, term: from.number()? }),

@@ -1,10 +1,10 @@
 //! Messages for the transfer of snapshots, to nodes that need entries which the leader has removed
 //! (protocol.md §7.4).
 
-use network_roles::message::Writer;
+use bytes::Bytes;
+use network_roles::message::{Reader, Writer};
 
 use super::MessageError;
-use super::reader::Reader;
 use crate::id::{LogIndex, Term};
 use crate::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 
@@ -96,7 +96,8 @@ impl SnapshotChunk {
         to.bytes(&self.chunk.bytes);
     }
 
-    pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let info = SnapshotInfo::parse(&from.array()?);
         if info.index >= super::NUMBER_MAX || info.term >= super::NUMBER_MAX || info.id == 0 || info.len == 0 {
             return Err(MessageError::BadValue("snapshot"));
@@ -105,7 +106,7 @@ impl SnapshotChunk {
         if len > CHUNK_LEN {
             return Err(MessageError::BadValue("length of a chunk"));
         }
-        Ok(Self { info, chunk: Chunk { number, checksum, bytes: from.bytes(len)? } })
+        Ok(Self { info, chunk: Chunk { number, checksum, bytes: message.slice_ref(from.slice(len)?) } })
     }
 }
 

@@ -76,15 +76,6 @@
 //! `changes` and `report` only read the parts. Only `Node` lets Raft take a step, and it carries
 //! out the results at once (`Node::step`).
 
-/// Returns an error with this text from a `check` method, unless the condition holds.
-macro_rules! invariant {
-    ($holds:expr, $($text:tt)+) => {
-        if !$holds {
-            return Err(format!($($text)+));
-        }
-    };
-}
-
 mod bodies;
 mod changes;
 mod clocks;
@@ -150,9 +141,10 @@ pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
 pub use intake::ONLY_READS;
+pub use network_roles::CounterValue;
 pub use output::{AdminRequest, Counters, Destination, Output, StopReason};
 pub use snapshots::{cluster_of_snapshot, for_new_group};
-pub use status::{CounterValue, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+pub use status::{ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
 
 /// One member of a group. The [module](self) describes how to drive it.
 pub struct Node {
@@ -550,7 +542,7 @@ impl Node {
     fn enqueue(&mut self, now: Instant, queued: Option<Queued>, is_by_hint: bool) {
         let Some(queued) = queued else { return };
         if let Some(leader) = &mut self.leader {
-            leader.enqueue(queued, is_by_hint);
+            leader.orderer_mut().push(queued, is_by_hint);
         }
         if self.bodies.stop_fetching(&queued.identity) {
             self.retry_pending_appends(now);
@@ -843,7 +835,7 @@ impl Node {
             let (raft, out) = (self.replica.raft(), &mut self.out);
             let Some(leader) = &mut self.leader else { return };
             let may_order = leader.may_order(&self.replica, &self.peers) && self.time.knows_time_of_day();
-            leader.drop_unorderable(now, raft, &mut self.intake, &mut self.bodies, out);
+            leader.orderer_mut().drop_unorderable(now, raft, &mut self.intake, &mut self.bodies, out);
             let batch = may_order
                 .then(|| leader.next_batch(now, raft, self.execution.applied(), &self.intake, &self.bodies, out));
             let (Some(batch), first) = (batch.flatten(), raft.log().last() + 1) else { return };
@@ -852,7 +844,7 @@ impl Node {
             if !is_taken {
                 // The bodies stay in the unordered set, and the next leader orders them.
                 self.out.counters_mut().proposals_dropped += 1;
-                return leader.retract(first);
+                return leader.orderer_mut().retract(first);
             }
             leader.ordered(first, self.replica.raft().log(), &mut self.out);
         }
@@ -894,7 +886,7 @@ impl Node {
         if self.propose(now, vec![entry]) {
             self.out.counters_mut().upkeep_entries_proposed += 1;
         } else if let Some(leader) = &mut self.leader {
-            leader.retract(self.replica.raft().log().last() + 1);
+            leader.orderer_mut().retract(self.replica.raft().log().last() + 1);
         }
     }
 

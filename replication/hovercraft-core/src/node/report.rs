@@ -1,5 +1,6 @@
 //! Reports about a node, put together from its parts. Nothing here changes the node.
 
+use network_roles::CounterValue;
 use r2p2::Instant;
 
 use super::bodies::Bodies;
@@ -9,7 +10,7 @@ use super::intake::Intake;
 use super::leader::Leader;
 use super::output::Outbox;
 use super::peers::Peers;
-use super::status::{CounterValue, LAG_MAX, Obstacle, StatusReport};
+use super::status::{LAG_MAX, Obstacle, StatusReport};
 use super::time::Timekeeper;
 use crate::admin::MembersReport;
 use crate::config::{Mode, NodeConfig};

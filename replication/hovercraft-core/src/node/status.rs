@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use network_roles::CounterValue;
+
 use super::histogram::Histogram;
 use crate::id::{LogIndex, MemberId};
 use crate::membership::{MemberRole, Membership};
@@ -211,17 +213,6 @@ pub struct PeerStatus {
     /// term.
     #[prost(uint64, optional, tag = "7")]
     pub heard_us_ago: Option<u64>,
-}
-
-/// A counter, or another number with a name.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct CounterValue {
-    /// Name of the number: the part of the system, a dot, and what is counted.
-    #[prost(string, tag = "1")]
-    pub name: String,
-    /// The value. A counter counts from the start of the node.
-    #[prost(uint64, tag = "2")]
-    pub value: u64,
 }
 
 /// A reason why a node is not ready, however much of the log it has executed.

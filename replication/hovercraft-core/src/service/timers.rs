@@ -134,14 +134,11 @@ impl Timers {
 
     /// Checks that both indices and the hash describe the same timers. Returns the violated
     /// invariant.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
-        if self.by_time.len() != self.by_id.len() || self.iter().any(|(at, id)| self.get(id) != Some(at)) {
-            return Err("each timer is listed by its time and by its id");
-        }
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_listed = self.by_time.len() == self.by_id.len() && self.iter().all(|(at, id)| self.get(id) == Some(at));
+        invariant!(is_listed, "each timer is listed by its time and by its id");
         let hashes = self.with_partitions().map(|(at, id, partitions)| hash(id, at, partitions));
-        if hashes.fold(0, u64::wrapping_add) != self.sum {
-            return Err("the hash of the timers is that of their contents");
-        }
+        invariant!(hashes.fold(0, u64::wrapping_add) == self.sum, "the hash of the timers is that of their contents");
         Ok(())
     }
 

@@ -1,11 +1,11 @@
 //! The replies that the sessions keep for retransmissions: [`ReplyCache`].
 
 use bytes::{Buf, BufMut};
-use r2p2::Shares;
 use r2p2::wire::ReplyStatus;
+use r2p2::{Handle, OrderedSlab, Shares};
 
 use super::reply_body::ReplyBody;
-use super::{CachedReply, Handle, LOOKED_AT_MAX, OrderedSlab, SnapshotError, mix, mix_bytes};
+use super::{CachedReply, LOOKED_AT_MAX, SnapshotError, mix, mix_bytes};
 use crate::id::LogIndex;
 
 /// Memory that a cached reply takes beside its body, in bytes.
@@ -14,7 +14,7 @@ pub const REPLY_COST: usize = 128;
 const _: () = assert!(size_of::<Cached>() + size_of::<(u64, Handle)>() + 3 * size_of::<u32>() <= REPLY_COST);
 
 /// The cached replies of all sessions in log order, and the memory that each client key uses.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ReplyCache {
     replies: OrderedSlab<Cached>,
     bytes: Shares,
@@ -44,10 +44,6 @@ struct Cached {
 }
 
 impl ReplyCache {
-    pub(super) fn new() -> Self {
-        Self { replies: OrderedSlab::new(), bytes: Shares::default(), sum: 0 }
-    }
-
     /// Adds the newest reply, of a session with the client key `owner`. Returns its handle and its
     /// hash.
     pub(super) fn push(&mut self, write: Written, owner: u32, body: &[u8]) -> (Handle, u64) {
@@ -113,11 +109,13 @@ impl ReplyCache {
     }
 
     /// Checks the sums against the replies. Returns the violated invariant.
-    pub(super) fn check(&self) -> Result<(), &'static str> {
+    pub(super) fn check(&self) -> Result<(), String> {
         let sum = self.replies.iter().map(|cached| cached.hash).fold(0, u64::wrapping_add);
-        if sum != self.sum || self.replies.iter().map(|cached| cost(&cached.body)).sum::<usize>() != self.bytes() {
-            return Err("the hash and the size of the reply cache are those of its contents");
-        }
+        let bytes: usize = self.replies.iter().map(|cached| cost(&cached.body)).sum();
+        invariant!(
+            sum == self.sum && bytes == self.bytes(),
+            "the hash and the size of the reply cache are those of its contents"
+        );
         Ok(())
     }
 }
@@ -172,7 +170,7 @@ mod tests {
 
     #[test]
     fn a_heavy_key_loses_its_oldest_reply_or_its_new_one() {
-        let mut cache = ReplyCache::new();
+        let mut cache = ReplyCache::default();
         let light = push(&mut cache, 1, 0);
         let heavy = push(&mut cache, 2, 100_000);
         assert_eq!([1, 2].map(|owner| cache.victim(owner)), [Some(heavy); 2]);

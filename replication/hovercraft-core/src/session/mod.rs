@@ -8,7 +8,6 @@
 mod admission;
 mod cache;
 mod mixing;
-mod ordered_slab;
 mod own_expiries;
 mod owners;
 mod reply_body;
@@ -22,7 +21,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use r2p2::wire::{ReplyStatus, Session, SessionTerms};
-use r2p2::{Address, Instant};
+use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
@@ -31,7 +30,6 @@ pub use admission::{Admission, CachedReply, Lookup, Remembered};
 pub use cache::REPLY_COST;
 use cache::{ReplyCache, Written, cost};
 pub(crate) use mixing::{mix, mix_bytes};
-pub(crate) use ordered_slab::{Handle, OrderedSlab};
 use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
@@ -154,8 +152,8 @@ impl SessionTable {
             by_client: BTreeMap::new(),
             owners: Owners::default(),
             anonymous: BTreeSet::new(),
-            sessions: OrderedSlab::new(),
-            cache: ReplyCache::new(),
+            sessions: OrderedSlab::default(),
+            cache: ReplyCache::default(),
             own_expiries: OwnExpiries::default(),
             ended: VecDeque::new(),
             sum: 0,
@@ -753,25 +751,19 @@ impl SessionTable {
     ///
     /// # Errors
     /// The first violated invariant.
-    pub fn check(&self) -> Result<(), &'static str> {
+    pub fn check(&self) -> Result<(), String> {
         self.cache.check()?;
-        if self.len() > self.limits.sessions_max || self.cached_bytes() > self.limits.cache_bytes_max {
-            return Err("the sessions and their cached replies are within the limits");
-        }
+        let fits = self.len() <= self.limits.sessions_max && self.cached_bytes() <= self.limits.cache_bytes_max;
+        invariant!(fits, "the sessions and their cached replies are within the limits");
         let is_indexed = |(client, handle): (&u64, &Handle)| self.sessions.get(*handle).client == *client;
-        if self.by_client.len() != self.len() || !self.by_client.iter().all(is_indexed) {
-            return Err("each session is found by its id");
-        }
-        if !self.sessions.iter().map(|session| session.used_time).is_sorted() {
-            return Err("the sessions are ordered by their last use");
-        }
+        let are_indexed = self.by_client.len() == self.len() && self.by_client.iter().all(is_indexed);
+        invariant!(are_indexed, "each session is found by its id");
+        let is_ordered = self.sessions.iter().map(|session| session.used_time).is_sorted();
+        invariant!(is_ordered, "the sessions are ordered by their last use");
         let replies = self.sessions.iter().flat_map(|of| of.replies.iter().filter(|(seq, _)| of.window.contains(*seq)));
-        if replies.count() != self.cache.len() {
-            return Err("each cached reply belongs to an executed, unacknowledged write of an open session");
-        }
-        if self.sum != self.sum_from_scratch() {
-            return Err("the hash of the session table is that of its contents");
-        }
+        let is_owned = replies.count() == self.cache.len();
+        invariant!(is_owned, "each cached reply belongs to an executed, unacknowledged write of an open session");
+        invariant!(self.sum == self.sum_from_scratch(), "the hash of the session table is that of its contents");
         Ok(())
     }
 

@@ -77,7 +77,7 @@ impl PeerStorage {
 }
 
 /// The next batch to persist.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Persist {
     /// Number of the batch, one more than that of the last.
     pub number: u64,

@@ -856,7 +856,7 @@ impl ClusterConfig {
     pub fn router_config(&self) -> Option<RouterConfig> {
         let (section, default) = (self.router.as_ref()?, RouterConfig::default());
         Some(RouterConfig {
-            choice: section.choice.into(),
+            choice: section.choice,
             servers: section.servers.clone(),
             bound: section.bound,
             permitted: Some(self.nodes.iter().map(|entry| entry.requests).collect()),

@@ -32,10 +32,11 @@ pub use crate::network::host::look_up;
 pub use crate::network::resolver::within as limit_look_ups;
 pub use cluster::{ClusterConfig, Durability, FanOut, Threads};
 pub use error::ConfigError;
+pub use network_roles::router::Choice as RouterChoice;
 pub use node_entry::{NODES_MAX, NodeEntry};
 pub use ports::LocalPorts;
 pub use r2p2::Address;
 pub use sections::{
-    AggregatorSection, ClientSection, FaultsSection, GatewaySection, LimitsSection, RouterChoice, RouterSection,
-    TelemetrySection, TimingSection,
+    AggregatorSection, ClientSection, FaultsSection, GatewaySection, LimitsSection, RouterSection, TelemetrySection,
+    TimingSection,
 };

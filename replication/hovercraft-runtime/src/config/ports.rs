@@ -82,11 +82,6 @@ impl LocalPorts {
         Self { groups, ..self }
     }
 
-    /// Maximum number of nodes for which there are ports.
-    pub fn nodes_max(&self) -> usize {
-        self.nodes.len()
-    }
-
     /// Address for a gateway. Only a configuration with a section `[gateway]` uses it.
     pub fn gateway(&self) -> Address {
         Address::v4(Ipv4Addr::LOCALHOST, self.gateway)

@@ -12,7 +12,6 @@ use network_roles::gateway::GatewayConfig;
 use network_roles::router::{Choice, RouterConfig};
 use r2p2::Address;
 use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
-use serde::{Deserialize, Serialize};
 
 use super::ports::LocalPorts;
 use super::schema::section;
@@ -203,37 +202,10 @@ section! {
         pub servers: Vec<Address> = Vec::new(), read "host::list",
             see "wire-compatibility.md#plain-servers-behind-the-router";
         /// How the router chooses a worker.
-        pub choice: RouterChoice = RouterChoice::default();
+        pub choice: Choice = Choice::default();
         /// Maximum number of requests at one worker, with `choice = "jbsq"`. Further requests wait
         /// in the router.
         pub bound: usize = RouterConfig::default().bound, range 1..=1 << 16;
-    }
-}
-
-/// How a router chooses a worker.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RouterChoice {
-    /// Sends at most `bound` requests to one worker. The others wait in the router for the first
-    /// worker that has room (join-bounded-shortest-queue).
-    #[default]
-    Jbsq,
-    /// Sends each request at once to the worker with the fewest unanswered requests.
-    ShortestQueue,
-    /// Sends requests to the workers in turn.
-    RoundRobin,
-    /// Sends each request to a worker drawn at random.
-    Random,
-}
-
-impl From<RouterChoice> for Choice {
-    fn from(choice: RouterChoice) -> Self {
-        match choice {
-            RouterChoice::Jbsq => Self::Jbsq,
-            RouterChoice::ShortestQueue => Self::ShortestQueue,
-            RouterChoice::RoundRobin => Self::RoundRobin,
-            RouterChoice::Random => Self::Random,
-        }
     }
 }
 

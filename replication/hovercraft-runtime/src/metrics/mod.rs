@@ -204,7 +204,7 @@ impl Reporter {
                         text::of_node(report)
                     }
                     Report::Role(status) => {
-                        status.counters.push(network_roles::CounterValue { name, value });
+                        status.counters.push(CounterValue { name, value });
                         text::of_role(status)
                     }
                 },

@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_worker_becomes_a_label_and_label_values_are_escaped() {
-        let value = |name: &str| network_roles::CounterValue { name: name.to_owned(), value: 1 };
+        let value = |name: &str| CounterValue { name: name.to_owned(), value: 1 };
         let status = RoleStatus {
             role: "a\"b\\c\nd".to_owned(),
             gauges: vec![value("router.worker_in_flight_requests.127.0.0.1:7400")],

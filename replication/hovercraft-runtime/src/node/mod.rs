@@ -51,6 +51,7 @@
 
 mod driver;
 mod error;
+mod failure;
 mod group;
 pub mod handoff;
 mod priority;

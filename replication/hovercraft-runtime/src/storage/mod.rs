@@ -612,16 +612,7 @@ impl Drop for DiskStorage {
 /// Returns a batch without contents, for a log that ends with entry `last`. Its record only states
 /// which batches are safe.
 fn empty_batch(last: LogIndex) -> Persist {
-    Persist {
-        number: 0,
-        hard_state: None,
-        boot_ids: Vec::new(),
-        peers: Vec::new(),
-        starts: Starts::default(),
-        compacted: None,
-        first: last + 1,
-        records: Vec::new(),
-    }
+    Persist { first: last + 1, ..Persist::default() }
 }
 
 /// Removes the first segments of the journal and calls `step` before each change. The last file is

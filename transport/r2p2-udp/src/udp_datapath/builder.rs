@@ -65,7 +65,6 @@ impl Builder {
         let poller = Poller::new(sockets.iter().map(Socket::fd).chain([sleeper.fd()]))
             .map_err(SetupError::system("add the sockets to an epoll instance"))?;
         Ok(UdpDatapath {
-            kernel_drops: sockets.iter().all(|socket| sys::kernel_drops(socket.fd()).is_ok()),
             places: vec![sys::RECEIVE_MAX; sockets.len()],
             sender: Sender { sockets, clock, transmit_wait },
             sleeper,

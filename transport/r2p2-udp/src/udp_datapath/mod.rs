@@ -31,7 +31,6 @@ pub struct UdpDatapath {
     heads: Vec<sys::Head>,
     /// Number of buffers that the next system call offers, by socket.
     places: Vec<usize>,
-    kernel_drops: bool,
     losses: Losses,
 }
 
@@ -127,6 +126,13 @@ impl UdpDatapath {
         }
     }
 
+    /// Returns the optional features that the kernel supports on all sockets.
+    pub fn capabilities(&self) -> Capabilities {
+        let sockets = &self.sender.sockets;
+        let kernel_drops = sockets.iter().all(|socket| sys::kernel_drops(socket.fd()).is_ok());
+        Capabilities { segmentation_offload: sockets.iter().all(Socket::has_runs), kernel_drops }
+    }
+
     /// Returns the reason for the end of a wait that found an event.
     fn awake(&self) -> Wake {
         let event = self.poller.readable(self.socket_count());
@@ -135,15 +141,6 @@ impl UdpDatapath {
 }
 
 impl Datapath for UdpDatapath {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities {
-            multicast: true,
-            segmentation_offload: self.sender.sockets.iter().all(Socket::has_runs),
-            kernel_drops: self.kernel_drops,
-            ..Capabilities::default()
-        }
-    }
-
     fn receive(&mut self, id: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let socket = &self.sender.sockets[id.0];
         let counters = &socket.counters;

@@ -118,15 +118,15 @@ impl Inbox {
 
     /// Checks that no message waits although it is next, and that the size of the messages is known.
     pub(super) fn check(&self) -> Result<(), String> {
-        ensure!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
+        invariant!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
         let is_sorted = self.early.first_key_value().is_none_or(|(number, _)| *number > self.next);
-        ensure!(is_sorted, "an early message is not after message {}", self.next);
+        invariant!(is_sorted, "an early message is not after message {}", self.next);
         let ready = self.ready.iter().filter_map(|(_, event)| match event {
             Event::Message { body, .. } => Some(body),
             _ => None,
         });
         let bytes: usize = ready.chain(self.early.values().flatten()).map(Bytes::len).sum();
-        ensure!(bytes == self.bytes, "the inbox counts {} of {bytes} bytes", self.bytes);
+        invariant!(bytes == self.bytes, "the inbox counts {} of {bytes} bytes", self.bytes);
         Ok(())
     }
 

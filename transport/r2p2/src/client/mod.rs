@@ -12,16 +12,6 @@
 //! | `Paths` | the nodes that multicast reaches |
 //! | `Output` | packets and completions that wait for the caller |
 
-/// Returns an error with the formatted message from a `check` method unless the invariant holds.
-macro_rules! ensure {
-    ($holds:expr, $($message:tt)+) => {
-        let holds: bool = $holds;
-        if !holds {
-            return Err(format!($($message)+));
-        }
-    };
-}
-
 mod config;
 mod contact;
 mod counters;
@@ -507,9 +497,9 @@ impl Client {
         self.updates.check(operations.roles())?;
         self.routing.check(config)?;
         self.paths.check(config)?;
-        ensure!(operations.held() <= config.held_max, "{} operations are held", operations.held());
-        ensure!(operations.in_flight() <= config.outstanding_max, "{} are in flight", operations.in_flight());
-        ensure!(operations.admin_in_flight() <= config.admin_max, "{} admin requests", operations.admin_in_flight());
+        invariant!(operations.held() <= config.held_max, "{} operations are held", operations.held());
+        invariant!(operations.in_flight() <= config.outstanding_max, "{} are in flight", operations.in_flight());
+        invariant!(operations.admin_in_flight() <= config.admin_max, "{} admin requests", operations.admin_in_flight());
         Ok(())
     }
 

@@ -340,7 +340,12 @@ impl Operation {
 
     /// Checks that exactly the held operations have never been sent.
     pub(super) fn check(&self) -> Result<(), String> {
-        ensure!((self.role == Role::Held) == (self.attempts == 0), "{:?} was sent {} times", self.role, self.attempts);
+        invariant!(
+            (self.role == Role::Held) == (self.attempts == 0),
+            "{:?} was sent {} times",
+            self.role,
+            self.attempts
+        );
         Ok(())
     }
 }

@@ -215,10 +215,10 @@ impl Operations {
         for (&Slot { ticket, wake, .. }, operation) in self.iter() {
             operation.check()?;
             let has_timer = wake.is_some_and(|at| at <= operation.deadline() && self.timers.contains(&(at, ticket)));
-            ensure!(has_timer, "{ticket:?} has no timer by its deadline");
+            invariant!(has_timer, "{ticket:?} has no timer by its deadline");
             match operation.role() {
                 Role::Held => {
-                    ensure!(self.held.contains(&ticket), "{ticket:?} is held but not queued");
+                    invariant!(self.held.contains(&ticket), "{ticket:?} is held but not queued");
                     held += 1;
                     continue;
                 }
@@ -226,11 +226,11 @@ impl Operations {
                 Role::Admin { .. } => admin += 1,
                 Role::Open { .. } | Role::Update { .. } => {}
             }
-            ensure!(self.rids.find(operation.rid()) == Some(ticket), "{ticket:?} does not own its rid");
+            invariant!(self.rids.find(operation.rid()) == Some(ticket), "{ticket:?} does not own its rid");
         }
         let stated = [self.timers.len(), self.rids.len(), self.held.len(), self.in_flight, self.admin_in_flight];
         let counted = [self.len(), self.len() - held, held, in_flight, admin];
-        ensure!(stated == counted, "timers, rids, held, in flight and admin are {stated:?}, not {counted:?}");
+        invariant!(stated == counted, "timers, rids, held, in flight and admin are {stated:?}, not {counted:?}");
         Ok(())
     }
 }

@@ -142,7 +142,7 @@ impl Paths {
     /// Checks that only the nodes of `config` get copies.
     pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
         let stranger = self.unreached.iter().find(|node| !config.nodes.contains(node));
-        ensure!(stranger.is_none(), "{stranger:?} gets copies but is no node");
+        invariant!(stranger.is_none(), "{stranger:?} gets copies but is no node");
         Ok(())
     }
 }

@@ -135,7 +135,7 @@ impl Routing {
 
     /// Checks that direct reads go to the nodes of `config`.
     pub(super) fn check(&self, config: &ClientConfig) -> Result<(), String> {
-        ensure!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
+        invariant!(self.readers.nodes().eq(config.nodes.iter().copied()), "direct reads go to {:?}", self.readers);
         Ok(())
     }
 }

@@ -131,10 +131,10 @@ impl Session {
 
     fn check(&self, window: u64) -> Result<(), String> {
         let client = self.client;
-        ensure!(self.ended.len() as u64 <= window, "session {client} exceeds its window of {window} seqs");
-        ensure!(self.ended.front() != Some(&true), "first-unacknowledged of session {client} has not advanced");
+        invariant!(self.ended.len() as u64 <= window, "session {client} exceeds its window of {window} seqs");
+        invariant!(self.ended.front() != Some(&true), "first-unacknowledged of session {client} has not advanced");
         let unended = self.ended.iter().filter(|ended| !**ended).count();
-        ensure!(unended == self.outstanding, "session {client} counts {} of {unended} seqs", self.outstanding);
+        invariant!(unended == self.outstanding, "session {client} counts {} of {unended} seqs", self.outstanding);
         Ok(())
     }
 }
@@ -281,18 +281,22 @@ impl Sessions {
             requests += usize::from(matches!(role, Role::Open { .. }));
             if let Role::Session { client, seq } = role {
                 let is_known = self.get(client).is_some_and(|session| session.is_outstanding(seq));
-                ensure!(is_known, "seq {seq} of session {client} is in flight but not outstanding");
+                invariant!(is_known, "seq {seq} of session {client} is in flight but not outstanding");
                 operations += 1;
             }
         }
-        ensure!(requests == usize::from(self.opening().is_some()), "{requests} session requests in {:?}", self.current);
-        ensure!(self.id().is_none_or(|client| self.get(client).is_some()), "{:?} has no state", self.current);
+        invariant!(
+            requests == usize::from(self.opening().is_some()),
+            "{requests} session requests in {:?}",
+            self.current
+        );
+        invariant!(self.id().is_none_or(|client| self.get(client).is_some()), "{:?} has no state", self.current);
         for (&client, session) in &self.by_id {
             session.check(window)?;
-            ensure!(session.outstanding > 0 || self.id() == Some(client), "the unused session {client} is kept");
+            invariant!(session.outstanding > 0 || self.id() == Some(client), "the unused session {client} is kept");
         }
         let outstanding: usize = self.by_id.values().map(|session| session.outstanding).sum();
-        ensure!(outstanding == operations, "{outstanding} seqs are outstanding for {operations} operations");
+        invariant!(outstanding == operations, "{outstanding} seqs are outstanding for {operations} operations");
         Ok(())
     }
 }

@@ -201,7 +201,7 @@ impl SessionUpdates {
     /// exactly if one is in flight.
     pub(super) fn check(&self, roles: impl Iterator<Item = Role>) -> Result<(), String> {
         let updates = roles.filter(|role| role.is_update()).count();
-        ensure!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);
+        invariant!(updates == usize::from(self.in_flight.is_some()), "{updates} updates for {:?}", self.in_flight);
         self.inbox.check()
     }
 }

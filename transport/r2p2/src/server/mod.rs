@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::message::{Message, MessageHead, TooLong, write_packets};
-use crate::reassembly::{Progress, Reassembler, ReassemblyCounters, Reject};
+use crate::reassembly::{Progress, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
 use crate::{Address, Instant};
 
@@ -262,11 +262,6 @@ impl Server {
     /// Returns the counters.
     pub const fn counters(&self) -> &ServerCounters {
         &self.counters
-    }
-
-    /// Returns the counters of incomplete requests.
-    pub const fn reassembly_counters(&self) -> &ReassemblyCounters {
-        self.reassembler.counters()
     }
 
     /// Returns the incomplete requests.

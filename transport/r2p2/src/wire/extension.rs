@@ -217,6 +217,9 @@ pub const SEAL_LEN: usize = PREFIX_LEN + SEALED_KEY_LEN + SEAL_TAG_LEN;
 pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 
 impl Extensions {
+    /// Bytes that the extension *forwarded* takes in a header.
+    pub(crate) const FORWARDED_LEN: usize = PREFIX_LEN + FORWARDED_LEN;
+
     /// Returns the extensions of an ACK or a DROP for the request that has these extensions. They
     /// name that request, so that a recorded packet does not count for another one with its rid
     /// (protocol.md §3.5).

@@ -208,20 +208,15 @@ impl Scheduler {
     }
 
     /// Checks the window, which follows the entry at `applied`. Returns the violated invariant.
-    pub(super) fn check(&self, applied: LogIndex) -> Result<(), &'static str> {
-        if self.window.len() > WINDOW_MAX || self.views.len() > VIEWS_MAX || self.spare.len() > WINDOW_MAX {
-            return Err("the scheduler's window, views and spare jobs are within their limits");
-        }
-        if !self.window.iter().map(|slot| slot.at.0).is_sorted()
-            || self.window.front().is_some_and(|slot| slot.at.0 < applied)
-        {
-            return Err("scheduled work is in log order, and follows the applied entry");
-        }
+    pub(super) fn check(&self, applied: LogIndex) -> Result<(), String> {
+        let fits = self.window.len() <= WINDOW_MAX && self.views.len() <= VIEWS_MAX && self.spare.len() <= WINDOW_MAX;
+        invariant!(fits, "the scheduler's window, views and spare jobs are within their limits");
+        let is_ordered = [applied].into_iter().chain(self.window.iter().map(|slot| slot.at.0)).is_sorted();
+        invariant!(is_ordered, "scheduled work is in log order, and follows the applied entry");
         let mut borrowed = Claim::default();
         for slot in self.window.iter().filter(|slot| matches!(slot.state, State::Running)) {
-            if slot.claim.conflicts_with(borrowed) {
-                return Err("no running request needs a partition that another one writes");
-            }
+            let is_free = !slot.claim.conflicts_with(borrowed);
+            invariant!(is_free, "no running request needs a partition that another one writes");
             borrowed.add(slot.claim);
         }
         Ok(())

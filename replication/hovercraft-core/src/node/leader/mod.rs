@@ -27,7 +27,7 @@ use self::aggregation::Aggregation;
 use self::health::Health;
 use self::orderer::{Orderer, Position};
 use self::replicator::Replicator;
-use super::bodies::{Bodies, Queued};
+use super::bodies::Bodies;
 use super::election::Election;
 use super::intake::Intake;
 use super::output::Outbox;
@@ -99,6 +99,11 @@ impl Leader {
     /// The followers and their progress, to note events that concern only replication.
     pub(super) fn replicator_mut(&mut self) -> &mut Replicator {
         &mut self.replicator
+    }
+
+    /// The requests that wait for an entry, and the repliers.
+    pub(super) fn orderer_mut(&mut self) -> &mut Orderer {
+        &mut self.orderer
     }
 
     /// Whether a quorum was heard within an election timeout.
@@ -177,24 +182,6 @@ impl Leader {
         self.orderer.pending()
     }
 
-    /// Queues a request for ordering. `is_by_hint` says that this node has fetched it after a Hint.
-    pub(super) fn enqueue(&mut self, queued: Queued, is_by_hint: bool) {
-        self.orderer.push(queued, is_by_hint);
-    }
-
-    /// Drops requests from the front of the queue that have left the unordered set, are too old, or
-    /// have a revoked key.
-    pub(super) fn drop_unorderable(
-        &mut self,
-        now: Instant,
-        raft: &Consensus,
-        intake: &mut Intake,
-        bodies: &mut Bodies,
-        out: &mut Outbox,
-    ) {
-        self.orderer.drop_unorderable(now, raft, intake, bodies, out);
-    }
-
     /// Returns the next entries to propose, as far as repliers and window allow. They are announced
     /// to their repliers already, so [`Self::ordered`] or [`Self::retract`] must follow.
     pub(super) fn next_batch(
@@ -228,11 +215,6 @@ impl Leader {
             out.counters_mut().requests_ordered += 1;
             out.counters_mut().requests_ordered_by_hint += u64::from(is_by_hint);
         }
-    }
-
-    /// Takes back the entries from the index `first` on, because Raft has refused them.
-    pub(super) fn retract(&mut self, first: LogIndex) {
-        self.orderer.retract(first);
     }
 
     /// Chooses the replier of the next entry, which is an upkeep entry. `None` if no node

@@ -19,7 +19,7 @@ use crate::requests::repliers::Repliers;
 
 /// The requests that wait for a leader, and the nodes that owe answers.
 #[derive(Debug)]
-pub(super) struct Orderer {
+pub(crate) struct Orderer {
     config: Arc<NodeConfig>,
     /// Requests to order, in order of arrival. Each has the number of its stay in the unordered
     /// set. A request that has left the set and returned is queued again under its new number, so
@@ -84,7 +84,7 @@ impl Orderer {
 
     /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
     /// ordered or dropped.
-    pub(super) fn push(&mut self, Queued { key, identity, stay }: Queued, is_by_hint: bool) {
+    pub(crate) fn push(&mut self, Queued { key, identity, stay }: Queued, is_by_hint: bool) {
         self.pending.push(key, (identity, stay));
         if is_by_hint {
             self.by_hint.insert(identity);
@@ -93,7 +93,7 @@ impl Orderer {
 
     /// Drops requests from the front of the queue that have left the unordered set, those of
     /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
-    pub(super) fn drop_unorderable(
+    pub(crate) fn drop_unorderable(
         &mut self,
         now: Instant,
         raft: &Consensus,
@@ -145,8 +145,8 @@ impl Orderer {
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
             let (len, limits) = (waiting.body.len(), &self.config.limits);
-            let is_window_full = last - applied >= limits.window_entries_max as u64
-                || self.window.bytes() + len > limits.window_bytes_max;
+            let is_window_full =
+                last - applied >= limits.window_entries_max as u64 || self.window.sum + len > limits.window_bytes_max;
             if is_window_full && !mutated!(WindowUnbounded) {
                 return (entries, true);
             }
@@ -187,7 +187,7 @@ impl Orderer {
 
     /// Takes back the announcements from the index `first` on, because Raft has refused the
     /// entries.
-    pub(super) fn retract(&mut self, first: LogIndex) {
+    pub(crate) fn retract(&mut self, first: LogIndex) {
         self.repliers.retract(first);
         self.window.retract(first);
     }
@@ -196,8 +196,8 @@ impl Orderer {
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
         [
-            Queue::new("announced bodies", self.window.len(), limits.window_entries_max),
-            Queue::new("bytes of announced bodies", self.window.bytes(), limits.window_bytes_max),
+            Queue::new("announced bodies", self.window.bodies.len(), limits.window_entries_max),
+            Queue::new("bytes of announced bodies", self.window.sum, limits.window_bytes_max),
             Queue::new("requests known by hint", self.by_hint.len(), self.pending.len()),
         ]
     }
@@ -221,14 +221,6 @@ struct ByteWindow {
 }
 
 impl ByteWindow {
-    fn len(&self) -> usize {
-        self.bodies.len()
-    }
-
-    fn bytes(&self) -> usize {
-        self.sum
-    }
-
     fn announce(&mut self, index: LogIndex, len: usize) {
         self.bodies.push_back((index, len));
         self.sum += len;
@@ -260,11 +252,11 @@ mod tests {
             window.announce(index, len);
         }
         window.applied(4);
-        assert_eq!((window.len(), window.bytes()), (3, 90));
+        assert_eq!((window.bodies.len(), window.sum), (3, 90));
         window.retract(6);
-        assert_eq!((window.len(), window.bytes()), (1, 20));
+        assert_eq!((window.bodies.len(), window.sum), (1, 20));
         window.applied(9);
-        assert_eq!((window.len(), window.bytes()), (0, 0));
+        assert_eq!((window.bodies.len(), window.sum), (0, 0));
     }
 
     /// Makes a batch of `count` waiting requests, behind entry 1. Returns the orderer, the length

@@ -8,8 +8,8 @@
 //! and a node that receives a snapshot would fall behind again meanwhile.
 
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
@@ -24,6 +24,7 @@ use r2p2_udp::Waker;
 
 use crate::metrics::{ArchiveCounters, ArchiveGauges, of_part};
 use crate::node::NodeError;
+use crate::node::failure::Failure;
 
 /// Niceness of the thread that takes a snapshot; see `nice(2)`.
 const NICE: libc::c_int = 10;
@@ -60,8 +61,7 @@ enum Job {
 struct Shared {
     /// Set when the node stops. It cancels the current job.
     stop: AtomicBool,
-    failed: AtomicBool,
-    error: Mutex<Option<StorageError>>,
+    failure: Failure,
     pushed: AtomicU64,
     done: AtomicU64,
     taken: AtomicU64,
@@ -76,15 +76,8 @@ impl ArchiveThread {
         let (jobs, to_do) = unbounded();
         let (to_network, events) = unbounded();
         let handle = ArchiveHandle { jobs, to_network, waker, shared: Arc::new(Shared::default()) };
-        let thread_handle = handle.clone();
-        let work = move || {
-            let guard = FailureGuard { handle: &thread_handle };
-            let result = run_jobs(archive, &to_do, &thread_handle);
-            if let Err(error) = result {
-                *thread_handle.shared.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-            }
-            drop(guard);
-        };
+        let own = handle.clone();
+        let work = move || own.shared.failure.watch(&own.waker, || run_jobs(archive, &to_do, &own));
         let thread = thread::Builder::new().name(format!("{node}-archive")).spawn(work)?;
         Ok(Self { handle, events, node, thread: Some(thread) })
     }
@@ -104,12 +97,7 @@ impl ArchiveThread {
     /// # Errors
     /// The archive thread has failed.
     pub(super) fn next_event(&mut self) -> Result<Option<ArchiveEvent>, StorageError> {
-        if self.handle.shared.failed.load(Ordering::Acquire) {
-            let error = self.handle.shared.error.lock().unwrap_or_else(PoisonError::into_inner).take();
-            return Err(error.unwrap_or_else(|| {
-                StorageError::Io("the archive thread panicked; its message is on standard error".to_owned())
-            }));
-        }
+        self.handle.shared.failure.check("archive")?;
         Ok(self.events.try_recv().ok())
     }
 
@@ -202,22 +190,6 @@ impl ArchiveHandle {
     fn report(&self, event: ArchiveEvent) {
         _ = self.to_network.send(event);
         self.waker.wake();
-    }
-}
-
-/// Reports a failure when the thread ends with an error or a panic.
-struct FailureGuard<'a> {
-    handle: &'a ArchiveHandle,
-}
-
-impl Drop for FailureGuard<'_> {
-    fn drop(&mut self) {
-        let shared = &self.handle.shared;
-        let error = shared.error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        if error || thread::panicking() {
-            shared.failed.store(true, Ordering::Release);
-            self.handle.waker.wake();
-        }
     }
 }
 

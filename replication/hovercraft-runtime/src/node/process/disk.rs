@@ -11,7 +11,7 @@
 //! thread. The order of batches is preserved because there is only one store.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -23,6 +23,7 @@ use r2p2_udp::{Clock, Waker};
 
 use crate::metrics::{DiskCounters, DiskGauges, of_part};
 use crate::node::NodeError;
+use crate::node::failure::Failure;
 use crate::node::priority::run_soon;
 
 /// Idle time after which the disk thread calls [`Storage::rest`].
@@ -50,8 +51,7 @@ struct Shared<S> {
     queue: Queue<S>,
     /// Number of the last safe batch that the disk thread has written.
     safe: AtomicU64,
-    failed: AtomicBool,
-    error: Mutex<Option<StorageError>>,
+    failure: Failure,
     batches: AtomicU64,
     syncs: AtomicU64,
     sync_durations: Mutex<Histogram>,
@@ -63,8 +63,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
         let shared = Arc::new(Shared {
             queue: Queue { waiting: Mutex::new(waiting), changed: Condvar::new() },
             safe: AtomicU64::new(0),
-            failed: AtomicBool::new(false),
-            error: Mutex::new(None),
+            failure: Failure::default(),
             batches: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
             sync_durations: Mutex::new(Histogram::new("disk.sync_duration")),
@@ -76,11 +75,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
                 // thread's lock.
                 run_soon(realtime);
             }
-            let guard = FailureGuard { shared: &thread_shared, waker: &waker };
-            if let Err(error) = write_all(store, &thread_shared, &waker) {
-                *thread_shared.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-            }
-            drop(guard);
+            thread_shared.failure.watch(&waker, || write_all(store, &thread_shared, &waker));
         };
         let thread = thread::Builder::new().name(format!("{node}-disk")).spawn(write)?;
         Ok(Self { store: None, pushed: 0, reported: 0, written: 0, at_once: 0, shared, node, thread: Some(thread) })
@@ -104,10 +99,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
                 self.store = Some(store);
             }
             Ok(false) => self.shared.queue.put_back(store, batch),
-            Err(error) => {
-                *self.shared.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
-                self.shared.failed.store(true, Ordering::Release);
-            }
+            Err(error) => self.shared.failure.record(error),
         }
     }
 
@@ -116,12 +108,7 @@ impl<S: Storage + Send + 'static> Disk<S> {
     /// # Errors
     /// The disk thread has failed.
     pub(super) fn progress(&mut self) -> Result<Option<u64>, StorageError> {
-        if self.shared.failed.load(Ordering::Acquire) {
-            let error = self.shared.error.lock().unwrap_or_else(PoisonError::into_inner).take();
-            return Err(error.unwrap_or_else(|| {
-                StorageError::Io("the disk thread panicked; its message is on standard error".to_owned())
-            }));
-        }
+        self.shared.failure.check("disk")?;
         let safe = self.shared.safe.load(Ordering::Acquire).max(self.written);
         let is_new = safe > self.reported;
         self.reported = safe;
@@ -157,22 +144,6 @@ impl<S> Drop for Disk<S> {
     /// never started.
     fn drop(&mut self) {
         _ = self.finish();
-    }
-}
-
-/// Reports a failure when the thread ends with an error or a panic.
-struct FailureGuard<'a, S> {
-    shared: &'a Shared<S>,
-    waker: &'a Waker,
-}
-
-impl<S> Drop for FailureGuard<'_, S> {
-    fn drop(&mut self) {
-        let error = self.shared.error.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        if error || thread::panicking() {
-            self.shared.failed.store(true, Ordering::Release);
-            self.waker.wake();
-        }
     }
 }
 

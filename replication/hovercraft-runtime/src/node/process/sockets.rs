@@ -7,7 +7,7 @@ use fan_out::{Attachment, SenderError};
 use hovercraft_core::membership::Addresses;
 use r2p2::{Address, Instant};
 use r2p2_seal::{Guard, GuardConfig, SocketRole};
-use r2p2_udp::datapath::{Capabilities, Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
+use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use r2p2_udp::fault::{Faults, Faulty};
 use r2p2_udp::{Clock, Guarded, Sender, SocketOptions, UdpDatapath, Waker};
 use socket2::{Domain, Socket, Type};
@@ -33,14 +33,14 @@ const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 /// The datapath of a node. It opens and seals all datagrams, unless the configuration is insecure.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    datapath: Guarded<Network>,
+    datapath: Guarded<Network<UdpDatapath>>,
 }
 
-/// The sockets, with injected faults if the configuration has any.
+/// A datapath, with injected faults if the configuration has any.
 #[derive(Debug)]
-enum Network {
-    Plain(UdpDatapath),
-    Faulty(Faulty<UdpDatapath>),
+enum Network<D> {
+    Plain(D),
+    Faulty(Faulty<D>),
 }
 
 /// The configuration of the guards of a node: of its network thread, and of its apply thread.
@@ -112,30 +112,28 @@ pub(crate) fn open(
     for advice in (0..udp.socket_count()).filter_map(|socket| udp.buffers(SocketId(socket)).advice()).take(1) {
         tracing::warn!(node = entry.id, "{advice}");
     }
-    let network = if config.faults.any() {
-        Network::Faulty(with_faults(udp, config, u64::from(entry.id)))
-    } else {
-        Network::Plain(udp)
-    };
+    let network = Network::new(udp, config, u64::from(entry.id));
     Ok((Sockets { datapath: Guarded::new(network, guard.map(Guard::new)) }, attached))
 }
 
-/// Injects faults into everything received and into answers to clients. Messages to other nodes are
-/// affected only when they are received, so each datagram is exposed once.
-fn with_faults<D: Datapath>(inner: D, config: &ClusterConfig, stream: u64) -> Faulty<D> {
-    let (loss, duplicate) = (config.faults.loss, config.faults.duplicate);
-    let receiving = Faults { receive_loss: loss, receive_duplication: duplicate, ..Faults::NONE };
-    let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut faulty = Faulty::new(inner, seed, receiving);
-    let both = Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving };
-    faulty.set(REQUESTS, both);
-    faulty
-}
+impl<D: Datapath> Network<D> {
+    /// Injects the configured faults into everything received and into answers to clients. Messages
+    /// to other nodes are affected only when they are received, so each datagram is exposed once.
+    fn new(inner: D, config: &ClusterConfig, stream: u64) -> Self {
+        if !config.faults.any() {
+            return Self::Plain(inner);
+        }
+        let (loss, duplicate) = (config.faults.loss, config.faults.duplicate);
+        let receiving = Faults { receive_loss: loss, receive_duplication: duplicate, ..Faults::NONE };
+        let seed = stream.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mut faulty = Faulty::new(inner, seed, receiving);
+        faulty.set(REQUESTS, Faults { transmit_loss: loss, transmit_duplication: duplicate, ..receiving });
+        Self::Faulty(faulty)
+    }
 
-impl Network {
-    fn udp(&self) -> &UdpDatapath {
+    fn inner(&self) -> &D {
         match self {
-            Self::Plain(udp) => udp,
+            Self::Plain(inner) => inner,
             Self::Faulty(faulty) => faulty.inner(),
         }
     }
@@ -149,7 +147,7 @@ impl Sockets {
     }
 
     pub(super) fn udp(&self) -> &UdpDatapath {
-        self.datapath.inner().udp()
+        self.datapath.inner().inner()
     }
 
     /// Tells the guard at which addresses other processes reach this node: at `advertised`, and at
@@ -219,11 +217,7 @@ impl Sockets {
     /// Returns a second sender of answers for the apply thread. It uses the same socket, has the
     /// same faults, and a guard of its own.
     pub(crate) fn answers(&self, config: &ClusterConfig, entry: &NodeEntry, guard: Option<GuardConfig>) -> Answers {
-        let only = SendOnly(self.udp().sender());
-        let network = match self.datapath.inner() {
-            Network::Plain(_) => AnswersNetwork::Plain(only),
-            Network::Faulty(_) => AnswersNetwork::Faulty(with_faults(only, config, u64::from(entry.id) | 1 << 32)),
-        };
+        let network = Network::new(SendOnly(self.udp().sender()), config, u64::from(entry.id) | 1 << 32);
         Answers { datapath: Guarded::new(network, guard.map(Guard::new)) }
     }
 
@@ -252,10 +246,6 @@ fn of_socket(
 }
 
 impl Datapath for Sockets {
-    fn capabilities(&self) -> Capabilities {
-        self.datapath.capabilities()
-    }
-
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         self.datapath.receive(socket, budget, batch)
     }
@@ -273,47 +263,37 @@ impl Datapath for Sockets {
     }
 }
 
-impl Datapath for Network {
-    fn capabilities(&self) -> Capabilities {
-        self.udp().capabilities()
-    }
-
+impl<D: Datapath> Datapath for Network<D> {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         match self {
-            Self::Plain(udp) => udp.receive(socket, budget, batch),
+            Self::Plain(inner) => inner.receive(socket, budget, batch),
             Self::Faulty(faulty) => faulty.receive(socket, budget, batch),
         }
     }
 
     fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
         match self {
-            Self::Plain(udp) => udp.transmit(batch),
+            Self::Plain(inner) => inner.transmit(batch),
             Self::Faulty(faulty) => faulty.transmit(batch),
         }
     }
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
         match self {
-            Self::Plain(udp) => udp.wait(deadline),
+            Self::Plain(inner) => inner.wait(deadline),
             Self::Faulty(faulty) => faulty.wait(deadline),
         }
     }
 
     fn counters(&self, socket: SocketId) -> SocketCounters {
-        self.udp().counters(socket)
+        self.inner().counters(socket)
     }
 }
 
 /// The sender of answers that the apply thread uses.
 #[derive(Debug)]
 pub(crate) struct Answers {
-    datapath: Guarded<AnswersNetwork>,
-}
-
-#[derive(Debug)]
-enum AnswersNetwork {
-    Plain(SendOnly),
-    Faulty(Faulty<SendOnly>),
+    datapath: Guarded<Network<SendOnly>>,
 }
 
 impl Answers {
@@ -324,38 +304,8 @@ impl Answers {
     /// Returns the counters of injected faults.
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
         match self.datapath.inner() {
-            AnswersNetwork::Plain(_) => Vec::new(),
-            AnswersNetwork::Faulty(faulty) => {
-                of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect()
-            }
-        }
-    }
-}
-
-impl Datapath for AnswersNetwork {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
-    }
-
-    fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
-        Ok(0)
-    }
-
-    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
-        match self {
-            Self::Plain(only) => only.transmit(batch),
-            Self::Faulty(faulty) => faulty.transmit(batch),
-        }
-    }
-
-    fn wait(&mut self, _: Option<Instant>) -> io::Result<Wake> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
-    fn counters(&self, socket: SocketId) -> SocketCounters {
-        match self {
-            Self::Plain(only) => only.counters(socket),
-            Self::Faulty(faulty) => faulty.counters(socket),
+            Network::Plain(_) => Vec::new(),
+            Network::Faulty(faulty) => of_socket("faults", "replies", faulty.fault_counters(REQUESTS).iter()).collect(),
         }
     }
 }
@@ -365,10 +315,6 @@ impl Datapath for AnswersNetwork {
 pub(super) struct SendOnly(Sender);
 
 impl Datapath for SendOnly {
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
-    }
-
     fn receive(&mut self, _: SocketId, _: usize, _: &mut ReceiveBatch) -> io::Result<usize> {
         Ok(0)
     }

@@ -95,12 +95,9 @@ pub fn restore(
     storage.write(&Persist {
         number: 1,
         hard_state: Some(HardState { term: known_in.max(info.term), vote: None }),
-        boot_ids: Vec::new(),
-        peers: Vec::new(),
-        starts: Default::default(),
         compacted: Some((info.index, info.term)),
         first: info.index + 1,
-        records: Vec::new(),
+        ..Persist::default()
     })?;
     storage.sync()?;
     Ok(restored)

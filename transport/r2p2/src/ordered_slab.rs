@@ -5,7 +5,7 @@
 /// Handles are positions in memory that depend on the history of the list. They must never
 /// influence replicated state. The order of the values may.
 #[derive(Clone, Debug)]
-pub(crate) struct OrderedSlab<T> {
+pub struct OrderedSlab<T> {
     slots: Vec<Slot<T>>,
     /// The first free slot. Free slots are linked by `after`.
     free: u32,
@@ -16,7 +16,7 @@ pub(crate) struct OrderedSlab<T> {
 
 /// Identifies a value in its list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Handle(u32);
+pub struct Handle(u32);
 
 #[derive(Clone, Debug)]
 struct Slot<T> {
@@ -28,22 +28,30 @@ struct Slot<T> {
 
 const NONE: u32 = u32::MAX;
 
-impl<T> OrderedSlab<T> {
-    pub(crate) const fn new() -> Self {
+impl<T> Default for OrderedSlab<T> {
+    fn default() -> Self {
         Self { slots: Vec::new(), free: NONE, front: NONE, back: NONE, len: 0 }
     }
+}
 
-    pub(crate) const fn len(&self) -> usize {
+impl<T> OrderedSlab<T> {
+    /// Returns the number of values.
+    pub const fn len(&self) -> usize {
         self.len
     }
 
+    /// Returns whether the list has no values.
+    pub const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
     /// Adds a value at the end.
-    pub(crate) fn push_back(&mut self, value: T) -> Handle {
+    pub fn push_back(&mut self, value: T) -> Handle {
         let at = if self.free == NONE {
             let at = u32::try_from(self.slots.len())
                 .ok()
                 .filter(|&at| at != NONE)
-                .expect("the limits of the session table are below 2^32");
+                .expect("the owner of the list limits its length to less than 2^32");
             self.slots.push(Slot { value: Some(value), before: NONE, after: NONE });
             at
         } else {
@@ -59,7 +67,7 @@ impl<T> OrderedSlab<T> {
     }
 
     /// Removes and returns a value. Its handle may identify another value later.
-    pub(crate) fn remove(&mut self, handle: Handle) -> T {
+    pub fn remove(&mut self, handle: Handle) -> T {
         self.unlink(handle.0);
         let slot = &mut self.slots[handle.0 as usize];
         let value = slot.value.take().expect(DANGLING);
@@ -69,7 +77,8 @@ impl<T> OrderedSlab<T> {
         value
     }
 
-    pub(crate) fn move_to_back(&mut self, handle: Handle) {
+    /// Makes a value the last one.
+    pub fn move_to_back(&mut self, handle: Handle) {
         debug_assert!(self.slots[handle.0 as usize].value.is_some(), "{DANGLING}");
         if self.back != handle.0 {
             self.unlink(handle.0);
@@ -77,29 +86,33 @@ impl<T> OrderedSlab<T> {
         }
     }
 
-    pub(crate) fn front(&self) -> Option<Handle> {
+    /// Returns the handle of the first value.
+    pub fn front(&self) -> Option<Handle> {
         (self.front != NONE).then_some(Handle(self.front))
     }
 
-    pub(crate) fn back(&self) -> Option<Handle> {
+    /// Returns the handle of the last value.
+    pub fn back(&self) -> Option<Handle> {
         (self.back != NONE).then_some(Handle(self.back))
     }
 
-    pub(crate) fn get(&self, handle: Handle) -> &T {
+    /// Returns a value. Panics if it was removed.
+    pub fn get(&self, handle: Handle) -> &T {
         self.slots[handle.0 as usize].value.as_ref().expect(DANGLING)
     }
 
-    pub(crate) fn get_mut(&mut self, handle: Handle) -> &mut T {
+    /// Returns a value for modification. Panics if it was removed.
+    pub fn get_mut(&mut self, handle: Handle) -> &mut T {
         self.slots[handle.0 as usize].value.as_mut().expect(DANGLING)
     }
 
     /// Iterates from the first value to the last.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.handles().map(|handle| self.get(handle))
     }
 
     /// The handles of all values, from the first to the last.
-    pub(crate) fn handles(&self) -> impl Iterator<Item = Handle> {
+    pub fn handles(&self) -> impl Iterator<Item = Handle> {
         let after = |handle: &Handle| Some(self.slots[handle.0 as usize].after).filter(|at| *at != NONE).map(Handle);
         std::iter::successors(self.front(), after)
     }
@@ -139,7 +152,7 @@ mod tests {
 
     #[test]
     fn slots_are_reused() {
-        let mut slab = OrderedSlab::new();
+        let mut slab = OrderedSlab::default();
         for round in 0..10 {
             let a = slab.push_back(round);
             let b = slab.push_back(round + 100);
@@ -153,7 +166,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_vec(steps in prop::collection::vec((0..3, any::<prop::sample::Index>()), 0..200)) {
-            let mut slab = OrderedSlab::new();
+            let mut slab = OrderedSlab::default();
             let mut model: Vec<(Handle, usize)> = Vec::new();
             for (value, (kind, which)) in steps.into_iter().enumerate() {
                 match kind {

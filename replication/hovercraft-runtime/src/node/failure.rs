@@ -1,0 +1,56 @@
+//! The failure of the disk thread or the archive thread, as the network thread learns of it.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::thread;
+
+use hovercraft_core::storage::StorageError;
+use r2p2_udp::Waker;
+
+/// Whether a thread that stores data has failed, and with which error.
+#[derive(Default)]
+pub(super) struct Failure {
+    has_failed: AtomicBool,
+    /// The error, until it is reported. A panic leaves none.
+    error: Mutex<Option<StorageError>>,
+}
+
+impl Failure {
+    /// Runs the work of a thread. If it ends with an error or a panic, records that and wakes the
+    /// network thread.
+    pub(super) fn watch(&self, waker: &Waker, work: impl FnOnce() -> Result<(), StorageError>) {
+        let _guard = PanicGuard(self, waker);
+        if let Err(error) = work() {
+            self.record(error);
+            waker.wake();
+        }
+    }
+
+    /// Records an error for [`Failure::check`].
+    pub(super) fn record(&self, error: StorageError) {
+        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+        self.has_failed.store(true, Ordering::Release);
+    }
+
+    /// Returns an error if the thread has failed. `thread` names it in the message about a panic.
+    #[inline]
+    pub(super) fn check(&self, thread: &str) -> Result<(), StorageError> {
+        if !self.has_failed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let panicked = || StorageError::Io(format!("the {thread} thread panicked; its message is on standard error"));
+        Err(self.error.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_else(panicked))
+    }
+}
+
+/// Records a panic of its thread, and wakes the network thread.
+struct PanicGuard<'a>(&'a Failure, &'a Waker);
+
+impl Drop for PanicGuard<'_> {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.0.has_failed.store(true, Ordering::Release);
+            self.1.wake();
+        }
+    }
+}
