@@ -8,23 +8,13 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 /// Distribution of the gaps between operations.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Process {
-    /// Exponential gaps, as produced by a large number of independent clients.
+    /// Exponential gaps, as produced by very many independent clients.
     Poisson,
     /// Equal gaps.
     Fixed,
-}
-
-impl Process {
-    /// Name in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Poisson => "poisson",
-            Self::Fixed => "fixed",
-        }
-    }
 }
 
 /// An endless schedule of operations.

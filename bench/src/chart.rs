@@ -1,9 +1,8 @@
 //! Charts in SVG format.
 
-use std::error::Error;
-use std::ops::Range;
+use std::io;
 
-use plotters::coord::{CoordTranslate, Shift};
+use plotters::coord::CoordTranslate;
 use plotters::prelude::*;
 
 /// One line of a chart.
@@ -34,8 +33,10 @@ pub enum ChartError {
     Empty,
     /// The drawing library reported an error.
     #[error("the chart cannot be drawn: {0}")]
-    Drawing(String),
+    Drawing(#[from] DrawingAreaErrorKind<io::Error>),
 }
+
+type Drawn = Result<(), DrawingAreaErrorKind<io::Error>>;
 
 const SIZE: (u32, u32) = (860, 520);
 /// Width reserved for the name of a group of bars, in pixels.
@@ -64,43 +65,25 @@ pub fn lines(labels: Labels<'_>, lines: &[Line], slo: Option<f64>) -> Result<Str
         return Err(ChartError::Empty);
     }
     let (low, high) = values.iter().fold((f64::MAX, 0.0_f64), |(low, high), &y| (low.min(y), high.max(y)));
-    let mut svg = String::new();
-    draw_lines(&mut svg, labels, lines, slo, 0.0..x * 1.05, low / 1.5..high * 1.5)
-        .map_err(|error| ChartError::Drawing(error.to_string()))?;
-    Ok(svg)
-}
-
-fn draw_lines(
-    svg: &mut String,
-    labels: Labels<'_>,
-    lines: &[Line],
-    slo: Option<f64>,
-    x: Range<f64>,
-    y: Range<f64>,
-) -> Result<(), Box<dyn Error>> {
-    let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
-    area.fill(&WHITE)?;
-    let mut chart = ChartBuilder::on(&area)
-        .caption(labels.title, ("sans-serif", 18))
-        .margin(14)
-        .x_label_area_size(44)
-        .y_label_area_size(70)
-        .build_cartesian_2d(x.clone(), y.log_scale())?;
-    chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
-    for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
-        chart
-            .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(2)))?
-            .label(&line.name)
-            .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
-        chart.draw_series(line.points.iter().map(|&point| Circle::new(point, 3, colour.filled())))?;
-    }
-    if let Some(slo) = slo {
-        chart
-            .draw_series(LineSeries::new([(x.start, slo), (x.end, slo)], BLACK.stroke_width(1)))?
-            .label("SLO")
-            .legend(|(x, y)| PathElement::new([(x, y), (x + 18, y)], BLACK.stroke_width(1)));
-    }
-    finish(&mut chart, &area)
+    let (width, y) = (x * 1.05, low / 1.5..high * 1.5);
+    render(labels, SIZE, |frame| {
+        let mut chart = frame.build_cartesian_2d(0.0..width, y.log_scale())?;
+        chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
+        for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
+            chart
+                .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(2)))?
+                .label(&line.name)
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+            chart.draw_series(line.points.iter().map(|&point| Circle::new(point, 3, colour.filled())))?;
+        }
+        if let Some(slo) = slo {
+            chart
+                .draw_series(LineSeries::new([(0.0, slo), (width, slo)], BLACK.stroke_width(1)))?
+                .label("SLO")
+                .legend(|(x, y)| PathElement::new([(x, y), (x + 18, y)], BLACK.stroke_width(1)));
+        }
+        add_legend(&mut chart)
+    })
 }
 
 /// Draws lines that show quantities over time; both axes start at zero.
@@ -113,28 +96,17 @@ pub fn amounts(labels: Labels<'_>, lines: &[Line]) -> Result<String, ChartError>
     if x <= 0.0 || y <= 0.0 {
         return Err(ChartError::Empty);
     }
-    let mut svg = String::new();
-    draw_amounts(&mut svg, labels, lines, x, y * 1.3).map_err(|error| ChartError::Drawing(error.to_string()))?;
-    Ok(svg)
-}
-
-fn draw_amounts(svg: &mut String, labels: Labels<'_>, lines: &[Line], x: f64, y: f64) -> Result<(), Box<dyn Error>> {
-    let area = SVGBackend::with_string(svg, SIZE).into_drawing_area();
-    area.fill(&WHITE)?;
-    let mut chart = ChartBuilder::on(&area)
-        .caption(labels.title, ("sans-serif", 18))
-        .margin(14)
-        .x_label_area_size(44)
-        .y_label_area_size(70)
-        .build_cartesian_2d(0.0..x, 0.0..y)?;
-    chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
-    for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
-        chart
-            .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(1)))?
-            .label(&line.name)
-            .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
-    }
-    finish(&mut chart, &area)
+    render(labels, SIZE, |frame| {
+        let mut chart = frame.build_cartesian_2d(0.0..x, 0.0..y * 1.3)?;
+        chart.configure_mesh().x_desc(labels.x).y_desc(labels.y).light_line_style(WHITE).draw()?;
+        for (line, colour) in lines.iter().zip(COLOURS.iter().cycle()) {
+            chart
+                .draw_series(LineSeries::new(line.points.iter().copied(), colour.stroke_width(1)))?
+                .label(&line.name)
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
+        }
+        add_legend(&mut chart)
+    })
 }
 
 /// Draws groups of bars, with one bar per series in each group. A missing value leaves a gap.
@@ -150,73 +122,67 @@ pub fn bars(
     if groups.is_empty() || high <= 0.0 {
         return Err(ChartError::Empty);
     }
+    let size = (SIZE.0.max(NAME_WIDTH * groups.len() as u32), SIZE.1);
+    render(labels, size, |frame| {
+        let mut chart = frame.build_cartesian_2d(0.0..groups.len() as f64, 0.0..high * 1.15)?;
+        // Only the middle of each group has a label.
+        let name = |x: &f64| {
+            let group = x.floor();
+            if (x - group - 0.5).abs() < 1e-6 {
+                groups.get(group as usize).cloned().unwrap_or_default()
+            } else {
+                String::new()
+            }
+        };
+        chart
+            .configure_mesh()
+            .disable_x_mesh()
+            .x_labels(groups.len() * 2 + 1)
+            .x_label_formatter(&name)
+            .x_desc(labels.x)
+            .y_desc(labels.y)
+            .light_line_style(WHITE)
+            .draw()?;
+        let bar = 0.8 / series.len().max(1) as f64;
+        for (number, ((name, values), colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
+            let rectangle = |(group, value): (usize, &Option<f64>)| {
+                let left = group as f64 + 0.1 + number as f64 * bar;
+                value.map(|value| Rectangle::new([(left, 0.0), (left + bar * 0.92, value)], colour.filled()))
+            };
+            chart
+                .draw_series(values.iter().enumerate().filter_map(rectangle))?
+                .label(name)
+                .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled()));
+        }
+        add_legend(&mut chart)
+    })
+}
+
+/// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title
+/// and the margins.
+fn render(
+    labels: Labels<'_>,
+    size: (u32, u32),
+    draw: impl FnOnce(&mut ChartBuilder<'_, '_, SVGBackend<'_>>) -> Drawn,
+) -> Result<String, ChartError> {
     let mut svg = String::new();
-    draw_bars(&mut svg, labels, groups, series, high * 1.15).map_err(|error| ChartError::Drawing(error.to_string()))?;
+    let area = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+    area.fill(&WHITE)?;
+    let mut frame = ChartBuilder::on(&area);
+    draw(frame.caption(labels.title, ("sans-serif", 18)).margin(14).x_label_area_size(44).y_label_area_size(70))?;
+    area.present()?;
+    drop(frame);
+    drop(area);
     Ok(svg)
 }
 
-fn draw_bars(
-    svg: &mut String,
-    labels: Labels<'_>,
-    groups: &[String],
-    series: &[(String, Vec<Option<f64>>)],
-    high: f64,
-) -> Result<(), Box<dyn Error>> {
-    let width = groups.len() as f64;
-    let size = (SIZE.0.max(NAME_WIDTH * groups.len() as u32), SIZE.1);
-    let area = SVGBackend::with_string(svg, size).into_drawing_area();
-    area.fill(&WHITE)?;
-    let mut chart = ChartBuilder::on(&area)
-        .caption(labels.title, ("sans-serif", 18))
-        .margin(14)
-        .x_label_area_size(44)
-        .y_label_area_size(70)
-        .build_cartesian_2d(0.0..width, 0.0..high)?;
-    // Only the middle of each group has a label.
-    let name = |x: &f64| {
-        let group = x.floor();
-        if (x - group - 0.5).abs() < 1e-6 {
-            groups.get(group as usize).cloned().unwrap_or_default()
-        } else {
-            String::new()
-        }
-    };
-    chart
-        .configure_mesh()
-        .disable_x_mesh()
-        .x_labels(groups.len() * 2 + 1)
-        .x_label_formatter(&name)
-        .x_desc(labels.x)
-        .y_desc(labels.y)
-        .light_line_style(WHITE)
-        .draw()?;
-    let bar = 0.8 / series.len().max(1) as f64;
-    for (number, ((name, values), colour)) in series.iter().zip(COLOURS.iter().cycle()).enumerate() {
-        let rectangle = |(group, value): (usize, &Option<f64>)| {
-            let left = group as f64 + 0.1 + number as f64 * bar;
-            value.map(|value| Rectangle::new([(left, 0.0), (left + bar * 0.92, value)], colour.filled()))
-        };
-        chart
-            .draw_series(values.iter().enumerate().filter_map(rectangle))?
-            .label(name)
-            .legend(move |(x, y)| Rectangle::new([(x, y - 5), (x + 14, y + 5)], colour.filled()));
-    }
-    finish(&mut chart, &area)
-}
-
-/// Adds the legend and completes the drawing.
-fn finish<'a, C: CoordTranslate>(
-    chart: &mut ChartContext<'a, SVGBackend<'a>, C>,
-    area: &DrawingArea<SVGBackend<'a>, Shift>,
-) -> Result<(), Box<dyn Error>> {
+fn add_legend<'a, 'b: 'a, C: CoordTranslate>(chart: &mut ChartContext<'a, SVGBackend<'b>, C>) -> Drawn {
     chart
         .configure_series_labels()
         .position(SeriesLabelPosition::UpperLeft)
         .background_style(WHITE.mix(0.8))
         .border_style(BLACK.mix(0.3))
-        .draw()?;
-    area.present()?;
-    Ok(())
+        .draw()
 }
 
 #[cfg(test)]

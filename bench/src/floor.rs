@@ -104,17 +104,11 @@ pub fn echo(setting: &Setting) -> Result<Floor, FloorError> {
         let server = scope.spawn(|| server.run(&setting.nodes, &state, |_, from| Some(from)));
         let client = scope.spawn(|| client.ping(setting, to, &state));
         let took = state.measure(setting.duration);
-        let (asked, latencies) = client.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        let served = server.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        Ok(Floor {
-            name: format!("echo, {} B, window {}", setting.size, setting.window),
-            rate: asked.count as f64 / took.as_secs_f64(),
-            sender_us: asked.per_datagram(),
-            receiver_us: served.per_datagram(),
-            p50_us: Some(latencies.summary().p50_us),
-            p99_us: Some(latencies.summary().p99_us),
-            lost: asked.lost,
-        })
+        let (asked, latencies) = join(client)?;
+        let served = join(server)?;
+        let (name, summary) = (format!("echo, {} B, window {}", setting.size, setting.window), latencies.summary());
+        let floor = asked.floor(name, took, served.per_datagram());
+        Ok(Floor { p50_us: Some(summary.p50_us), p99_us: Some(summary.p99_us), ..floor })
     })
 }
 
@@ -145,20 +139,10 @@ pub fn one_way(
             .collect();
         let sender = scope.spawn(|| sender.flood(setting, group.receivers(), state));
         let took = state.measure(setting.duration);
-        let sent = sender.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        let mut all = Vec::new();
-        for receiver in receivers {
-            all.push(receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        }
-        Ok(Floor {
-            name: format!("{name}, {} B", setting.size),
-            rate: sent.count as f64 / took.as_secs_f64(),
-            sender_us: sent.per_datagram(),
-            receiver_us: all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64,
-            p50_us: None,
-            p99_us: None,
-            lost: sent.lost,
-        })
+        let sent = join(sender)?;
+        let all = receivers.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
+        let receiver_us = all.iter().map(Tally::per_datagram).sum::<f64>() / all.len().max(1) as f64;
+        Ok(sent.floor(format!("{name}, {} B", setting.size), took, receiver_us))
     })
 }
 
@@ -177,23 +161,20 @@ pub fn forwarder(setting: &Setting) -> Result<Floor, FloorError> {
         let sink = scope.spawn(move || sink.run(nodes, state, |state, _| state.arrived(0)));
         let sender = scope.spawn(|| sender.flood(setting, &[through], state));
         let took = state.measure(setting.duration);
-        let sent = sender.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        let forwarded = forwarder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        sink.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        Ok(Floor {
-            name: format!("forwarder, {} B", setting.size),
-            rate: sent.count as f64 / took.as_secs_f64(),
-            sender_us: sent.per_datagram(),
-            receiver_us: forwarded.per_datagram(),
-            p50_us: None,
-            p99_us: None,
-            lost: sent.lost,
-        })
+        let sent = join(sender)?;
+        let forwarded = join(forwarder)?;
+        join(sink)?;
+        Ok(sent.floor(format!("forwarder, {} B", setting.size), took, forwarded.per_datagram()))
     })
 }
 
 fn bind() -> io::Result<UdpSocket> {
     UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))
+}
+
+/// Waits for a thread, and passes its panic on.
+fn join<T>(thread: std::thread::ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// Phase of the run and progress of the receivers, shared by all stations.
@@ -259,6 +240,13 @@ struct Tally {
 }
 
 impl Tally {
+    /// The result of a run without latencies, in which the sender has made this tally in the time
+    /// `took`.
+    fn floor(&self, name: String, took: Duration, receiver_us: f64) -> Floor {
+        let (rate, sender_us) = (self.count as f64 / took.as_secs_f64(), self.per_datagram());
+        Floor { name, rate, sender_us, receiver_us, p50_us: None, p99_us: None, lost: self.lost }
+    }
+
     /// Follows the phase of the run. Returns `true` once the run is over.
     fn update(&mut self, state: &RunState, start: &mut Duration) -> bool {
         match state.phase() {
@@ -321,7 +309,7 @@ impl Station {
         state: &RunState,
         next: impl Fn(&RunState, Address) -> Option<Address>,
     ) -> Result<Tally, FloorError> {
-        pin(cores)?;
+        process::pin(cores)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
         while !tally.update(state, &mut start) {
             self.received.clear();
@@ -342,7 +330,7 @@ impl Station {
 
     /// Sends datagrams as fast as the window allows.
     fn flood(mut self, setting: &Setting, to: &[Address], state: &RunState) -> Result<Tally, FloorError> {
-        pin(&setting.load)?;
+        process::pin(&setting.load)?;
         process::exact_timers();
         let packet = Bytes::from(vec![0x5a; setting.size]);
         let (mut tally, mut start, mut sent) = (Tally::default(), Duration::ZERO, 0_u64);
@@ -374,7 +362,7 @@ impl Station {
 
     /// Keeps a window of datagrams in flight and measures their round-trip times.
     fn ping(mut self, setting: &Setting, to: Address, state: &RunState) -> Result<(Tally, Latencies), FloorError> {
-        pin(&setting.load)?;
+        process::pin(&setting.load)?;
         let (mut tally, mut start) = (Tally::default(), Duration::ZERO);
         let mut latencies = Latencies::default();
         let (mut in_flight, mut heard) = (0, self.clock.now());
@@ -409,10 +397,6 @@ impl Station {
         }
         Ok((tally, latencies))
     }
-}
-
-fn pin(cores: &[usize]) -> io::Result<()> {
-    if cores.is_empty() { Ok(()) } else { process::pin(cores) }
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 //! an answer counts with the time until the client gave up.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -42,6 +43,20 @@ pub enum Pace {
         /// Operations in flight per client.
         window: usize,
     },
+}
+
+impl fmt::Display for Pace {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Open { process: Process::Poisson, rate } => {
+                write!(f, "open loop, poisson arrivals, {rate:.0} operations/s")
+            }
+            Self::Open { process: Process::Fixed, rate } => {
+                write!(f, "open loop, fixed arrivals, {rate:.0} operations/s")
+            }
+            Self::Closed { window } => write!(f, "closed loop, window {window}"),
+        }
+    }
 }
 
 /// Parameters of the load of one thread.
@@ -154,7 +169,8 @@ pub struct Load {
     plan: Plan,
     arrivals: Option<Arrivals>,
     rng: SmallRng,
-    clients: Vec<Client>,
+    /// Time at which each client last sent an operation of an open loop.
+    last_sent: Vec<Option<Instant>>,
     /// Clients with room in their window; one element per free slot. Closed loop only.
     idle: Vec<usize>,
     in_flight: usize,
@@ -162,11 +178,6 @@ pub struct Load {
     measured_from: Instant,
     measured_until: Instant,
     part: Part,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct Client {
-    last_sent: Option<Instant>,
 }
 
 impl Load {
@@ -189,7 +200,7 @@ impl Load {
         Self {
             arrivals,
             rng: SmallRng::seed_from_u64(plan.seed.rotate_left(32) ^ plan.part as u64),
-            clients: vec![Client::default(); plan.clients],
+            last_sent: vec![None; plan.clients],
             idle,
             in_flight: 0,
             issued: 0,
@@ -235,7 +246,7 @@ impl Load {
         }
         if let Some(arrivals) = &self.arrivals {
             let gap = arrivals.mean_gap().as_nanos() as f64 * self.plan.clients as f64;
-            let last = self.clients[due.client].last_sent.replace(now);
+            let last = self.last_sent[due.client].replace(now);
             if let (Some(last), true) = (last, self.counts(due.at) && self.part.gaps.len() < GAPS_MAX) {
                 self.part.gaps.push(now.since(last).max(GAP_MIN).as_nanos() as f64 / gap);
             }

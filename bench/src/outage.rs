@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use r2p2::Instant;
+use serde::{Serialize, Serializer};
 
 /// Times of an operation that was answered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,16 +30,20 @@ pub struct Fault {
 }
 
 /// Effect of a fault, as seen by clients.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Outage {
     /// From the fault to the first answer to an operation that was sent after it.
+    #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
     pub until_answered: Duration,
     /// Longest period without an answer that ended after the fault began.
+    #[serde(rename = "silence_us", serialize_with = "serialize_us")]
     pub silence: Duration,
     /// Longest period without an answer before the fault: the normal value for this load and
     /// machine.
+    #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
     pub silence_before: Duration,
     /// Duration of the slowest operation that was in flight at the fault or sent after it.
+    #[serde(rename = "slowest_us", serialize_with = "serialize_us")]
     pub slowest: Duration,
 }
 
@@ -63,6 +68,11 @@ impl Outage {
             slowest: affected.map(|answer| answer.at.since(answer.sent)).max().unwrap_or_default(),
         })
     }
+}
+
+/// Serializes a time as µs.
+pub fn serialize_us<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_f64(time.as_nanos() as f64 / 1e3)
 }
 
 #[cfg(test)]

@@ -37,19 +37,6 @@ pub fn own_thread_time() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
 }
 
-/// Number of times that the threads of a process blocked voluntarily.
-///
-/// # Errors
-/// If the process does not exist.
-pub fn voluntary_switches(pid: u32) -> io::Result<u64> {
-    let mut switches = 0;
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
-        let Ok(text) = fs::read_to_string(thread?.path().join("status")) else { continue };
-        switches += field(&text, "voluntary_ctxt_switches:").unwrap_or(0);
-    }
-    Ok(switches)
-}
-
 /// Resident memory of a process in bytes.
 ///
 /// # Errors
@@ -61,11 +48,14 @@ pub fn memory(pid: u32) -> io::Result<u64> {
 }
 
 /// Restricts the calling thread to these cores, and also the threads and processes that it starts
-/// from now on.
+/// from now on. An empty list changes nothing.
 ///
 /// # Errors
 /// If a core does not exist.
 pub fn pin(cores: &[usize]) -> io::Result<()> {
+    if cores.is_empty() {
+        return Ok(());
+    }
     // SAFETY: a CPU set is a bit set; all zeros is the empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for &core in cores {
@@ -81,6 +71,17 @@ pub fn pin(cores: &[usize]) -> io::Result<()> {
     } else {
         Err(io::Error::last_os_error())
     }
+}
+
+/// Runs `work` with the calling thread [pinned](pin) to these cores.
+///
+/// # Errors
+/// If a core does not exist.
+pub fn on_cores<T>(chosen: &[usize], work: impl FnOnce() -> T) -> io::Result<T> {
+    let before = cores()?;
+    pin(chosen)?;
+    let result = work();
+    pin(&before).map(|()| result)
 }
 
 /// Gives the calling thread the lowest realtime priority (`SCHED_RR`), which precedes all ordinary

@@ -11,7 +11,6 @@ use r2p2_udp::Clock;
 
 use crate::generator::{GeneratorError, Observer};
 use crate::latencies::Latencies;
-use crate::process;
 
 /// Maximum length of a reply in bytes. A longer one means that the server speaks another protocol.
 const ANSWER_MAX: usize = 1 << 20;
@@ -44,24 +43,6 @@ pub struct TcpReport {
 /// # Errors
 /// If a connection fails or the server sends an unexpected reply.
 pub fn closed_loop(
-    servers: &[Address],
-    connections: usize,
-    warm_up: Duration,
-    duration: Duration,
-    cores: &[usize],
-    dialogue: &mut dyn RequestProtocol,
-    observer: &mut dyn Observer,
-) -> Result<TcpReport, GeneratorError> {
-    let before = process::cores()?;
-    if !cores.is_empty() {
-        process::pin(cores)?;
-    }
-    let result = drive(servers, connections, warm_up, duration, dialogue, observer);
-    process::pin(&before)?;
-    result
-}
-
-fn drive(
     servers: &[Address],
     connections: usize,
     warm_up: Duration,
@@ -163,7 +144,10 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-    use crate::generator::Unobserved;
+
+    struct Unobserved;
+
+    impl Observer for Unobserved {}
 
     struct Lines;
 
@@ -191,7 +175,7 @@ mod tests {
                 }
             });
             let duration = Duration::from_millis(50);
-            let report = closed_loop(&[server], 3, Duration::ZERO, duration, &[], &mut Lines, &mut Unobserved);
+            let report = closed_loop(&[server], 3, Duration::ZERO, duration, &mut Lines, &mut Unobserved);
             match report {
                 Ok(report) => assert!(good && report.answered == report.latencies.count() && report.answered > 0),
                 Err(error) => assert!(!good && error.to_string().contains("server refused"), "{error}"),

@@ -70,44 +70,6 @@ pub struct Codec {
     pub schemas: fn() -> [serde_json::Value; 3],
 }
 
-/// Random requests for a service, and the check that `demo` can run with them.
-pub struct RandomRequests {
-    draw: Draw,
-    /// The load of `demo` that compares every reply with the log of the nodes.
-    replay: NewCheckedLoad,
-    /// Starts a node that records its log for that comparison.
-    start_recording: Start,
-}
-
-impl RandomRequests {
-    /// Describes the requests that `draw` returns. `name` and `new` are those of the service.
-    pub fn new<K: 'static, S: Runnable<K> + 'static>(
-        name: String,
-        new: Arc<dyn Fn() -> S + Send + Sync>,
-        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
-    ) -> Self {
-        let draw: Draw = Arc::new(move |rng, client| {
-            let request = S::encode(draw(rng, client));
-            (kind::<K, S>(&request), request)
-        });
-        let (new_copy, load) = (Arc::clone(&new), Arc::clone(&draw));
-        let replay = move |_| -> Box<dyn CheckedLoad> {
-            let new = Arc::clone(&new_copy);
-            let replica = move || Replica::new(new().into_state_machine());
-            Box::new(Replay::new(Arc::clone(&load), replica, S::request_text))
-        };
-        let start = move |config: &ClusterConfig, node| {
-            node::start(config, node, &name, Recorded::new(new().into_state_machine()))
-        };
-        Self { draw, replay: Box::new(replay), start_recording: Box::new(start) }
-    }
-
-    /// Returns the function that draws the requests.
-    pub fn draw(&self) -> Draw {
-        Arc::clone(&self.draw)
-    }
-}
-
 /// A service that a program runs, without its type.
 pub struct AnyApp {
     /// Name in `--app` and in status reports.
@@ -126,8 +88,8 @@ pub struct AnyApp {
     pub front_end: Option<FrontEnd>,
     /// The text form of requests and replies.
     pub codec: Codec,
-    /// Draws the request that `up` suggests if there is no `suggestion`.
-    sample: Option<Draw>,
+    /// Draws random requests. `up` suggests one if there is no `suggestion`.
+    pub requests: Option<Draw>,
     show_request: fn(&[u8]) -> Option<String>,
     pub(crate) start: Start,
     new_trial: NewTrial,
@@ -161,7 +123,7 @@ impl AnyApp {
                 schemas: S::schemas,
                 media_type: S::MEDIA_TYPE,
             },
-            sample: None,
+            requests: None,
             show_request: S::show_request,
             start: Box::new(move |config, node| {
                 node::start(config, node, &node_name, create(config).map_err(StartError::Service)?)
@@ -171,13 +133,46 @@ impl AnyApp {
         }
     }
 
-    /// Lets `up` suggest one of these requests. Unless the service has a [`checked`](Self::checked)
-    /// load, `demo` sends them, and compares the replies with the log of the nodes.
-    pub fn set_requests(&mut self, requests: RandomRequests) {
-        self.sample = Some(requests.draw);
-        if self.checked.is_none() {
-            (self.checked, self.start_recording) = (Some(requests.replay), Some(requests.start_recording));
+    /// Sets the random requests; `new` creates the initial state of the service. Unless the service
+    /// has a [load of its own](Self::set_checked), `demo` sends them, and compares the replies with
+    /// the log of the nodes.
+    pub fn set_requests<K: 'static, S: Runnable<K> + 'static>(
+        &mut self,
+        new: Arc<dyn Fn() -> S + Send + Sync>,
+        draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
+    ) {
+        let draw: Draw = Arc::new(move |rng, client| {
+            let request = S::encode(draw(rng, client));
+            (kind::<K, S>(&request), request)
+        });
+        self.requests = Some(Arc::clone(&draw));
+        let has_own_load = self.checked.is_some() && self.start_recording.is_none();
+        if has_own_load {
+            return;
         }
+        let (name, new_recorded) = (self.name.clone(), Arc::clone(&new));
+        self.start_recording = Some(Box::new(move |config, node| {
+            node::start(config, node, &name, Recorded::new(new_recorded().into_state_machine()))
+        }));
+        self.checked = Some(Box::new(move |_| {
+            let new = Arc::clone(&new);
+            let replica = move || Replica::new(new().into_state_machine());
+            Box::new(Replay::new(Arc::clone(&draw), replica, S::request_text))
+        }));
+    }
+
+    /// Gives `demo` a load with a check of its own, for which the nodes record nothing.
+    pub fn set_checked(&mut self, new: NewCheckedLoad) {
+        (self.checked, self.start_recording) = (Some(new), None);
+    }
+
+    /// Replaces the function `create` that [`new`](Self::new) was given.
+    pub fn set_create<K: 'static, S: Runnable<K> + 'static>(
+        &mut self,
+        create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
+    ) {
+        let Self { start, new_trial, .. } = Self::new(&self.name, create);
+        (self.start, self.new_trial) = (start, new_trial);
     }
 
     /// Returns the first of `apps` with which `node` can start from `state`.
@@ -208,7 +203,7 @@ impl AnyApp {
     /// Arguments of a command to try with a new cluster.
     pub(crate) fn suggest(&self) -> String {
         let sample = || {
-            let (_, request) = self.sample.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);
+            let (_, request) = self.requests.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);
             let text = (self.show_request)(&request).filter(|text| text.len() < 100 && !text.contains('\''))?;
             let is_word = text.chars().all(char::is_alphanumeric);
             Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })

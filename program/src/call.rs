@@ -1,11 +1,10 @@
 //! `hovercraft call`: sends one request to the service.
 
-use std::io::{IsTerminal, Read};
 use std::process::ExitCode;
 
 use crate::command::ClientArgs;
 use crate::node::ServiceArgs;
-use crate::output::{Failure, say, say_bytes};
+use crate::output::{Failure, read_stdin, say_value};
 
 /// Send one request to the cluster, and print the reply.
 ///
@@ -31,14 +30,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let app = args.service.app()?;
-    let mut request = args.request.into_bytes();
-    if request == b"-" {
-        request.clear();
-        std::io::stdin()
-            .lock()
-            .read_to_end(&mut request)
-            .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))?;
-    }
+    let request = if args.request == "-" { read_stdin()? } else { args.request.into_bytes() };
     let request = (app.codec.parse)(&request).map_err(|why| {
         Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
     })?;
@@ -48,9 +40,6 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
             .means("The request was executed. The cluster runs another service, or another version of this program.")
             .todo("Compare the column `service` of `hovercraft status`.")
     })?;
-    say_bytes(&reply);
-    if std::io::stdout().is_terminal() && reply.last() != Some(&b'\n') {
-        say("");
-    }
+    say_value(&reply);
     Ok(ExitCode::SUCCESS)
 }

@@ -12,7 +12,9 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 pub use crate::logging::start as start_logging;
-pub use crate::output::{EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, say, say_bytes, tell, to_hex};
+pub use crate::output::{
+    EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes, say_value, tell, to_hex,
+};
 use crate::place::find_config;
 pub use crate::processes::die_with_us;
 pub use crate::signals::{StopSignals, is_ignored};
@@ -85,9 +87,7 @@ impl ClientArgs {
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
         }
-        let client =
-            Client::connect(&options).map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
-        Ok(Connection { client, timeout: self.timeout })
+        Ok(Connection { client: Client::connect(&options)?, timeout: self.timeout })
     }
 }
 

@@ -11,7 +11,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{self, ClientOptions};
 use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
-use r2p2::{Address, Instant};
+use r2p2::Address;
 use r2p2_udp::Clock;
 
 use crate::naming::program_name;
@@ -285,17 +285,6 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
             "{alive} of {nodes} nodes {are} left, fewer than a majority ({majority}): requests get no reply. Stop with Ctrl-C"
         ),
     }
-}
-
-/// Waits until the deadline, or until `done` returns true. Returns true if this program is asked to
-/// end before.
-pub(crate) fn wait_until(events: &Events, clock: Clock, deadline: Instant, mut done: impl FnMut() -> bool) -> bool {
-    while !done() && clock.now() < deadline {
-        if events.wait(PACE.min(deadline.since(clock.now()))) == Some(Event::Stop) {
-            return true;
-        }
-    }
-    false
 }
 
 /// Default directory for the report of a demo: a new one that is not removed.

@@ -1,11 +1,12 @@
 //! Output of the commands: lines, tables and failures.
 
 use std::fmt;
-use std::io::{self, ErrorKind, StdoutLock, Write};
+use std::io::{self, ErrorKind, IsTerminal, Read, StdoutLock, Write};
 use std::process::ExitCode;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use hovercraft_runtime::client::ConnectError;
 use hovercraft_runtime::log_output;
 
 use crate::naming::own;
@@ -61,6 +62,12 @@ impl Failure {
     }
 }
 
+impl From<ConnectError> for Failure {
+    fn from(error: ConnectError) -> Self {
+        Self::new(format!("cannot create a client: {error}"))
+    }
+}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "error: {}", self.what)?;
@@ -86,6 +93,21 @@ pub fn say(line: impl fmt::Display) {
 /// Writes bytes to stdout as they are. A failure is reported when the program ends.
 pub fn say_bytes(bytes: &[u8]) {
     write_stdout(|stdout| stdout.write_all(bytes));
+}
+
+/// Writes a value to standard output as it is. Only on a terminal, a missing line break is added.
+pub fn say_value(bytes: &[u8]) {
+    say_bytes(bytes);
+    if io::stdout().is_terminal() && bytes.last() != Some(&b'\n') {
+        say("");
+    }
+}
+
+/// Reads standard input to its end.
+pub fn read_stdin() -> Result<Vec<u8>, Failure> {
+    let mut input = Vec::new();
+    let read = io::stdin().read_to_end(&mut input);
+    read.map(|_| input).map_err(|error| Failure::new(format!("cannot read standard input: {error}")))
 }
 
 fn write_stdout(write: impl FnOnce(&mut StdoutLock<'static>) -> io::Result<()>) {

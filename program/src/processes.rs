@@ -394,6 +394,11 @@ impl Events {
         }
     }
 
+    /// Takes the events that have arrived, and returns whether one asks this program to end.
+    pub fn take_stop(&self) -> bool {
+        std::iter::from_fn(|| self.wait(Duration::ZERO)).any(|event| event == Event::Stop)
+    }
+
     /// Waits for the next event.
     pub fn next(&self) -> Event {
         self.0.recv().unwrap_or(Event::Stop)

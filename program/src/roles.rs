@@ -24,8 +24,9 @@ use crate::signals::StopSignals;
         hovercraft gateway --config cluster.toml"
 )]
 pub(crate) struct GatewayArgs {
-    #[command(flatten)]
-    role: RoleArgs,
+    /// Configuration with the section of this process (TOML).
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
 }
 
 /// Run the aggregator of a cluster in mode hovercraft++ in the foreground, until Ctrl-C.
@@ -56,19 +57,13 @@ pub(crate) struct AggregatorArgs {
 #[command(after_help = "Example:\n  \
         hovercraft router --config workers.toml")]
 pub(crate) struct RouterArgs {
-    #[command(flatten)]
-    role: RoleArgs,
-}
-
-#[derive(clap::Args, Debug)]
-struct RoleArgs {
     /// Configuration with the section of this process (TOML).
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
 }
 
 pub(crate) fn gateway(args: &GatewayArgs) -> Result<ExitCode, Failure> {
-    run(std::slice::from_ref(&args.role.config), |configs| roles::gateway(&configs[0]))
+    run(std::slice::from_ref(&args.config), |configs| roles::gateway(&configs[0]))
 }
 
 pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
@@ -76,7 +71,7 @@ pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
 }
 
 pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
-    run(std::slice::from_ref(&args.role.config), |configs| roles::router(&configs[0]))
+    run(std::slice::from_ref(&args.config), |configs| roles::router(&configs[0]))
 }
 
 fn run(

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hovercraft_core::node::{Histogram, PeerStatus, StatusReport};
 use hovercraft_runtime::client::{self, ClientOptions, StatusError};
 use hovercraft_runtime::config::ClusterConfig;
-use network_roles::RoleStatus;
+use network_roles::{CounterValue, RoleStatus};
 use r2p2::Address;
 use serde_json::{Value, json};
 
@@ -107,15 +107,9 @@ fn show(args: &Args) -> Result<ExitCode, Failure> {
         }
         for report in &reports {
             if args.counters {
-                say(format_args!("\nn{} counters", report.node));
-                for counter in &report.counters {
-                    say(format_args!("  {:<40} {:>14}", counter.name, counter.value));
-                }
+                say(format_args!("\nn{} counters{}", report.node, counter_lines(&report.counters)));
             } else {
-                let drops = drops(report);
-                let list: Vec<_> = drops.iter().map(|(name, value)| format!("{name} {value}")).collect();
-                let list = if list.is_empty() { "nothing".to_owned() } else { list.join(", ") };
-                say(format_args!("n{} dropped: {list}", report.node));
+                say(format_args!("n{} dropped: {}", report.node, drops(&report.counters)));
             }
         }
         for (name, answer) in &roles {
@@ -151,13 +145,9 @@ fn describe_role(name: &str, answer: &Result<RoleStatus, String>, all: bool) -> 
     let gauges = status.gauges.iter().map(|gauge| format!("{} {}", short(&gauge.name), gauge.value));
     let gauges = gauges.collect::<Vec<_>>().join(", ");
     if all {
-        let counters = status.counters.iter().map(|counter| format!("\n  {:<40} {:>14}", counter.name, counter.value));
-        return format!("\n{name} at {}: {gauges}{}", status.address, counters.collect::<String>());
+        return format!("\n{name} at {}: {gauges}{}", status.address, counter_lines(&status.counters));
     }
-    let dropped = status.counters.iter().filter(|counter| counter.value > 0 && counts_drops(&counter.name));
-    let dropped: Vec<_> = dropped.map(|counter| format!("{} {}", counter.name, counter.value)).collect();
-    let dropped = if dropped.is_empty() { "nothing".to_owned() } else { dropped.join(", ") };
-    format!("{name} at {}: {gauges}\n{name} dropped: {dropped}", status.address)
+    format!("{name} at {}: {gauges}\n{name} dropped: {}", status.address, drops(&status.counters))
 }
 
 fn role_to_json(name: &str, answer: &Result<RoleStatus, String>) -> Value {
@@ -165,15 +155,12 @@ fn role_to_json(name: &str, answer: &Result<RoleStatus, String>) -> Value {
         Ok(status) => status,
         Err(error) => return json!({ "role": name, "reachable": false, "error": error }),
     };
-    let values = |list: &[network_roles::CounterValue]| -> serde_json::Map<String, Value> {
-        list.iter().map(|counter| (counter.name.clone(), counter.value.into())).collect()
-    };
     json!({
         "role": status.role,
         "reachable": true,
         "address": status.address,
-        "gauges": values(&status.gauges),
-        "counters": values(&status.counters),
+        "gauges": counters_to_json(&status.gauges),
+        "counters": counters_to_json(&status.counters),
     })
 }
 
@@ -276,10 +263,20 @@ pub fn counter(report: &StatusReport, name: &str) -> u64 {
     report.counters.iter().find(|counter| counter.name == name).map_or(0, |counter| counter.value)
 }
 
-/// Counters of what a node refused or lost, by reason.
-fn drops(report: &StatusReport) -> Vec<(&str, u64)> {
-    let dropped = report.counters.iter().filter(|counter| counter.value > 0 && counts_drops(&counter.name));
-    dropped.map(|counter| (counter.name.as_str(), counter.value)).collect()
+/// Lists those counters of dropped packets and requests that are not 0.
+fn drops(counters: &[CounterValue]) -> String {
+    let dropped = counters.iter().filter(|counter| counter.value > 0 && counts_drops(&counter.name));
+    let dropped: Vec<_> = dropped.map(|counter| format!("{} {}", counter.name, counter.value)).collect();
+    if dropped.is_empty() { "nothing".to_owned() } else { dropped.join(", ") }
+}
+
+/// Lists all counters, each after a line break.
+fn counter_lines(counters: &[CounterValue]) -> String {
+    counters.iter().map(|counter| format!("\n  {:<40} {:>14}", counter.name, counter.value)).collect()
+}
+
+fn counters_to_json(counters: &[CounterValue]) -> Value {
+    counters.iter().map(|counter| (counter.name.clone(), counter.value)).collect()
 }
 
 /// Words in the names of counters of refused or lost requests, replies or datagrams.
@@ -319,8 +316,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
             "heard_us_ago": peer.heard_us_ago,
         })
     };
-    let counters: serde_json::Map<String, Value> =
-        report.counters.iter().map(|counter| (counter.name.clone(), counter.value.into())).collect();
+
     json!({
         "node": id,
         "reachable": true,
@@ -344,7 +340,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "replies": counter(report, REPLIES),
         "state_hash": report.state_hash.map(|hash| format!("{hash:016x}")),
         "peers": report.peers.iter().map(peer).collect::<Vec<_>>(),
-        "counters": counters,
+        "counters": counters_to_json(&report.counters),
         "latency": report.histograms.iter().map(histogram_to_json).collect::<serde_json::Map<_, _>>(),
     })
 }
@@ -398,8 +394,8 @@ mod tests {
     #[test]
     fn only_drops_are_listed() {
         assert_eq!(
-            drops(&report(1, "leader", 1)),
-            [("node.requests_refused_full", 4), ("server.packets_refused_bad_magic", 2)]
+            drops(&report(1, "leader", 1).counters),
+            "node.requests_refused_full 4, server.packets_refused_bad_magic 2"
         );
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::map::{Frozen, Map};
+use super::map::Map;
 
 /// The keys whose values expire.
 #[derive(Debug, Default)]
@@ -38,8 +38,8 @@ impl Expiries {
     }
 
     /// Takes a snapshot, which [`number`] decodes.
-    pub(super) fn freeze(&self) -> Frozen {
-        self.timers.freeze()
+    pub(super) fn freeze(&self) -> Map {
+        self.timers.clone()
     }
 }
 

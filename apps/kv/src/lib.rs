@@ -21,7 +21,7 @@ use siphasher::sip::SipHasher13;
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
 use expiries::Expiries;
-use map::{Frozen, Map};
+use map::Map;
 use watches::Watches;
 
 /// The key-value store.
@@ -239,7 +239,7 @@ impl StateMachine for Partition {
     }
 
     fn view(&self) -> Box<dyn SnapshotView> {
-        Box::new(View { pairs: self.pairs.freeze(), expiries: self.expiries.freeze(), watches: self.watches.clone() })
+        Box::new(View { pairs: self.pairs.clone(), expiries: self.expiries.freeze(), watches: self.watches.clone() })
     }
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
@@ -279,8 +279,8 @@ impl StateMachine for Partition {
 
 /// A snapshot of a partition.
 struct View {
-    pairs: Frozen,
-    expiries: Frozen,
+    pairs: Map,
+    expiries: Map,
     watches: Watches,
 }
 

@@ -22,7 +22,10 @@ const MERGES_PER_CHANGE: usize = 4;
 const SHARED_CHANGES_MAX: usize = 128;
 
 /// An ordered map from keys to values.
-#[derive(Debug, Default)]
+///
+/// A clone is a snapshot. It takes constant time, unless changes since the last snapshot are not
+/// merged yet.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Map {
     /// Never changed while a snapshot shares it.
     base: Arc<BTreeMap<Bytes, Bytes>>,
@@ -33,7 +36,6 @@ pub(super) struct Map {
 }
 
 impl Map {
-    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -70,16 +72,14 @@ impl Map {
         }
     }
 
-    /// Takes a snapshot. This takes constant time, unless changes since the last snapshot are not
-    /// merged yet.
-    pub(super) fn freeze(&self) -> Frozen {
-        Frozen { base: Arc::clone(&self.base), changes: self.changes.clone(), len: self.len }
+    /// All pairs.
+    pub(super) fn iter(&self) -> Pairs<'_> {
+        self.range(&Bytes::new())
     }
 
     /// Returns a copy for a long read, if that is cheap.
     pub(super) fn share(&self) -> Option<Self> {
-        let Frozen { base, changes, len } = (self.changes.len() <= SHARED_CHANGES_MAX).then(|| self.freeze())?;
-        Some(Self { base, changes, len })
+        (self.changes.len() <= SHARED_CHANGES_MAX).then(|| self.clone())
     }
 
     fn change(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
@@ -118,27 +118,6 @@ impl Map {
                 Some(value) => base.insert(key, value),
                 None => base.remove(&key),
             };
-        }
-    }
-}
-
-/// A snapshot of a map.
-#[derive(Debug)]
-pub(super) struct Frozen {
-    base: Arc<BTreeMap<Bytes, Bytes>>,
-    changes: BTreeMap<Bytes, Option<Bytes>>,
-    len: usize,
-}
-
-impl Frozen {
-    pub(super) fn len(&self) -> usize {
-        self.len
-    }
-
-    pub(super) fn iter(&self) -> Pairs<'_> {
-        Pairs {
-            base: self.base.range::<Bytes, _>(..).peekable(),
-            changes: self.changes.range::<Bytes, _>(..).peekable(),
         }
     }
 }
@@ -206,7 +185,7 @@ mod tests {
                         prop_assert_eq!(map.insert(bytes(key), bytes(value)), model.insert(bytes(key), bytes(value)));
                     }
                     Step::Remove(key) => prop_assert_eq!(map.remove(&bytes(key)), model.remove(&bytes(key))),
-                    Step::Freeze => frozen.push_back((map.freeze(), model.clone())),
+                    Step::Freeze => frozen.push_back((map.clone(), model.clone())),
                     Step::Look => {
                         if let Some((frozen, model)) = frozen.pop_front() {
                             prop_assert!(frozen.iter().eq(&model));
@@ -248,9 +227,9 @@ mod tests {
         let mut map = Map::default();
         map.insert(bytes(1), bytes(1));
         let at = map.base.get(&bytes(1)).map(|value| value.as_ptr());
-        drop(map.freeze());
+        drop(map.clone());
         map.insert(bytes(2), bytes(2));
         assert!(map.changes.is_empty());
-        assert_eq!(map.freeze().base.get(&bytes(1)).map(|value| value.as_ptr()), at);
+        assert_eq!(map.clone().base.get(&bytes(1)).map(|value| value.as_ptr()), at);
     }
 }

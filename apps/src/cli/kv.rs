@@ -1,7 +1,6 @@
 //! `hovercraft kv`: command-line client of a key-value cluster.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Subcommand;
 use hovercraft_program::command::{
-    ClientArgs, Connection, EXIT_FAILED, Failure, from_hex, has_stdout_failed, say, say_bytes, tell, to_hex,
+    ClientArgs, Connection, EXIT_FAILED, Failure, from_hex, has_stdout_failed, read_stdin, say, say_value, tell, to_hex,
 };
 use hovercraft_runtime::client::{Event, Kind, Obstacle};
 use serde_json::{Value, json};
@@ -166,7 +165,7 @@ impl KvCommand {
             if hex { from_hex(&text.to_string_lossy()).map(Bytes::from) } else { Ok(text.into_vec().into()) }
         };
         let value =
-            |text: OsString| -> Result<Bytes, Failure> { if text == "-" { read_stdin(hex) } else { bytes(text) } };
+            |text: OsString| -> Result<Bytes, Failure> { if text == "-" { read_value(hex) } else { bytes(text) } };
         Ok(match self {
             Self::Get { key } => Request::Get { key: bytes(key)? },
             Self::Set { key, value: text, ttl: None } => Request::Set { key: bytes(key)?, value: value(text)? },
@@ -255,12 +254,7 @@ impl OutputFormat {
                 self.done(&self.text(&value), json!({ "value": self.value(&value) }));
             }
             // Unchanged, so that the output can be redirected into a file.
-            Response::Value(Some(value)) => {
-                say_bytes(&value);
-                if std::io::stdout().is_terminal() && value.last() != Some(&b'\n') {
-                    say("");
-                }
-            }
+            Response::Value(Some(value)) => say_value(&value),
             _ => return Err(unexpected_reply()),
         }
         Ok(ExitCode::SUCCESS)
@@ -392,12 +386,8 @@ fn unexpected_reply() -> Failure {
         .todo("Check the column `service` of `hovercraft status`; start the cluster with --app kv.")
 }
 
-fn read_stdin(hex: bool) -> Result<Bytes, Failure> {
-    let mut input = Vec::new();
-    std::io::stdin()
-        .lock()
-        .read_to_end(&mut input)
-        .map_err(|error| Failure::new(format!("cannot read standard input: {error}")))?;
+fn read_value(hex: bool) -> Result<Bytes, Failure> {
+    let input = read_stdin()?;
     if hex { from_hex(&String::from_utf8_lossy(&input)).map(Bytes::from) } else { Ok(input.into()) }
 }
 

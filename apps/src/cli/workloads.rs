@@ -40,15 +40,8 @@ impl Workload for SyntheticLoad {
     }
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        Box::new(Synthetic {
-            rng: SmallRng::seed_from_u64(part.own_seed()),
-            time: options.service_time,
-            units_per_us: units_per_us(),
-            request_len: options.request_size,
-            reply_len: options.reply_size,
-            read_share: options.reads,
-            class: None,
-        })
+        let rng = SmallRng::seed_from_u64(part.own_seed());
+        Box::new(Synthetic { rng, options: options.clone(), units_per_us: units_per_us(), class: None })
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
@@ -162,24 +155,21 @@ impl Workload for KvLoad {
 /// Requests to the service [`synthetic`].
 struct Synthetic {
     rng: SmallRng,
-    time: ServiceTime,
+    options: WorkloadOptions,
     /// Steps of computation per microsecond; see [`units_per_us`].
     units_per_us: f64,
-    request_len: usize,
-    reply_len: u32,
-    read_share: f64,
     class: Option<&'static str>,
 }
 
 impl Requests for Synthetic {
     fn draw(&mut self) -> Request {
-        let write = self.rng.random::<f64>() >= self.read_share;
-        let us = self.time.draw(&mut self.rng);
-        self.class = self.time.class_of(us);
+        let write = self.rng.random::<f64>() >= self.options.reads;
+        let us = self.options.service_time.draw(&mut self.rng);
+        self.class = self.options.service_time.class_of(us);
         let (spin, partition) = ((us * self.units_per_us) as u32, self.rng.random_range(0..64));
-        let request = synthetic::Request { write, partition, spin, reply_len: self.reply_len };
+        let request = synthetic::Request { write, partition, spin, reply_len: self.options.reply_size };
         let kind = if write { Kind::Write } else { Kind::Read };
-        Request { kind, body: request.encode(self.request_len), then: None }
+        Request { kind, body: request.encode(self.options.request_size), then: None }
     }
 
     fn class(&self) -> Option<&'static str> {

@@ -87,10 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     args.load.check()?;
     let machine = Machine::this();
     let events = Events::listen()?;
-    let pace = match args.rate {
-        Some(rate) => Pace::Open { process: args.load.arrivals.into(), rate },
-        None => Pace::Closed { window: args.window.unwrap_or(4) as usize },
-    };
+    let pace = args.load.pace(args.rate, args.window);
     let bench = |load, placement| Bench { load, placement, events: &events, demands: Demands::default() };
     let (lone_load, lone_place) = args.on_one_core();
     let mut passes = vec![(bench(&args.load, &args.placement), pace)];
@@ -149,10 +146,6 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Ok(ExitCode::SUCCESS);
     }
     say(format_args!("{machine}"));
-    let pace = match pace {
-        Pace::Open { process, rate } => format!("open loop, {} arrivals, {rate:.0} operations/s", process.name()),
-        Pace::Closed { window } => format!("closed loop, window {window}"),
-    };
     say(format_args!(
         "{}; {pace}; {}; {} of {} s",
         args.load.describe(),

@@ -85,7 +85,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut points = Vec::new();
     let mut measure = |rate: f64| {
         bar.set_name(format!("{}, {} operations/s", system.name, grouped(rate as u64)));
-        let pace = Pace::Open { process: args.load.arrivals.into(), rate };
+        let pace = Pace::Open { process: args.load.arrivals, rate };
         let trial = bench.run(&system, pace, args.attempts, &bar)?;
         let finding = args.finding(&trial);
         if !args.json {
@@ -128,11 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }),
     );
     if let Some(directory) = &args.out {
-        super::write(&directory.join("curve.json"), &format!("{document:#}\n"))?;
-        match args.chart(name, &points) {
-            Ok(svg) => super::write(&directory.join("curve.svg"), &svg)?,
-            Err(error) => tell(format_args!("cannot draw the chart: {error}")),
-        }
+        super::save(directory, "curve", &document, args.chart(name, &points))?;
     }
     if args.json {
         say(document);

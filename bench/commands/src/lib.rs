@@ -23,8 +23,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
-use hovercraft_program::output::Failure;
+use hovercraft_program::output::{Failure, tell};
 use hovercraft_runtime::trusted;
+use measure::chart::ChartError;
 use measure::machine::Machine;
 use serde_json::{Value, json};
 
@@ -91,6 +92,16 @@ fn document(machine: &Machine, results: Value) -> Value {
         "machine": machine,
         "results": results,
     })
+}
+
+/// Writes a result as `<name>.json`, and its chart as `<name>.svg` if that could be drawn.
+fn save(directory: &Path, name: &str, document: &Value, chart: Result<String, ChartError>) -> Result<(), Failure> {
+    write(&directory.join(format!("{name}.json")), &format!("{document:#}\n"))?;
+    match chart {
+        Ok(svg) => write(&directory.join(format!("{name}.svg")), &svg)?,
+        Err(error) => tell(format_args!("cannot draw the chart: {error}")),
+    }
+    Ok(())
 }
 
 /// Writes a file, and creates its directory if needed. The file is replaced atomically: a

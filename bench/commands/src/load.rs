@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum;
-use fan_out::Group;
 use hovercraft_program::any_app::AnyApp;
 use hovercraft_program::catalog::missing_requests;
 use hovercraft_program::output::{Failure, counted};
@@ -11,9 +9,8 @@ use hovercraft_program::processes::NodeCommand;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::config::ClusterConfig;
 use measure::arrivals::Process;
-use measure::generator::{Options, Requests};
+use measure::generator::{Options, Target};
 use measure::load::Pace;
-use r2p2_udp::Clock;
 use serde_json::{Value, json};
 
 use super::placement::PlacementArgs;
@@ -40,8 +37,8 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=64), help_heading = "Load")]
     pub(crate) load_threads: u64,
     /// Distribution of the gaps between operations of an open loop.
-    #[arg(long, value_enum, default_value_t = ProcessArg::Poisson, help_heading = "Load")]
-    pub(crate) arrivals: ProcessArg,
+    #[arg(long, value_enum, default_value_t = Process::Poisson, help_heading = "Load")]
+    pub(crate) arrivals: Process,
     /// Duration of the load before the measurement, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "1", help_heading = "Load")]
     pub(crate) warm_up: Duration,
@@ -54,24 +51,6 @@ pub(crate) struct LoadArgs {
     /// Seed for arrivals, keys and everything else that is random.
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Load")]
     pub(crate) seed: u64,
-}
-
-/// Distribution of the gaps between operations.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ProcessArg {
-    /// Exponential gaps, as produced by very many independent clients.
-    Poisson,
-    /// Equal gaps.
-    Fixed,
-}
-
-impl From<ProcessArg> for Process {
-    fn from(process: ProcessArg) -> Self {
-        match process {
-            ProcessArg::Poisson => Self::Poisson,
-            ProcessArg::Fixed => Self::Fixed,
-        }
-    }
 }
 
 impl LoadArgs {
@@ -107,39 +86,20 @@ impl LoadArgs {
     }
 
     /// Options of the load generator.
-    pub(crate) fn options(&self, pace: Pace, group: Group, ttl: u32, placement: &PlacementArgs) -> Options {
-        Options {
-            clock: Clock::new(),
-            pace,
-            clients: self.clients as usize,
-            threads: self.load_threads as usize,
-            warm_up: self.warm_up,
-            duration: self.duration,
-            operations_max: None,
-            silence_max: None,
-            seed: self.seed,
-            cores: placement.load(),
-            realtime: placement.realtime,
-            group,
-            ttl,
-            spin: placement.spin(),
-            keys: None,
-        }
+    pub(crate) fn options(&self, target: Target, pace: Pace, placement: &PlacementArgs) -> Options {
+        let base = placement.place(Options::new(target, pace, self.clients as usize, self.duration));
+        Options { threads: self.load_threads as usize, warm_up: self.warm_up, seed: self.seed, ..base }
     }
 
-    fn part(&self, number: usize) -> Part {
+    /// The pace for the options `--rate` and `--window`.
+    pub(crate) fn pace(&self, rate: Option<f64>, window: Option<u64>) -> Pace {
+        let closed = Pace::Closed { window: window.unwrap_or(4) as usize };
+        rate.map_or(closed, |rate| Pace::Open { process: self.arrivals, rate })
+    }
+
+    /// The share of the load that the thread with this number has.
+    pub(crate) fn part(&self, number: usize) -> Part {
         Part { number: number as u64, parts: self.load_threads, clients: self.clients, seed: self.seed }
-    }
-
-    /// Request stream of thread `part`.
-    pub(crate) fn requests(&self, workload: &dyn Workload, part: usize) -> Box<dyn Requests> {
-        workload.requests(&self.operations, self.part(part))
-    }
-
-    /// Request stream with which thread `part` writes its share of the records. `None` for
-    /// workloads without records.
-    pub(crate) fn fill(&self, workload: &dyn Workload, part: usize) -> Option<Box<dyn Requests>> {
-        workload.fill(&self.operations, self.part(part))
     }
 
     /// One-line description of the load.

@@ -25,7 +25,7 @@ use super::progress::{self, Watch};
 use super::servers::{self, Scratch, at, exchange, free_ports, installed, wait_until};
 
 /// Result for one other system.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Peer {
     name: String,
     /// Reason why there is no result.
@@ -38,9 +38,7 @@ pub(crate) struct Peer {
 
 impl Peer {
     fn skipped(name: &str, why: &str) -> Self {
-        let (rate, busiest_us, all_us) = (0.0, 0.0, 0.0);
-        let skipped = Some(why.to_owned());
-        Self { name: name.to_owned(), skipped, rate, latency: Summary::default(), busiest_us, all_us }
+        Self { name: name.to_owned(), skipped: Some(why.to_owned()), ..Self::default() }
     }
 
     /// Cells of the table: name, replies per second, p50, p99, p99.9, busiest process, all
@@ -124,13 +122,14 @@ impl Bench<'_> {
     ) -> Result<Peer, Failure> {
         let edges: RefCell<Vec<(u64, Vec<Duration>)>> = RefCell::default();
         let used = |server: &Process| process::processor_time(server.pid()).unwrap_or_default();
-        let look = |_, answered| edges.borrow_mut().push((answered, processes.iter().map(used).collect()));
+        let look = |answered| edges.borrow_mut().push((answered, processes.iter().map(used).collect()));
         let bar = progress::bar(name.to_owned());
         let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(look) };
         let (load, cores) = (self.load, self.placement.load());
-        let report =
-            tcp::closed_loop(servers, load.clients as usize, load.warm_up, load.duration, &cores, dialogue, &mut watch)
-                .map_err(|error| Failure::new(format!("{name}: {error}")))?;
+        let run =
+            || tcp::closed_loop(servers, load.clients as usize, load.warm_up, load.duration, dialogue, &mut watch);
+        let report = process::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()));
+        let report = report.map_err(|error| Failure::new(format!("{name}: {error}")))?;
         drop(watch);
         bar.clear();
         let edges = edges.into_inner();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hovercraft_program::output::Failure;
 use hovercraft_program::up::FanOutArg;
+use measure::generator::Options;
 use measure::process;
 
 /// Where and how the processes and the load run.
@@ -48,6 +49,11 @@ impl PlacementArgs {
         self.pin_load.as_ref().or(self.pin.as_ref()).map_or_else(Vec::new, |cores| cores.0.clone())
     }
 
+    /// Gives the threads of a load their cores, their priority and their time to spin.
+    pub(crate) fn place(&self, options: Options) -> Options {
+        Options { cores: self.load(), realtime: self.realtime, spin: self.spin(), ..options }
+    }
+
     /// How long idle threads poll before they block.
     pub(crate) fn spin(&self) -> Duration {
         let shared = self.nodes().len() == 1 && self.nodes() == self.load();
@@ -57,18 +63,10 @@ impl PlacementArgs {
     /// Runs `start` with this thread on the cores of the nodes: processes that it starts inherit
     /// them.
     pub(crate) fn on_node_cores<T>(&self, start: impl FnOnce() -> T) -> Result<T, Failure> {
-        let cannot = |error| {
+        process::on_cores(&self.nodes(), start).map_err(|error| {
             Failure::new(format!("cannot run on the chosen cores: {error}"))
                 .todo("Choose from the cores of this machine: `nproc` prints their number.")
-        };
-        let before = process::cores().map_err(cannot)?;
-        let own = self.nodes();
-        if !own.is_empty() {
-            process::pin(&own).map_err(cannot)?;
-        }
-        let started = start();
-        process::pin(&before).map_err(cannot)?;
-        Ok(started)
+        })
     }
 
     /// Returns these options with the nodes and the load all on the first core of the nodes.

@@ -2,10 +2,9 @@
 
 use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use hovercraft_program::output::{grouped, tell_progress, terminal_width};
-use hovercraft_program::processes::{Event, Events};
+use hovercraft_program::processes::Events;
 use measure::generator::Observer;
 
 /// Resolution of a bar.
@@ -84,9 +83,9 @@ impl State {
 pub(crate) struct Watch<'a> {
     pub(crate) bar: ProgressBar,
     pub(crate) events: &'a Events,
-    /// Called with `false` at the beginning and `true` at the end, and with the number of
-    /// operations answered so far.
-    pub(crate) on_boundary: Box<dyn FnMut(bool, u64) + 'a>,
+    /// Called at the beginning and at the end of the measured time, with the number of operations
+    /// answered so far.
+    pub(crate) on_boundary: Box<dyn FnMut(u64) + 'a>,
 }
 
 impl Observer for Watch<'_> {
@@ -96,20 +95,15 @@ impl Observer for Watch<'_> {
     }
 
     fn begins(&mut self, answered: u64) {
-        (self.on_boundary)(false, answered);
+        (self.on_boundary)(answered);
     }
 
     fn ends(&mut self, answered: u64) {
-        (self.on_boundary)(true, answered);
+        (self.on_boundary)(answered);
     }
 
     fn give_up(&mut self) -> bool {
-        while let Some(event) = self.events.wait(Duration::ZERO) {
-            if event == Event::Stop {
-                return true;
-            }
-        }
-        false
+        self.events.take_stop()
     }
 }
 

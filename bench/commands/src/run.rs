@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use hovercraft_program::output::{EXIT_FAILED, Failure, Table, grouped, say};
 use hovercraft_program::processes::Events;
-use measure::load::Pace;
 use measure::machine::Machine;
 use measure::verdict::Demands;
 use r2p2::Address;
@@ -74,10 +73,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
     };
     let bench = Bench { load: &args.load, placement: &args.placement, events: &events, demands: Demands::default() };
-    let pace = match args.rate {
-        Some(rate) => Pace::Open { process: args.load.arrivals.into(), rate },
-        None => Pace::Closed { window: args.window.unwrap_or(4) as usize },
-    };
+    let pace = args.load.pace(args.rate, args.window);
     let bar = progress::bar(system.name.clone());
     bench.fill(&system, &bar)?;
     let trial = bench.run(&system, pace, args.attempts, &bar)?;
@@ -96,11 +92,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Prints everything about one run.
 fn tell_trial(trial: &Trial) {
-    let pace = match trial.pace {
-        Pace::Open { process, rate } => format!("open loop, {} arrivals, {rate:.0} operations/s", process.name()),
-        Pace::Closed { window } => format!("closed loop, window {window}"),
-    };
-    say(format_args!("{}: {pace}, attempt {}", trial.system, trial.attempts));
+    say(format_args!("{}: {}, attempt {}", trial.system, trial.pace, trial.attempts));
     say("");
     say(format_args!("throughput   {} operations/s", grouped(trial.rate as u64)));
     if trial.usable {

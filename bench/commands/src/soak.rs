@@ -5,16 +5,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_core::NodeId;
-use hovercraft_core::node::StatusReport;
 use hovercraft_program::catalog::missing_requests;
 use hovercraft_program::local::LocalCluster;
-use hovercraft_program::output::{EXIT_FAILED, Failure, grouped, say, tell};
+use hovercraft_program::output::{EXIT_FAILED, Failure, grouped, say};
 use hovercraft_program::place::ClusterFiles;
-use hovercraft_program::processes::{Event, Events, NodeCommand};
+use hovercraft_program::processes::{Events, NodeCommand};
+use hovercraft_program::status::counter;
 use hovercraft_runtime::client::ClientOptions;
 use measure::arrivals::Process;
 use measure::chart::{self, Labels, Line};
-use measure::generator::{self, GeneratorError, Observer, Options, Report};
+use measure::generator::{self, GeneratorError, Observer, Options, Report, Target};
 use measure::load::Pace;
 use measure::machine::{self, Machine};
 use measure::process;
@@ -193,28 +193,15 @@ impl Soak<'_> {
         while clock.now() < start + self.args.minutes {
             let mut watch = Watch { events, clock, last: clock.now(), stopped: Duration::ZERO };
             let client = ClientOptions { give_up: GIVE_UP, ..cluster.config.client_options() };
-            let options = Options {
-                clock,
-                pace: Pace::Open { process: Process::Poisson, rate: self.args.rate },
-                clients: CLIENTS,
-                threads: 1,
-                warm_up: Duration::ZERO,
-                duration: every,
-                operations_max: None,
-                seed: self.samples.len() as u64,
-                cores: Vec::new(),
-                realtime: false,
-                group: client.group.clone(),
-                ttl: client.ttl,
-                spin: Duration::ZERO,
-                keys: Some(Box::new(client.clone())),
-                silence_max: None,
-            };
+            let pace = Pace::Open { process: Process::Poisson, rate: self.args.rate };
+            let seed = self.samples.len() as u64;
+            let options =
+                Options { clock, seed, ..Options::new(Target::Cluster(Box::new(client)), pace, CLIENTS, every) };
             let writes =
                 WorkloadOptions { value_size: Some(self.args.value_size as usize), ..WorkloadOptions::default() };
-            let part = Part { number: 0, parts: 1, clients: CLIENTS as u64, seed: options.seed };
+            let part = Part { number: 0, parts: 1, clients: CLIENTS as u64, seed };
             let requests = |_| self.workload.requests(&writes, part);
-            let report = match generator::run(&options, &|seed| client.endpoint(seed), &requests, &mut watch) {
+            let report = match generator::run(&options, &requests, &mut watch) {
                 Ok(report) => report,
                 Err(GeneratorError::GivenUp) => return Ok(()),
                 Err(error) => return Err(Failure::new(format!("the load generator failed: {error}"))),
@@ -269,14 +256,7 @@ impl Soak<'_> {
     /// Writes the files if --out is given. `checks` is empty while the run goes on.
     fn write(&self, checks: &[Check]) -> Result<(), Failure> {
         let Some(directory) = &self.args.out else { return Ok(()) };
-        super::write(&directory.join("soak.json"), &format!("{:#}\n", self.document(checks)))?;
-        match self.chart() {
-            Ok(svg) => super::write(&directory.join("soak.svg"), &svg),
-            Err(error) => {
-                tell(format_args!("cannot draw the chart: {error}"));
-                Ok(())
-            }
-        }
+        super::save(directory, "soak", &self.document(checks), self.chart())
     }
 
     fn chart(&self) -> Result<String, chart::ChartError> {
@@ -346,9 +326,7 @@ fn judge(samples: &[Sample], snapshot_mib: u16) -> Vec<Check> {
 
 fn sample(cluster: &LocalCluster, report: &Report, elapsed: Duration, stopped: Duration) -> Sample {
     let reports = cluster.reports();
-    let snapshots = |report: &StatusReport| {
-        report.counters.iter().find(|counter| counter.name == "node.snapshots_taken").map_or(0, |counter| counter.value)
-    };
+    let snapshots = |report| counter(report, "node.snapshots_taken");
     let nodes = cluster.nodes.iter().map(|(&id, node)| NodeSample {
         node: id,
         memory: process::memory(node.pid()).unwrap_or(0),
@@ -379,17 +357,13 @@ struct Watch<'a> {
 }
 
 impl Observer for Watch<'_> {
-    fn progress(&mut self, _: f64, _: u64) {}
-    fn begins(&mut self, _: u64) {}
-    fn ends(&mut self, _: u64) {}
-
     fn give_up(&mut self) -> bool {
         let now = self.clock.now();
         let since = now.since(std::mem::replace(&mut self.last, now));
         if since > STOPPED {
             self.stopped += since;
         }
-        std::iter::from_fn(|| self.events.wait(Duration::ZERO)).any(|event| event == Event::Stop)
+        self.events.take_stop()
     }
 }
 

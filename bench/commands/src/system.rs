@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use fan_out::Group;
 use hovercraft_core::NodeId;
-use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::node::StatusReport;
+use hovercraft_program::health::Activity;
 use hovercraft_program::local::{self, LocalCluster, PortBlock};
 use hovercraft_program::output::{Failure, tell};
 use hovercraft_program::place::ClusterFiles;
@@ -16,9 +15,9 @@ use hovercraft_program::processes::{Events, NodeCommand};
 use hovercraft_program::up::{DurabilityArg, FanOutArg, ModeArg};
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
+use measure::generator::Target;
 use measure::process;
 use r2p2::Address;
-use r2p2::client::ClientConfig;
 use serde::Serialize;
 
 use super::load::LoadArgs;
@@ -84,18 +83,8 @@ impl GroupArgs {
 #[derive(Debug)]
 pub(crate) struct System {
     cluster: Option<LocalCluster>,
-    client: ClientKind,
+    pub(crate) target: Target,
     pub(crate) name: String,
-}
-
-#[derive(Debug)]
-enum ClientKind {
-    Ours(Box<ClientOptions>),
-    /// Any R2P2 server; it has no sessions.
-    Plain {
-        server: Address,
-        give_up: Duration,
-    },
 }
 
 impl System {
@@ -109,27 +98,20 @@ impl System {
     ) -> Result<Option<Self>, Failure> {
         let Some(cluster) = start_cluster(group, node, placement, events)? else { return Ok(None) };
         let options = ClientOptions { spin: placement.spin(), ..load.client(&cluster.config) };
-        Ok(Some(Self {
-            name: name(&cluster.config),
-            client: ClientKind::Ours(Box::new(options)),
-            cluster: Some(cluster),
-        }))
+        let target = Target::Cluster(Box::new(options));
+        Ok(Some(Self { name: name(&cluster.config), target, cluster: Some(cluster) }))
     }
 
     /// The running cluster of a configuration.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_program::command::load_config(path)?;
-        let options = load.client(&config);
-        Ok(Self {
-            name: format!("{}, N = {} (of {})", config.mode.name(), config.nodes.len(), path.display()),
-            client: ClientKind::Ours(Box::new(options)),
-            cluster: None,
-        })
+        let name = format!("{}, N = {} (of {})", config.mode.name(), config.nodes.len(), path.display());
+        Ok(Self { name, target: Target::Cluster(Box::new(load.client(&config))), cluster: None })
     }
 
     /// A server without sessions.
-    pub(crate) fn plain(server: Address, give_up: Duration) -> Self {
-        Self { name: format!("R2P2 server {server}"), client: ClientKind::Plain { server, give_up }, cluster: None }
+    pub(crate) fn plain(address: Address, give_up: Duration) -> Self {
+        Self { name: format!("R2P2 server {address}"), target: Target::Server { address, give_up }, cluster: None }
     }
 
     /// Whether this program has started the system.
@@ -137,68 +119,25 @@ impl System {
         self.cluster.is_some()
     }
 
-    /// A client core for this system.
-    pub(crate) fn endpoint(&self, seed: u64) -> Endpoint {
-        match &self.client {
-            ClientKind::Ours(options) => options.endpoint(seed),
-            ClientKind::Plain { server, give_up } => {
-                let config = ClientConfig { sessions: false, give_up: *give_up, ..ClientConfig::default() };
-                let group = Receivers::Unicast(vec![*server]);
-                Endpoint::new(config, Contacts { epoch: 0, nodes: Vec::new(), group, group_stays: true }, seed)
-            }
-        }
-    }
-
-    /// How requests reach all nodes of the system.
-    pub(crate) fn group(&self) -> Group {
-        match &self.client {
-            ClientKind::Ours(options) => options.group.clone(),
-            ClientKind::Plain { server, .. } => Group::Unicast { members: vec![*server] },
-        }
-    }
-
-    /// Options with the key of the clients, if the system authenticates them.
-    pub(crate) fn keys(&self) -> Option<Box<ClientOptions>> {
-        match &self.client {
-            ClientKind::Ours(options) => Some(options.clone()),
-            ClientKind::Plain { .. } => None,
-        }
-    }
-
-    /// TTL of multicast requests.
-    pub(crate) fn ttl(&self) -> u32 {
-        match &self.client {
-            ClientKind::Ours(options) => options.ttl,
-            ClientKind::Plain { .. } => 1,
-        }
-    }
-
     /// Resource usage of the nodes so far. `answered` is the number of operations that the load has
     /// completed for it.
     pub(crate) fn usage(&self, answered: u64) -> Usage {
-        let ClientKind::Ours(options) = &self.client else {
-            return Usage { answered, ..Usage::default() };
-        };
+        let Some(options) = self.target.cluster() else { return Usage { answered, ..Usage::default() } };
         // Processor times are read first, because they must match `answered`.
         let own = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
         let times = own.filter_map(|(id, node)| Some((*id, process::processor_time(node.pid()).ok()?))).collect();
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        let options = ClientOptions { give_up: STATUS_PATIENCE, ..(**options).clone() };
+        let options = ClientOptions { give_up: STATUS_PATIENCE, ..options.clone() };
         let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();
         let leader = local::leader_of(&reports);
-        let counted = |report: StatusReport| {
-            let counters = report.counters.into_iter().map(|counter| (counter.name, counter.value)).collect();
-            (u16::try_from(report.node).unwrap_or(0), counters)
-        };
-        Usage { answered, leader, ids, times, aggregator, counters: reports.into_iter().map(counted).collect() }
+        Usage { answered, leader, ids, times, aggregator, reports }
     }
 
     /// The node that replies from this address.
     pub(crate) fn node_at(&self, address: Address) -> Option<NodeId> {
-        let ClientKind::Ours(options) = &self.client else { return None };
-        options.nodes.iter().find(|(_, at)| *at == address).map(|(id, _)| *id)
+        self.target.cluster()?.nodes.iter().find(|(_, at)| *at == address).map(|(id, _)| *id)
     }
 
     /// Stops the cluster if it was started for the run.
@@ -246,8 +185,8 @@ pub(crate) struct Usage {
     times: BTreeMap<u16, Duration>,
     /// Processor time of the aggregator, if this program started one.
     aggregator: Option<Duration>,
-    /// Counters of the nodes that answered in time.
-    counters: BTreeMap<u16, BTreeMap<String, u64>>,
+    /// Reports of the nodes that answered in time.
+    reports: Vec<StatusReport>,
 }
 
 /// Cost per operation between two usages.
@@ -310,19 +249,21 @@ impl Usage {
                 node,
                 leads: self.leader == Some(node),
                 us: time.map(each),
-                traffic: self.counted(before, node).map(|counted| Traffic {
-                    packets_in: per(counted.on_sockets("received_datagrams")),
-                    packets_out: per(counted.on_sockets("transmitted_datagrams")),
-                    bytes_in: per(counted.on_sockets("received_bytes")),
-                    bytes_out: per(counted.on_sockets("transmitted_bytes")),
-                    sleeps: per(counted.grown("runtime.sleeps")),
-                    kernel_drops: counted.on_sockets("datagrams_dropped_kernel"),
+                traffic: self.activity(before, node).map(|activity| Traffic {
+                    packets_in: per(activity.increase_of_all(&["socket.received_datagrams."])),
+                    packets_out: per(activity.increase_of_all(&["socket.transmitted_datagrams."])),
+                    bytes_in: per(activity.increase_of_all(&["socket.received_bytes."])),
+                    bytes_out: per(activity.increase_of_all(&["socket.transmitted_bytes."])),
+                    sleeps: per(activity.increase("runtime.sleeps")),
+                    kernel_drops: activity.increase_of_all(&["socket.datagrams_dropped_kernel."]),
                 }),
             }
         };
         let nodes: Vec<NodeCosts> = self.ids.iter().map(node).collect();
-        let leader = self.leader.and_then(|leader| self.counted(before, leader));
-        let batches = leader.as_ref().map_or(0, |leader| leader.grown("node.batches_proposed"));
+        let leader = self.leader.and_then(|leader| self.activity(before, leader));
+        let of_leader = |name| leader.as_ref().map(|leader| leader.increase(name));
+        let batches = of_leader("node.batches_proposed").filter(|batches| *batches > 0);
+        let appends = of_leader("node.appends_shared").zip(of_leader("node.appends_unicast"));
         let times: Option<Vec<f64>> = nodes.iter().map(|node| node.us).collect();
         let times = times.filter(|times| !times.is_empty());
         Some(Costs {
@@ -331,59 +272,37 @@ impl Usage {
             busiest_us: times.as_ref().map(|times| times.iter().copied().fold(0.0, f64::max)),
             aggregator_us,
             all_us: times.map(|times| times.iter().chain(&aggregator_us).sum()),
-            batch: leader
-                .as_ref()
-                .filter(|_| batches > 0)
-                .map(|leader| leader.grown("node.requests_ordered") as f64 / batches as f64),
-            appends: leader
-                .as_ref()
-                .map(|leader| per(leader.grown("node.appends_shared") + leader.grown("node.appends_unicast"))),
-            acks: leader.as_ref().map(|leader| per(leader.grown("node.acks_received"))),
+            batch: of_leader("node.requests_ordered").zip(batches).map(|(all, batches)| all as f64 / batches as f64),
+            appends: appends.map(|(shared, unicast)| per(shared + unicast)),
+            acks: of_leader("node.acks_received").map(per),
             nodes,
         })
     }
 
     /// Counters of a node at both times, if it reported them both times.
-    fn counted<'a>(&'a self, before: &'a Self, node: u16) -> Option<Counted<'a>> {
-        Some(Counted { now: self.counters.get(&node)?, then: before.counters.get(&node)? })
-    }
-}
-
-/// Counters of a node at two points in time.
-struct Counted<'a> {
-    now: &'a BTreeMap<String, u64>,
-    then: &'a BTreeMap<String, u64>,
-}
-
-impl Counted<'_> {
-    fn grown(&self, name: &str) -> u64 {
-        let value = |counters: &BTreeMap<String, u64>| counters.get(name).copied().unwrap_or(0);
-        value(self.now).saturating_sub(value(self.then))
-    }
-
-    /// Growth over all sockets of the counters named `socket.<what>.<socket>`.
-    fn on_sockets(&self, what: &str) -> u64 {
-        let of_a_socket = |name: &&String| {
-            name.strip_prefix("socket.").and_then(|rest| rest.split_once('.')).is_some_and(|(name, _)| name == what)
-        };
-        self.now.keys().filter(of_a_socket).map(|name| self.grown(name)).sum()
+    fn activity(&self, before: &Self, node: u16) -> Option<Activity> {
+        let report = |usage: &Self| usage.reports.iter().find(|report| report.node == u32::from(node)).cloned();
+        Some(Activity { before: report(before)?, now: report(self)?, clock_ahead: 0.0 })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_core::node::CounterValue;
+
     use super::*;
 
     /// Usage of a group of two nodes, of which the second does not report its counters.
     fn usage(answered: u64, nanos: u64, counters: &[(&str, u64)]) -> Usage {
-        let counters = counters.iter().map(|(name, value)| ((*name).to_owned(), *value)).collect();
+        let counters = counters.iter().map(|&(name, value)| CounterValue { name: name.to_owned(), value }).collect();
+        let report = StatusReport { node: 1, counters, ..StatusReport::default() };
         Usage {
             answered,
             leader: Some(1),
             ids: vec![1, 2],
             aggregator: Some(Duration::from_nanos(nanos / 4)),
             times: BTreeMap::from([(1, Duration::from_nanos(nanos)), (2, Duration::from_nanos(2 * nanos))]),
-            counters: BTreeMap::from([(1, counters)]),
+            reports: vec![report],
         }
     }
 

@@ -66,7 +66,9 @@ impl Bench<'_> {
     /// Writes the records that the workload needs.
     pub(crate) fn fill(&self, system: &System, bar: &ProgressBar) -> Result<(), Failure> {
         let (_, workload) = self.load.workload()?;
-        if self.load.fill(workload, 0).is_none() {
+        let load = self.load;
+        let fill = |part| workload.fill(&load.operations, load.part(part));
+        if fill(0).is_none() {
             return Ok(());
         }
         let options = Options {
@@ -77,10 +79,9 @@ impl Bench<'_> {
             silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };
-        let load = self.load;
-        let requests = |part| load.fill(workload, part).expect("`fill` returned early for workloads without records");
-        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(|_, _| {}) };
-        let report = generator::run(&options, &|seed| system.endpoint(seed), &requests, &mut watch).map_err(failure)?;
+        let requests = |part| fill(part).expect("`fill` returned early for workloads without records");
+        let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(|_| {}) };
+        let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
         let total = &report.measured.total;
         if let Some(why) = &report.failure {
             return Err(Failure::new(format!("the records could not be written: {why}")));
@@ -110,12 +111,12 @@ impl Bench<'_> {
         // The same schedule could fail in the same way, so every attempt has its own.
         options.seed = options.seed.wrapping_add(u64::from(attempt) << 32);
         let usages: RefCell<Vec<Usage>> = RefCell::default();
-        let on_boundary = |_, answered| usages.borrow_mut().push(system.usage(answered));
+        let on_boundary = |answered| usages.borrow_mut().push(system.usage(answered));
         let mut watch = Watch { bar: bar.clone(), events: self.events, on_boundary: Box::new(on_boundary) };
         let load = self.load;
         let (_, workload) = load.workload()?;
-        let requests = |part| load.requests(workload, part);
-        let report = generator::run(&options, &|seed| system.endpoint(seed), &requests, &mut watch).map_err(failure)?;
+        let requests = |part| workload.requests(&load.operations, load.part(part));
+        let report = generator::run(&options, &requests, &mut watch).map_err(failure)?;
         drop(watch);
         let costs = match &usages.into_inner()[..] {
             [before, after] => after.since(before),
@@ -161,11 +162,7 @@ impl Bench<'_> {
     fn options(&self, system: &System, pace: Pace) -> Options {
         // A cluster of this program may be overloaded on purpose.
         let silence_max = (!system.is_own()).then_some(SILENCE_MAX);
-        Options {
-            keys: system.keys(),
-            silence_max,
-            ..self.load.options(pace, system.group(), system.ttl(), self.placement)
-        }
+        Options { silence_max, ..self.load.options(system.target.clone(), pace, self.placement) }
     }
 }
 

@@ -9,14 +9,16 @@ mod worker;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use fan_out::{Group, SenderError};
-use hovercraft_core::client::{Endpoint, Obstacle};
+use hovercraft_core::client::{Contacts, Endpoint, Obstacle, Receivers};
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
+use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SetupError};
 use serde::Serialize;
@@ -28,8 +30,40 @@ use crate::verdict::Measured;
 /// Interval between progress reports to the observer.
 const PROGRESS: Duration = Duration::from_millis(100);
 
-/// The system under load: creates client cores, each from a seed.
-pub type Target<'a> = dyn Fn(u64) -> Endpoint + Sync + 'a;
+/// The system under load.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A cluster, with the options of its clients.
+    Cluster(Box<ClientOptions>),
+    /// Any R2P2 server. It has neither sessions nor authentication.
+    Server {
+        /// Address of the server.
+        address: Address,
+        /// Time after which a client gives up an operation.
+        give_up: Duration,
+    },
+}
+
+impl Target {
+    /// Options of the clients, if the target is a cluster.
+    pub fn cluster(&self) -> Option<&ClientOptions> {
+        if let Self::Cluster(options) = self { Some(options) } else { None }
+    }
+
+    /// Creates the core and the socket of one logical client.
+    fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
+        match *self {
+            Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
+            Self::Server { address, give_up } => {
+                let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
+                let group = Receivers::Unicast(vec![address]);
+                let core =
+                    Endpoint::new(config, Contacts { epoch: 0, nodes: Vec::new(), group, group_stays: true }, seed);
+                Ok((core, Group::Unicast { members: vec![address] }.sender_socket(1)?))
+            }
+        }
+    }
+}
 
 /// A request, optionally followed by a second one once it is answered. Both together count as one
 /// operation.
@@ -74,6 +108,8 @@ pub type MakeRequests<'a> = dyn Fn(usize) -> Box<dyn Requests> + Sync + 'a;
 /// Parameters of a load.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The system under load.
+    pub target: Target,
     /// Clock of all times.
     pub clock: Clock,
     /// Event that makes operations due.
@@ -97,39 +133,44 @@ pub struct Options {
     pub cores: Vec<usize>,
     /// Whether the threads run at realtime priority. Requires root or an equivalent permission.
     pub realtime: bool,
-    /// How requests reach all nodes; decides the address and interface of the sockets.
-    pub group: Group,
-    /// Time to live of multicast datagrams: the number of networks that they may cross.
-    pub ttl: u32,
     /// Time that an idle thread spins before it blocks.
     pub spin: Duration,
-    /// Options with the key of the clients; `None` for servers without authentication.
-    pub keys: Option<Box<ClientOptions>>,
+}
+
+impl Options {
+    /// Options for one thread on any core, without warm-up, spinning or limits.
+    pub fn new(target: Target, pace: Pace, clients: usize, duration: Duration) -> Self {
+        Self {
+            target,
+            clock: Clock::new(),
+            pace,
+            clients,
+            threads: 1,
+            warm_up: Duration::ZERO,
+            duration,
+            operations_max: None,
+            silence_max: None,
+            seed: 0,
+            cores: Vec::new(),
+            realtime: false,
+            spin: Duration::ZERO,
+        }
+    }
 }
 
 /// Receives the progress of a run. The methods are called on the thread that called [`run`].
 pub trait Observer {
     /// Called periodically, with the completed share of the run and the number of operations
     /// answered so far.
-    fn progress(&mut self, share: f64, answered: u64);
+    fn progress(&mut self, _share: f64, _answered: u64) {}
     /// Called when the measured time begins.
-    fn begins(&mut self, answered: u64);
+    fn begins(&mut self, _answered: u64) {}
     /// Called when the measured time is over.
-    fn ends(&mut self, answered: u64);
+    fn ends(&mut self, _answered: u64) {}
     /// Whether to abort the run.
     fn give_up(&mut self) -> bool {
         false
     }
-}
-
-/// Observer that ignores all reports.
-#[derive(Debug)]
-pub struct Unobserved;
-
-impl Observer for Unobserved {
-    fn progress(&mut self, _: f64, _: u64) {}
-    fn begins(&mut self, _: u64) {}
-    fn ends(&mut self, _: u64) {}
 }
 
 /// Clients' counters for the measured time.
@@ -195,14 +236,12 @@ pub enum GeneratorError {
 
 struct Shared<'a> {
     options: &'a Options,
-    target: &'a Target<'a>,
-    clock: Clock,
     start: Instant,
     answered: AtomicU64,
     stop: AtomicBool,
 }
 
-/// Puts load on `target`, and returns when all operations have ended.
+/// Puts load on the target, and returns when all operations have ended.
 ///
 /// # Errors
 /// If the run could not start or was aborted.
@@ -211,20 +250,12 @@ struct Shared<'a> {
 /// If there are no threads, or fewer clients than threads.
 pub fn run(
     options: &Options,
-    target: &Target<'_>,
     requests: &MakeRequests<'_>,
     observer: &mut dyn Observer,
 ) -> Result<Report, GeneratorError> {
     assert!(options.threads > 0 && options.clients >= options.threads, "every thread needs at least one client");
-    let clock = options.clock;
-    let shared = Shared {
-        options,
-        target,
-        clock,
-        start: clock.now(),
-        answered: AtomicU64::new(0),
-        stop: AtomicBool::new(false),
-    };
+    let shared =
+        Shared { options, start: options.clock.now(), answered: AtomicU64::new(0), stop: AtomicBool::new(false) };
     let mut results = Vec::new();
     std::thread::scope(|scope| {
         let (ended, end) = mpsc::channel();
@@ -272,7 +303,7 @@ fn watch<T>(
     let (mut begun, mut ended) = (false, false);
     let answered = || shared.answered.load(Ordering::Relaxed);
     while results.len() < shared.options.threads {
-        let now = shared.clock.now();
+        let now = shared.options.clock.now();
         let next = if !begun {
             begin
         } else if !ended {
@@ -289,7 +320,7 @@ fn watch<T>(
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let now = shared.clock.now();
+        let now = shared.options.clock.now();
         if !begun && now >= begin {
             begun = true;
             observer.begins(answered());
@@ -329,11 +360,6 @@ impl Counts {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
-
-    use hovercraft_core::client::{Contacts, Receivers};
-    use r2p2::client::ClientConfig;
-
     use super::*;
     use crate::arrivals::Process;
 
@@ -374,44 +400,23 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
         let limit = Duration::from_millis(50);
+        let target = Target::Server { address: server, give_up: limit / 2 };
         let options =
-            Options { silence_max: Some(limit), ..options(server, Pace::Closed { window: 1 }, LONG, LONG, None) };
-        let ended = run(&options, &target(server, limit / 2), &|_| Box::new(Ping), &mut Unobserved);
+            Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
+        let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
         assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
     }
 
     /// Options of three clients on two threads.
-    fn options(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Options {
-        Options {
-            clock: Clock::new(),
-            pace,
-            clients: 3,
-            threads: 2,
-            warm_up,
-            duration,
-            operations_max: max,
-            silence_max: None,
-            seed: 1,
-            cores: Vec::new(),
-            realtime: false,
-            group: Group::Unicast { members: vec![server] },
-            ttl: 1,
-            spin: Duration::ZERO,
-            keys: None,
-        }
-    }
-
-    fn target(server: Address, give_up: Duration) -> impl Fn(u64) -> Endpoint + Sync {
-        let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
-        let contacts =
-            Contacts { epoch: 0, nodes: Vec::new(), group: Receivers::Unicast(vec![server]), group_stays: true };
-        move |seed| Endpoint::new(config.clone(), contacts.clone(), seed)
+    fn options(target: Target, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Options {
+        Options { threads: 2, warm_up, operations_max: max, seed: 1, ..Options::new(target, pace, 3, duration) }
     }
 
     fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
-        let (options, target) = (options(server, pace, warm_up, duration, max), target(server, Duration::from_secs(2)));
+        let target = Target::Server { address: server, give_up: Duration::from_secs(2) };
+        let options = options(target, pace, warm_up, duration, max);
         let mut heard = Heard::default();
-        let report = run(&options, &target, &|_| Box::new(Ping), &mut heard).expect("the load runs");
+        let report = run(&options, &|_| Box::new(Ping), &mut heard).expect("the load runs");
         if max.is_none() {
             assert_eq!(heard.0, ["begins", "ends"]);
         }
@@ -430,7 +435,6 @@ mod tests {
     struct Heard(Vec<&'static str>);
 
     impl Observer for Heard {
-        fn progress(&mut self, _: f64, _: u64) {}
         fn begins(&mut self, _: u64) {
             self.0.push("begins");
         }

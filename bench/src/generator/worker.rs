@@ -61,29 +61,25 @@ struct LogicalClient {
 impl<'a> Worker<'a> {
     pub(super) fn new(shared: &'a Shared<'a>, part: usize) -> Result<Self, GeneratorError> {
         let options = shared.options;
-        if !options.cores.is_empty() {
-            process::pin(&options.cores)?;
-        }
+        process::pin(&options.cores)?;
         if options.realtime {
             process::set_realtime_priority()?;
         }
         process::exact_timers();
         // Clients are dealt out in turn, so the first threads may have one more.
         let clients = (options.clients - part).div_ceil(options.threads);
-        let mut builder = UdpDatapath::builder(shared.clock);
+        let mut builder = UdpDatapath::builder(options.clock);
         builder.spin(options.spin);
         let mut own = Vec::new();
         for client in 0..clients {
             let number = (client * options.threads + part) as u64;
-            let core = (shared.target)(options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number));
-            let socket = options
-                .keys
-                .as_ref()
-                .map_or_else(|| options.group.sender_socket(options.ttl), |client| client.socket());
-            builder.socket(socket?, SocketOptions::default());
+            let seed = options.seed.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(number);
+            let (core, socket) = options.target.client(seed)?;
+            builder.socket(socket, SocketOptions::default());
             own.push(LogicalClient { core, timeout: Instant::FAR_FUTURE, touched: false, waiting: AHashMap::new() });
         }
-        let guard = options.keys.as_ref().map(|keys| keys.guard()).transpose().map_err(ConnectError::from)?.flatten();
+        let guard =
+            options.target.cluster().map(|client| client.guard()).transpose().map_err(ConnectError::from)?.flatten();
         let plan = Plan {
             pace: options.pace,
             clients,
@@ -116,7 +112,7 @@ impl<'a> Worker<'a> {
         let measured_until = measured_from + self.shared.options.duration;
         loop {
             self.receive()?;
-            let now = self.shared.clock.now();
+            let now = self.shared.options.clock.now();
             if self.begin.is_none() && now >= measured_from {
                 self.begin = Some(self.snapshot());
             }
@@ -154,7 +150,7 @@ impl<'a> Worker<'a> {
             }
             self.received.clear();
             self.datapath.receive(socket, RECEIVE_BUDGET, &mut self.received)?;
-            let now = self.shared.clock.now();
+            let now = self.shared.options.clock.now();
             for received in self.received.iter() {
                 client.core.handle_datagram(now, received.from, received.bytes);
                 client.touched = true;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_async::AsyncClient;
 use hovercraft_core::service::KEY_LEN_MAX;
+use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::Kind;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited};
@@ -13,7 +14,6 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
 
-use crate::api::Api;
 use crate::problem::{Executed, Problem};
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
@@ -25,25 +25,24 @@ const BODY_PATIENCE: Duration = Duration::from_secs(10);
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// An encoded request to the service.
-#[derive(Debug)]
 pub(crate) struct Call {
-    api: Api,
+    app: &'static AnyApp,
     request: Bytes,
     kind: Kind,
 }
 
 impl Call {
     /// Encodes the text of a request, with its idempotency key if it has one.
-    pub(crate) fn parse(api: Api, text: &[u8], key: Option<&str>) -> Result<Self, Problem> {
-        let mut request = (api.codec.parse)(text)
-            .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", api.name)))?;
-        let kind = (api.codec.kind)(&request);
+    pub(crate) fn parse(app: &'static AnyApp, text: &[u8], key: Option<&str>) -> Result<Self, Problem> {
+        let mut request = (app.codec.parse)(text)
+            .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", app.name)))?;
+        let kind = (app.codec.kind)(&request);
         if let Some(key) = key {
-            request = (api.codec.with_key)(&request, key).ok_or_else(|| {
-                Problem::invalid(format!("{} exchanges bytes, and such a service has no idempotency keys", api.name))
+            request = (app.codec.with_key)(&request, key).ok_or_else(|| {
+                Problem::invalid(format!("{} exchanges bytes, and such a service has no idempotency keys", app.name))
             })?;
         }
-        Ok(Self { api, request, kind })
+        Ok(Self { app, request, kind })
     }
 
     pub(crate) const fn kind(&self) -> Kind {
@@ -57,7 +56,7 @@ impl Call {
             Kind::Write => client.write(&self.request).await,
         };
         let reply = Problem::of(outcome, self.kind, || client.obstacle())?;
-        (self.api.codec.show_reply)(&reply).map_err(|why| {
+        (self.app.codec.show_reply)(&reply).map_err(|why| {
             Problem::new(StatusCode::BAD_GATEWAY, "the reply cannot be shown", why).executed(Executed::Yes)
         })
     }

@@ -11,7 +11,6 @@ use hovercraft_program::node::ServiceArgs;
 use hovercraft_program::output::{Failure, say};
 use hovercraft_program::signals::StopSignals;
 
-use crate::api::Api;
 use crate::server::{Access, Server};
 use crate::sites::Sites;
 
@@ -97,9 +96,8 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     let scheme = if access.tls.is_some() { "https" } else { "http" };
     let (app, options) = (args.service.app()?, args.client.options()?);
     let signals = StopSignals::listen()?;
-    let api = Api { name: &app.name, about: &app.about, codec: &app.codec };
     let server =
-        Server::new(api, options, access).map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
+        Server::new(app, options, access).map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;
     let cannot_listen = |error: std::io::Error| {
         Failure::new(format!("cannot listen on {}: {error}", args.listen))
             .todo("Choose another address with --listen ADDRESS; port 0 takes any free port.")

@@ -18,7 +18,6 @@
 //! another process, because the group itself remembers idempotency keys.
 
 mod answer;
-mod api;
 mod backlog;
 mod caller;
 mod command;

@@ -1,21 +1,21 @@
 //! The description of the server for tools, in the format of OpenAPI 3.1.
 
+use hovercraft_program::AnyApp;
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use crate::answer::{Body, response};
-use crate::api::Api;
 
 /// Answers `GET /openapi.json`.
-pub(crate) fn answer(api: Api, has_tokens: bool) -> Response<Body> {
-    let mut text = serde_json::to_string_pretty(&describe(api, has_tokens)).unwrap_or_default();
+pub(crate) fn answer(app: &'static AnyApp, has_tokens: bool) -> Response<Body> {
+    let mut text = serde_json::to_string_pretty(&describe(app, has_tokens)).unwrap_or_default();
     text.push('\n');
     response(StatusCode::OK, "application/json", text)
 }
 
-fn describe(api: Api, has_tokens: bool) -> Value {
-    let [request, reply, event] = (api.codec.schemas)();
-    let content = |schema: &str| json!({ api.codec.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
+fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
+    let [request, reply, event] = (app.codec.schemas)();
+    let content = |schema: &str| json!({ app.codec.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
     let problem = json!({
         "description": "There is no reply. `executed` says whether the service has executed the request.",
         "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
@@ -103,8 +103,8 @@ fn describe(api: Api, has_tokens: bool) -> Value {
     json!({
         "openapi": "3.1.0",
         "info": {
-            "title": api.name,
-            "description": api.about,
+            "title": app.name,
+            "description": app.about,
             "version": env!("CARGO_PKG_VERSION"),
         },
         "security": if has_tokens { json!([{ "token": [] }]) } else { json!([]) },

@@ -123,7 +123,7 @@ impl Exchange<'_> {
                 self.begin_stream(&text).await
             }
             (&Method::GET, ["limits"]) => Ok(json_response(StatusCode::OK, &self.state.report())),
-            (&Method::GET, ["openapi.json"]) => Ok(openapi::answer(self.state.api(), self.state.has_tokens())),
+            (&Method::GET, ["openapi.json"]) => Ok(openapi::answer(self.state.app(), self.state.has_tokens())),
             (_, ["call" | "sessions"] | ["sessions", _, "call" | "keep-alive"]) => only("POST"),
             (_, ["sessions", _]) => only("DELETE"),
             (_, ["limits" | "openapi.json"] | ["sessions", _, "events"]) => only("GET"),
@@ -136,12 +136,12 @@ impl Exchange<'_> {
     }
 
     async fn call(&self, session: Option<Arc<Session>>) -> Answer {
-        let (api, mut key) = (self.state.api(), idempotency_key(&self.head.headers)?);
+        let (app, mut key) = (self.state.app(), idempotency_key(&self.head.headers)?);
         // A reply such as "you hold the lock" is true only in its own session.
         if let Some(key) = key.as_mut().filter(|_| session.is_some()) {
             key.insert(0, KEY_OF_SESSION);
         }
-        let call = Call::parse(api, &self.body, key.as_deref())?;
+        let call = Call::parse(app, &self.body, key.as_deref())?;
         let _slot = self.state.room().calls.take(self.caller.key())?;
         let reply = match session {
             Some(session) => session.call(&call).await?,
@@ -149,7 +149,7 @@ impl Exchange<'_> {
                 call.send(&self.state.shared_client(&self.caller).map_err(|error| Problem::no_client(&error))?).await?
             }
         };
-        Ok(response(StatusCode::OK, api.codec.media_type, reply))
+        Ok(response(StatusCode::OK, app.codec.media_type, reply))
     }
 
     async fn open_session(&self) -> Answer {
@@ -171,7 +171,7 @@ impl Exchange<'_> {
 
     /// Sends a request in a session that ends with this connection, and streams its messages.
     async fn begin_stream(&self, text: &[u8]) -> Answer {
-        let call = Call::parse(self.state.api(), text, None)?;
+        let call = Call::parse(self.state.app(), text, None)?;
         if call.kind() == Kind::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));
         }

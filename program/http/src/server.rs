@@ -7,6 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::keys::KeySource;
 use hovercraft_runtime::local_user::is_own_connection;
@@ -20,7 +21,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 
-use crate::api::Api;
 use crate::caller::Caller;
 use crate::limits::Limits;
 use crate::routes::{Peer, answer};
@@ -57,7 +57,6 @@ pub(crate) struct Access {
 }
 
 /// An HTTP server with its threads and its clients of the cluster.
-#[derive(Debug)]
 pub(crate) struct Server {
     state: Arc<State>,
     tls: Option<Tls>,
@@ -78,7 +77,7 @@ impl Server {
     /// # Errors
     /// A sentence about the file that cannot be used, or about the threads or the client that
     /// cannot be created.
-    pub(crate) fn new(api: Api, options: ClientOptions, access: Access) -> Result<Self, String> {
+    pub(crate) fn new(app: &'static AnyApp, options: ClientOptions, access: Access) -> Result<Self, String> {
         if access.tokens.is_some() && options.keys == KeySource::Insecure {
             return Err(
                 "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
@@ -89,7 +88,7 @@ impl Server {
         let tls = access.tls.map(|(chain, key)| Tls::load(&chain, &key)).transpose()?;
         let runtime = Runtime::new().map_err(|error| error.to_string())?;
         let _context = runtime.enter();
-        let state = Arc::new(State::new(api, options, access.sites, tokens, limits));
+        let state = Arc::new(State::new(app, options, access.sites, tokens, limits));
         if !state.has_tokens() {
             state.shared_client(&Caller::default()).map_err(|error| error.to_string())?;
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_async::{AsyncClient, Subscription};
+use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, Obstacle};
 use hyper::StatusCode;
 use serde_json::json;
@@ -16,7 +17,6 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use crate::answer::Call;
-use crate::api::Api;
 use crate::backlog::Backlog;
 use crate::caller::Caller;
 use crate::events::event;
@@ -135,7 +135,7 @@ impl Session {
         let client = AsyncClient::connect(&options).map_err(|error| Problem::no_client(&error))?;
         let (heard, progress) = (Mutex::new(Instant::now()), watch::Sender::default());
         let session = Arc::new(Self { client, caller: caller.clone(), expiry, lifetime, heard, progress, _slot: slot });
-        let (api, stopping, (opened, is_open)) = (state.api(), state.stopping(), oneshot::channel());
+        let (app, stopping, (opened, is_open)) = (state.app(), state.stopping(), oneshot::channel());
         let held = Held(Arc::clone(&session));
         // A task of its own completes the opening even if the caller leaves. Only then it knows the
         // session, and can end it.
@@ -144,7 +144,7 @@ impl Session {
             if session.client.renew().await {
                 session.hear();
                 _ = opened.send(());
-                session.run(api, messages, stopping, options.give_up).await;
+                session.run(app, messages, stopping, options.give_up).await;
             }
         });
         match is_open.await {
@@ -154,11 +154,17 @@ impl Session {
     }
 
     /// Collects messages until the session ends, and then tells the cluster.
-    async fn run(&self, api: Api, mut messages: Subscription, mut stopping: watch::Receiver<bool>, patience: Duration) {
+    async fn run(
+        &self,
+        app: &'static AnyApp,
+        mut messages: Subscription,
+        mut stopping: watch::Receiver<bool>,
+        patience: Duration,
+    ) {
         let end = loop {
             let deadline = *lock(&self.heard) + self.expiry;
             tokio::select! {
-                message = messages.next() => if let Err(end) = self.take(api, message) {
+                message = messages.next() => if let Err(end) = self.take(app, message) {
                     break end;
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
@@ -181,9 +187,9 @@ impl Session {
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
     }
 
-    fn take(&self, api: Api, event: Option<Event>) -> Result<(), End> {
+    fn take(&self, app: &'static AnyApp, event: Option<Event>) -> Result<(), End> {
         match event.ok_or(End::Stopping)? {
-            Event::Message { number, body } => match (api.codec.show_event)(&body) {
+            Event::Message { number, body } => match (app.codec.show_event)(&body) {
                 Ok(text) => self.progress.send_modify(|progress| progress.backlog.push(number, &text)),
                 Err(error) => {
                     tracing::warn!(number, error, "a message of the service cannot be shown");

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use hovercraft_async::AsyncClient;
+use hovercraft_program::AnyApp;
 use hovercraft_runtime::client::{ActsFor, ClientOptions, ConnectError};
 use hovercraft_runtime::keys::KeySource;
 use hyper::HeaderMap;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use crate::api::Api;
 use crate::caller::{Caller, KeyFile};
 use crate::connections::Connections;
 use crate::limits::{Limits, Slots};
@@ -30,9 +30,8 @@ pub(crate) struct Room {
     pub(crate) sessions: Arc<Slots>,
 }
 
-#[derive(Debug)]
 pub(crate) struct State {
-    api: Api,
+    app: &'static AnyApp,
     options: ClientOptions,
     sites: Sites,
     tokens: Option<Mutex<Tokens>>,
@@ -46,7 +45,13 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(api: Api, options: ClientOptions, sites: Sites, tokens: Option<Tokens>, limits: Limits) -> Self {
+    pub(crate) fn new(
+        app: &'static AnyApp,
+        options: ClientOptions,
+        sites: Sites,
+        tokens: Option<Tokens>,
+        limits: Limits,
+    ) -> Self {
         let room = Room {
             connections: Connections::new(limits.connections),
             calls: Slots::new("calls in flight", limits.calls),
@@ -54,11 +59,11 @@ impl State {
             sessions: Slots::new("sessions", limits.sessions),
         };
         let (tokens, clients, sessions) = (tokens.map(Mutex::new), Mutex::default(), Sessions::default());
-        Self { api, options, sites, tokens, clients, sessions, room, stopping: watch::Sender::new(false) }
+        Self { app, options, sites, tokens, clients, sessions, room, stopping: watch::Sender::new(false) }
     }
 
-    pub(crate) const fn api(&self) -> Api {
-        self.api
+    pub(crate) const fn app(&self) -> &'static AnyApp {
+        self.app
     }
 
     pub(crate) const fn sites(&self) -> &Sites {

@@ -8,7 +8,6 @@
 //! 3. [`read`](Clients::read) sends the final reads, and the load judges both histories.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -52,12 +51,6 @@ pub struct Plan {
     /// Whether each [`read`](Clients::read) gets a new client. Otherwise client 0 sends the reads. It
     /// knows the present members and keys even if those of its options are outdated.
     pub reads_with_new_client: bool,
-}
-
-impl fmt::Debug for Plan {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Plan").field("clients", &self.clients).finish_non_exhaustive()
-    }
 }
 
 /// The state of a round, for [`Plan::may_submit`].
@@ -121,7 +114,6 @@ enum Task {
 }
 
 /// State that the clients share with their [`Clients`]. Times are in nanoseconds.
-#[derive(Debug)]
 struct Shared {
     plan: Plan,
     is_paused: AtomicBool,
@@ -160,7 +152,6 @@ impl Shared {
 }
 
 /// Running client threads. Dropping this value makes them end, with operations in flight.
-#[derive(Debug)]
 pub struct Clients {
     shared: Arc<Shared>,
     tasks: Vec<Sender<Task>>,

@@ -36,24 +36,25 @@ pub trait CheckedClient {
 }
 
 /// The verdict on a history.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize)]
 pub struct Judgement {
-    /// Whether one order of all operations explains every reply.
-    pub linearizable: bool,
-    /// Set if no violation was found, but the check of some part gave up.
-    pub undecided: bool,
     /// Acknowledged writes that were not executed.
     pub lost_acknowledged: i128,
     /// Writes that were executed more than once.
     pub duplicated: i128,
-    /// Noun for the two numbers above, in the singular, such as "increment".
+    /// Whether one order of all operations explains every reply.
+    pub linearizable: bool,
+    /// Set if no violation was found, but the check of some part gave up.
+    pub undecided: bool,
+    /// The first violation, or else why the check could not decide.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Noun for the writes that are counted above, in the singular, such as "increment".
     pub counted: &'static str,
     /// Number of independent parts of the history, such as keys.
     pub parts: usize,
     /// Name of these parts, in the plural.
     pub parts_name: &'static str,
-    /// The first violation, or else why the check could not decide.
-    pub reason: Option<String>,
 }
 
 impl Judgement {

@@ -65,16 +65,8 @@ impl CheckedLoad for Replay {
 }
 
 fn judgement(entries: usize) -> Judgement {
-    Judgement {
-        linearizable: true,
-        undecided: false,
-        lost_acknowledged: 0,
-        duplicated: 0,
-        counted: "write",
-        parts: entries,
-        parts_name: "log entries executed again",
-        reason: None,
-    }
+    let parts_name = "log entries executed again";
+    Judgement { linearizable: true, counted: "write", parts: entries, parts_name, ..Judgement::default() }
 }
 
 /// Reads the whole record from the cluster.

@@ -8,8 +8,8 @@ use hovercraft_core::node::{CLOCK_JUMP_MAX, StatusReport};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, explain, no_leader};
-use crate::output::{Failure, say, tell};
+use super::contact::{Contact, Options, no_leader};
+use crate::output::{Failure, tell};
 
 /// Time limit for one answer of one member, so that a dead member does not use up the timeout.
 const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let (clock, end) = (Clock::new(), Instant::ZERO + contact.timeout);
-    let group = contact.operator.members(contact.timeout).map_err(explain)?;
+    let group = contact.operator.members(contact.timeout)?;
     if group.leader.is_none() && clock.now() >= end {
         return Err(no_leader());
     }
@@ -57,14 +57,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             return Err(Failure::new("the cluster's time of day does not follow a majority of the clocks yet")
                 .todo("Check `hovercraft doctor`, then repeat the command; repeating it is safe."));
         }
-        contact.operator.pause().map_err(explain)?;
+        contact.operator.pause()?;
     };
     silent.iter().for_each(tell);
-    if args.options.json {
-        say(serde_json::json!({ "nodes": reports.iter().map(|report| report.node).collect::<Vec<_>>() }));
-    } else {
-        say("the cluster's time of day follows the clocks of the nodes");
-    }
+    args.options.print(
+        serde_json::json!({ "nodes": reports.iter().map(|report| report.node).collect::<Vec<_>>() }),
+        "the cluster's time of day follows the clocks of the nodes",
+    );
     Ok(ExitCode::SUCCESS)
 }
 

@@ -71,7 +71,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let learner = args.learner || contact.config.entry(node).is_some_and(|entry| entry.learner);
     let command = AdminCommand::Add { node, addresses, after: Incarnation(0), learner };
     let role = |report: &MembersReport| report.membership.of_node(node).map(|(_, member)| member.role);
-    let report = contact.carry_out(&command, |report| role(report).is_some_and(|role| role != MemberRole::Leaving))?;
+    let report = contact
+        .operator
+        .carry_out(&command, contact.timeout, |report| role(report).is_some_and(|role| role != MemberRole::Leaving))?;
     if (role(&report) == Some(MemberRole::Learner { promote: false })) != learner {
         let role = if learner { "a voter, or becomes one" } else { "a permanent learner" };
         return Err(Failure::new(format!("{node} is a member already, and it is {role}"))

@@ -13,7 +13,7 @@ use hovercraft_runtime::storage::backups::{Backup, latest};
 use r2p2_udp::wall_time;
 use serde_json::json;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, say, tell, tell_progress};
 
 /// Back up the whole state of the cluster into a directory, while the cluster keeps running.
@@ -57,7 +57,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         tell("");
     }
     let Copied { info, from: id, status } = made.map_err(|error| match error {
-        BackupError::Operator(error) => explain(error),
+        BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
     })?;
     if let Some(reason) = status.unready().filter(|_| args.from.is_some() || status.halted.is_some()) {

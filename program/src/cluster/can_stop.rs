@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 use serde_json::json;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, say};
 
 /// Say whether the other nodes keep a majority if this node stops now.
@@ -29,7 +29,7 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let node = args.node;
-    let verdict = contact.operator.can_stop(node, contact.timeout).map_err(explain)?;
+    let verdict = contact.operator.can_stop(node, contact.timeout)?;
     let can_stop = verdict.objections.is_empty();
     if args.options.json {
         let remaining: Vec<u16> = verdict.remaining.iter().map(|node| node.0).collect();

@@ -1,17 +1,17 @@
 //! Shared parts of the `cluster` subcommands: their options, the connection to the cluster, and the
 //! explanation of errors.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hovercraft_core::admin::{AdminCommand, MembersReport, RefusalReason};
-use hovercraft_core::node::StatusReport;
+use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use hovercraft_runtime::client::{Operator, OperatorError};
 use hovercraft_runtime::config::ClusterConfig;
 
 use crate::command::{load_config, within};
-use crate::output::Failure;
+use crate::output::{Failure, say};
 use crate::place::find_config;
 
 /// Options of every `cluster` subcommand.
@@ -26,6 +26,13 @@ pub(super) struct Options {
     /// Time limit for the whole command in seconds, at most 3600.
     #[arg(long, value_name = "SECONDS", default_value = "10", value_parser = crate::command::parse_timeout)]
     pub(super) timeout: Duration,
+}
+
+impl Options {
+    /// Prints the result of a command in the chosen form.
+    pub(super) fn print(&self, json: serde_json::Value, text: impl Display) {
+        if self.json { say(json) } else { say(text) }
+    }
 }
 
 /// A connection to a cluster.
@@ -43,26 +50,6 @@ impl Contact {
         let operator = Operator::connect(&config.client_options()).map_err(Failure::new)?;
         Ok(Self { config, operator, timeout })
     }
-
-    /// Sends `command` to the leader, repeatedly if necessary, until the membership satisfies
-    /// `done`.
-    pub(super) fn carry_out(
-        &mut self,
-        command: &AdminCommand,
-        done: impl FnMut(&MembersReport) -> bool,
-    ) -> Result<MembersReport, Failure> {
-        self.operator.carry_out(command, self.timeout, done).map_err(explain)
-    }
-
-    /// Sends `command` to the leader, repeatedly if necessary, until the leader's status satisfies
-    /// `done`.
-    pub(super) fn settle(
-        &mut self,
-        command: &AdminCommand,
-        done: impl FnMut(&StatusReport) -> bool,
-    ) -> Result<(), Failure> {
-        self.operator.settle(command, self.timeout, done).map_err(explain)
-    }
 }
 
 /// The failure of a command that has waited in vain for a leader.
@@ -71,27 +58,29 @@ pub(super) fn no_leader() -> Failure {
         .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")
 }
 
-/// Adds to an error what it means and what to do.
-pub(super) fn explain(error: OperatorError) -> Failure {
-    let failure = Failure::new(&error);
-    match error {
-        OperatorError::NoAnswer { .. } => failure
-            .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
-            .todo("Start the cluster, or add a current member to the configuration."),
-        OperatorError::Refused { refusal, .. } => match refusal.reason {
-            RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
-            RefusalReason::Busy | RefusalReason::NotLeader => failure
-                .means("The command was repeated until its timeout.")
-                .todo("Check `hovercraft cluster status`, and repeat the command later."),
+impl From<OperatorError> for Failure {
+    /// Adds to an error what it means and what to do.
+    fn from(error: OperatorError) -> Self {
+        let failure = Self::new(&error);
+        match error {
+            OperatorError::NoAnswer { .. } => failure
+                .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
+                .todo("Start the cluster, or add a current member to the configuration."),
+            OperatorError::Refused { refusal, .. } => match refusal.reason {
+                RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
+                RefusalReason::Busy | RefusalReason::NotLeader => failure
+                    .means("The command was repeated until its timeout.")
+                    .todo("Check `hovercraft cluster status`, and repeat the command later."),
+                _ => failure,
+            },
+            OperatorError::Unready { .. } => {
+                failure.todo("Wait longer with --timeout SECONDS, or look at the logs of these nodes.")
+            }
+            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
+                failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")
+            }
             _ => failure,
-        },
-        OperatorError::Unready { .. } => {
-            failure.todo("Wait longer with --timeout SECONDS, or look at the logs of these nodes.")
         }
-        OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
-            failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")
-        }
-        _ => failure,
     }
 }
 

@@ -6,8 +6,8 @@ use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::HostName;
 use serde_json::{Value, json};
 
-use super::contact::{Contact, Options, explain, name};
-use crate::output::{Failure, Table, say};
+use super::contact::{Contact, Options, name};
+use crate::output::{Failure, Table};
 
 /// Show the members of the cluster, the leader, and the epoch (the number of membership changes).
 ///
@@ -26,13 +26,8 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout).map_err(explain)?;
-    if args.options.json {
-        say(to_json(&report));
-    } else {
-        say(heading(&report));
-        say(table(&report));
-    }
+    let report = contact.operator.members(contact.timeout)?;
+    args.options.print(to_json(&report), format_args!("{}\n{}", heading(&report), table(&report)));
     Ok(ExitCode::SUCCESS)
 }
 

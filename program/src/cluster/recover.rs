@@ -7,9 +7,9 @@ use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use r2p2_udp::Clock;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, parse_node};
 use super::members;
-use crate::output::{Failure, say, tell};
+use crate::output::{Failure, tell};
 
 /// Time for which the node's view of the leader must stay unchanged before `recover` sends its
 /// command. Knowing no leader counts as a view.
@@ -50,16 +50,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (clock, patience) = (Clock::new(), contact.timeout);
     let end = clock.now() + patience;
     // A node also knows no leader during an election, and it follows a dead one for a moment.
-    let mut status = contact.operator.status(address, patience).map_err(explain)?;
+    let mut status = contact.operator.status(address, patience)?;
     let mut since = clock.now();
     while clock.now().since(since) < STEADY.min(patience / 2) {
         if clock.now() >= end {
             return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
                 .todo("Check `hovercraft cluster status`: a majority may be left."));
         }
-        contact.operator.pause().map_err(explain)?;
+        contact.operator.pause()?;
         let leader = status.leader;
-        status = contact.operator.status(address, end.since(clock.now()).max(STEADY)).map_err(explain)?;
+        status = contact.operator.status(address, end.since(clock.now()).max(STEADY))?;
         if status.leader != leader {
             since = clock.now();
         }
@@ -69,9 +69,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
          writes that other nodes acknowledged are lost, and those nodes must not return with their data",
         status.last, status.commit
     ));
-    contact.operator.command_to(address, &AdminCommand::Recover { node }, contact.timeout).map_err(explain)?;
+    contact.operator.command_to(address, &AdminCommand::Recover { node }, contact.timeout)?;
     let report = loop {
-        let report = contact.operator.members_of(address, end.since(clock.now()).max(STEADY)).map_err(explain)?;
+        let report = contact.operator.members_of(address, end.since(clock.now()).max(STEADY))?;
         if report.leader == Some(node) && report.membership.members.len() == 1 {
             break report;
         }
@@ -79,12 +79,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             return Err(Failure::new(format!("{node} has begun to continue alone, but does not lead yet"))
                 .todo("Read its log, and wait with `hovercraft cluster wait`."));
         }
-        contact.operator.pause().map_err(explain)?;
+        contact.operator.pause()?;
     };
-    if args.options.json {
-        say(members::to_json(&report));
-    } else {
-        say(format_args!("{node} continues alone: {}", members::heading(&report)));
-    }
+    args.options
+        .print(members::to_json(&report), format_args!("{node} continues alone: {}", members::heading(&report)));
     Ok(ExitCode::SUCCESS)
 }

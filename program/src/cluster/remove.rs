@@ -7,7 +7,7 @@ use hovercraft_core::admin::AdminCommand;
 
 use super::contact::{Contact, Options, parse_node};
 use super::members;
-use crate::output::{Failure, say};
+use crate::output::Failure;
 
 /// Remove a node from the cluster, whether it is running or not.
 ///
@@ -31,14 +31,11 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.carry_out(&AdminCommand::Remove { node: args.node }, |report| {
+    let report = contact.operator.carry_out(&AdminCommand::Remove { node: args.node }, contact.timeout, |report| {
         let membership = &report.membership;
         membership.of_node(args.node).is_none() && !membership.awaited.contains(&args.node)
     })?;
-    if args.options.json {
-        say(members::to_json(&report));
-    } else {
-        say(format_args!("{} is removed: {}", args.node, members::heading(&report)));
-    }
+    args.options
+        .print(members::to_json(&report), format_args!("{} is removed: {}", args.node, members::heading(&report)));
     Ok(ExitCode::SUCCESS)
 }

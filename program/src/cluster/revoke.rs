@@ -40,7 +40,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let (undo, mut revoked) = (args.undo, Vec::new());
     for key in keys {
-        contact.settle(&AdminCommand::Revoke { key, undo }, |status| {
+        contact.operator.settle(&AdminCommand::Revoke { key, undo }, contact.timeout, |status| {
             revoked.clone_from(&status.revoked);
             revoked.contains(&key) != undo
         })?;

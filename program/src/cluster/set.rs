@@ -6,7 +6,7 @@ use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
 use super::contact::{Contact, Options};
-use crate::output::{Failure, say};
+use crate::output::Failure;
 
 /// Change a setting of the cluster, on all nodes at the same log entry.
 ///
@@ -30,14 +30,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let (name, value) = &args.setting;
     let command = AdminCommand::Set { name: name.clone(), value: *value };
-    contact.settle(&command, |status| {
+    contact.operator.settle(&command, contact.timeout, |status| {
         status.settings.iter().any(|setting| setting.name == *name && setting.value == *value)
     })?;
-    if args.options.json {
-        say(json!({ "setting": name, "value": value }));
-    } else {
-        say(format_args!("{name} = {value} on all nodes"));
-    }
+    args.options.print(json!({ "setting": name, "value": value }), format_args!("{name} = {value} on all nodes"));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -7,7 +7,7 @@ use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
 use super::contact::{Contact, Options};
-use crate::output::{Failure, say};
+use crate::output::Failure;
 
 /// Skip a log entry on which the service panics.
 ///
@@ -28,11 +28,9 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let index = args.index;
-    contact.settle(&AdminCommand::Skip { index }, |status| status.skipped.contains(&index))?;
-    if args.options.json {
-        say(json!({ "skipped": index }));
-    } else {
-        say(format_args!("entry {index} is skipped on all nodes"));
-    }
+    contact
+        .operator
+        .settle(&AdminCommand::Skip { index }, contact.timeout, |status| status.skipped.contains(&index))?;
+    args.options.print(json!({ "skipped": index }), format_args!("entry {index} is skipped on all nodes"));
     Ok(ExitCode::SUCCESS)
 }

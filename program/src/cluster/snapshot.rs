@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, parse_node};
 use crate::output::{Failure, say, tell};
 
 /// Make nodes take a snapshot now and truncate their logs.
@@ -26,7 +26,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let results = contact.operator.begin_snapshots(args.node, contact.timeout).map_err(explain)?;
+    let results = contact.operator.begin_snapshots(args.node, contact.timeout)?;
     if results.is_empty() {
         return Err(
             Failure::new("there is no such node in this cluster").todo("`hovercraft cluster members` lists the nodes.")

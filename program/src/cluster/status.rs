@@ -9,7 +9,7 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::OperatorError;
 use serde_json::{Value, json};
 
-use super::contact::{Contact, Options, explain, name};
+use super::contact::{Contact, Options, name};
 use super::members;
 use crate::output::{Failure, Table, say};
 
@@ -33,13 +33,13 @@ const PATIENCE: Duration = Duration::from_millis(500);
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     // Without a leader the search takes all of its time, and silent members take the other half.
-    let report = contact.operator.members(contact.timeout / 2).map_err(explain)?;
+    let report = contact.operator.members(contact.timeout / 2)?;
     let patience = PATIENCE.min(contact.timeout / 2 / report.membership.members.len().max(1) as u32);
     let mut all = Vec::new();
     for (id, member) in &report.membership.members {
         let status = contact.operator.status(member.addresses.requests, patience);
         if let Err(error @ OperatorError::Forbidden(_)) = status {
-            return Err(explain(error));
+            return Err(error.into());
         }
         // Another node or incarnation may answer at that address. Its report says nothing about
         // this member.
@@ -63,27 +63,22 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(status) = newest(&all) {
             say(settings(status));
         }
-        for (id, _, status) in &all {
-            if let Some(reason) = status.as_ref().and_then(StatusReport::unready) {
-                say(format_args!("{} is not ready: {reason}", name(*id)));
+        for (name, status) in all.iter().filter_map(|(id, _, status)| Some((name(*id), status.as_ref()?))) {
+            if let Some(reason) = status.unready() {
+                say(format_args!("{name} is not ready: {reason}"));
             }
-            if let Some(index) = status.as_ref().and_then(|status| status.diverged_at) {
+            if let Some(index) = status.diverged_at {
+                say(format_args!("{name} differs from the majority at entry {index}, and fetches a fresh state"));
+            }
+            if let Some(index) = status.disputed_at {
                 say(format_args!(
-                    "{} differs from the majority at entry {index}, and fetches a fresh state",
-                    name(*id)
+                    "{name} differs from another replica at entry {index}, and no majority agrees; its log says more"
                 ));
             }
-            if let Some(index) = status.as_ref().and_then(|status| status.disputed_at) {
+            if let Some(index) = status.halted {
                 say(format_args!(
-                    "{} differs from another replica at entry {index}, and no majority agrees; its log says more",
-                    name(*id)
-                ));
-            }
-            if let Some(index) = status.as_ref().and_then(|status| status.halted) {
-                say(format_args!(
-                    "{} executes nothing, because the service has panicked on entry {index}; its log says more, and \
-                     `hovercraft cluster skip {index}` skips the entry",
-                    name(*id)
+                    "{name} executes nothing, because the service has panicked on entry {index}; its log says more, \
+                     and `hovercraft cluster skip {index}` skips the entry"
                 ));
             }
         }

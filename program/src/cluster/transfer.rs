@@ -6,8 +6,8 @@ use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use serde_json::json;
 
-use super::contact::{Contact, Options, explain, no_leader, parse_node};
-use crate::output::{Failure, say};
+use super::contact::{Contact, Options, no_leader, parse_node};
+use crate::output::Failure;
 
 /// Transfer the leadership to a node. Clients wait for a few round trips.
 ///
@@ -27,7 +27,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout).map_err(explain)?;
+    let report = contact.operator.members(contact.timeout)?;
     let before = report.leader;
     if before.is_none() {
         return Err(no_leader());
@@ -40,12 +40,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Some(to) => leader == Some(to),
         None => leader.is_some() && leader != before,
     };
-    let after = contact.carry_out(&AdminCommand::Transfer { to: args.to }, |report| is_done(report.leader))?;
+    let after = contact
+        .operator
+        .carry_out(&AdminCommand::Transfer { to: args.to }, contact.timeout, |report| is_done(report.leader))?;
     let leader = after.leader.map(|leader| leader.0);
-    if args.options.json {
-        say(json!({ "before": before.map(|leader| leader.0), "leader": leader }));
-    } else {
-        say(format_args!("n{} is the leader", leader.unwrap_or(0)));
-    }
+    args.options.print(
+        json!({ "before": before.map(|leader| leader.0), "leader": leader }),
+        format_args!("n{} is the leader", leader.unwrap_or(0)),
+    );
     Ok(ExitCode::SUCCESS)
 }

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 
 use hovercraft_core::NodeId;
 
-use super::contact::{Contact, Options, explain, parse_node};
+use super::contact::{Contact, Options, parse_node};
 use super::members;
-use crate::output::{Failure, say};
+use crate::output::Failure;
 
 /// Wait until a node, or the whole cluster, is ready.
 ///
@@ -28,12 +28,8 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.wait_ready(args.node, contact.timeout).map_err(explain)?;
-    if args.options.json {
-        say(members::to_json(&report));
-    } else {
-        let who = args.node.map_or_else(|| "all members are".to_owned(), |node| format!("{node} is"));
-        say(format_args!("{who} ready: {}", members::heading(&report)));
-    }
+    let report = contact.operator.wait_ready(args.node, contact.timeout)?;
+    let who = args.node.map_or_else(|| "all members are".to_owned(), |node| format!("{node} is"));
+    args.options.print(members::to_json(&report), format_args!("{who} ready: {}", members::heading(&report)));
     Ok(ExitCode::SUCCESS)
 }

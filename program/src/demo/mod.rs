@@ -23,7 +23,7 @@ use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, counted, grouped, say, tell};
 use crate::place::ClusterFiles;
-use crate::processes::{Events, NodeCommand};
+use crate::processes::{Event, Events, NodeCommand};
 use crate::status::counter;
 use crate::up::{FanOutArg, ModeArg};
 
@@ -80,6 +80,10 @@ const RECOVERY_PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum number of operations of the whole run, which bounds the memory of the history. Clients
 /// slow down to stay below it.
 const OPERATIONS_MAX: f64 = 1e6;
+/// Interval at which the demo checks a condition that it waits for.
+const PACE: Duration = Duration::from_millis(5);
+/// Text of the failure with which the demo ends when it is asked to.
+const INTERRUPTED: &str = "interrupted";
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.mode == ModeArg::Unreplicated {
@@ -104,14 +108,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let Some(leader) = cluster.wait_ready(&events)? else { return Err(interrupted()) };
     progress.tell(format_args!("ready: n{leader} is the leader"));
 
-    let run = match Run::under_load(args, &load, &mut cluster, &events, &progress) {
-        Ok(Some(run)) => run,
-        Ok(None) => return Err(interrupted()),
-        Err(failure) => return Err(keep_logs(args, &mut cluster, failure)),
-    };
-    let mut report = run.examine(args, &*load, &cluster, &progress);
-    cluster.stop(&events);
     let directory = args.report.clone().unwrap_or_else(local::report_directory);
+    let examined = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
+    let mut report = examined.inspect_err(|failure| {
+        if failure.what() != INTERRUPTED {
+            copy_logs(&mut cluster, &directory);
+            tell(format_args!("the nodes' logs are in {}", directory.display()));
+        }
+    })?;
+    cluster.stop(&events);
     let html = report.write(&directory).map_err(|error| {
         Failure::new(format!("cannot write the report to {}: {error}", directory.display()))
             .todo("Choose another directory with --report DIRECTORY.")
@@ -146,8 +151,11 @@ impl ProgressLog {
     }
 }
 
-/// The load while it runs.
-struct Running {
+/// A cluster under load.
+struct Run<'a> {
+    cluster: &'a mut LocalCluster,
+    events: &'a Events,
+    progress: &'a ProgressLog,
     clients: Clients,
     clock: Clock,
     start: Instant,
@@ -155,27 +163,15 @@ struct Running {
     length: Duration,
 }
 
-/// The recorded load, after its end.
-struct Run {
-    clients: Clients,
-    record: Record,
-    start: Instant,
-    end: Instant,
-    victim: u16,
-    killed: Instant,
-    dead: Instant,
-}
-
-impl Run {
-    /// Puts load on the cluster, and kills the aggregator and the leader meanwhile. `None` if this
-    /// program is asked to end.
-    fn under_load(
+impl<'a> Run<'a> {
+    /// Puts load on the cluster.
+    fn begin(
         args: &Args,
         load: &Arc<dyn CheckedLoad>,
-        cluster: &mut LocalCluster,
-        events: &Events,
-        progress: &ProgressLog,
-    ) -> Result<Option<Self>, Failure> {
+        cluster: &'a mut LocalCluster,
+        events: &'a Events,
+        progress: &'a ProgressLog,
+    ) -> Self {
         let clock = Clock::new();
         let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.config.client_options());
         let may_submit =
@@ -199,36 +195,33 @@ impl Run {
         ));
         let start = clock.now();
         clients.begin(load);
-        let running = Running { clients, clock, start, length };
-        let Some((victim, killed, dead)) = kill_the_leader(&running, cluster, events, progress)? else {
-            return Ok(None);
-        };
-        let (mut clients, end) = (running.clients, clock.now());
-        Ok(Some(Self { record: clients.finish(), clients, start, end, victim, killed, dead }))
+        Self { cluster, events, progress, clients, clock, start, length }
     }
 
-    /// Measures and checks the history.
-    fn examine(
-        mut self,
-        args: &Args,
-        load: &dyn CheckedLoad,
-        cluster: &LocalCluster,
-        progress: &ProgressLog,
-    ) -> Report {
-        let (reports, Record { history, replies, retransmitted, errors, .. }) = (cluster.reports(), self.record);
+    /// Kills the aggregator and then the leader. When the load is over, measures and checks the
+    /// history.
+    fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
+        self.wait_until(self.start + self.length / 5, || false)?;
+        self.kill_the_aggregator()?;
+        self.wait_until(self.start + self.length * 2 / 5, || false)?;
+        let (victim, killed, dead) = self.kill_the_leader()?;
+        self.wait_until(self.start + self.length, || false)?;
+        let (end, cluster, progress) = (self.clock.now(), &*self.cluster, self.progress);
+        let Record { history, replies, retransmitted, errors, .. } = self.clients.finish();
+        let reports = cluster.reports();
         progress
             .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
         let Measures { answered, unknown, throughput_ops_s, latency_us, failover, timeline } =
-            measures::measure(&history, self.start, self.end, self.killed, self.dead);
-        let judgement = self.clients.judge(load, history);
+            measures::measure(&history, self.start, end, killed, dead);
+        let mut judgement = self.clients.judge(load, history);
         let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
-        let reason = judgement.reason.clone().or(errors.into_iter().next()).or(no_recovery);
+        judgement.reason = judgement.reason.or(errors.into_iter().next()).or(no_recovery);
         let replies = |entry: &hovercraft_runtime::config::NodeEntry| {
             let count = |address| replies.get(address).copied().unwrap_or(0);
             Replies { node: entry.id, replies: count(&entry.requests) }
         };
-        Report {
-            passed: judgement.passed() && reason.is_none(),
+        Ok(Report {
+            passed: judgement.passed(),
             nodes: usize::from(args.nodes),
             mode: cluster.config.mode.name().to_owned(),
             fan_out: match cluster.config.fan_out {
@@ -246,128 +239,98 @@ impl Run {
             p50_us: latency_us.value_at_quantile(0.5),
             p99_us: latency_us.value_at_quantile(0.99),
             max_us: latency_us.max(),
-            killed: self.victim,
+            killed: victim,
             leader_after: local::leader_of(&reports).unwrap_or(0),
             failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
-            killed_at_ms: self.killed.since(self.start).as_secs_f64() * 1e3,
-            lost_acknowledged: judgement.lost_acknowledged,
-            duplicated: judgement.duplicated,
-            linearizable: judgement.linearizable,
-            undecided: judgement.undecided,
-            reason,
-            counted: judgement.counted,
-            parts: judgement.parts,
-            parts_name: judgement.parts_name,
+            killed_at_ms: killed.since(self.start).as_secs_f64() * 1e3,
+            judgement,
             replies: cluster.config.nodes.iter().map(replies).collect(),
             bodies_fetched: reports.iter().map(|report| counter(report, "node.bodies_fetched")).sum(),
             retransmitted,
             report: None,
             timeline,
-        }
+        })
     }
-}
 
-/// Kills the aggregator, if there is one, and starts a new one after a tenth of the load. Then
-/// waits until two fifths of the load are over. Returns whether this program is asked to end.
-fn kill_the_aggregator(
-    &Running { ref clients, clock, start, length }: &Running,
-    cluster: &mut LocalCluster,
-    events: &Events,
-    progress: &ProgressLog,
-) -> Result<bool, Failure> {
-    let missed = |cluster: &LocalCluster| {
-        let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();
-        (of("node.agg_commits_received"), of("node.agg_commits_missed"))
-    };
-    if cluster.aggregator.is_some() {
-        let (taken, before) = missed(cluster);
-        if let Some(aggregator) = &mut cluster.aggregator {
-            aggregator.kill();
-            progress.tell(format_args!(
-                "killed the aggregator with kill -9 (pid {}); nodes had received {} messages from it",
-                aggregator.pid(),
-                grouped(taken)
-            ));
+    /// Waits until the deadline, or until `done` returns true. Fails if this program is asked to end.
+    fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
+        while !done() && self.clock.now() < deadline {
+            if self.events.wait(PACE.min(deadline.since(self.clock.now()))) == Some(Event::Stop) {
+                return Err(interrupted());
+            }
         }
-        let answered = clients.total();
-        if local::wait_until(events, clock, clock.now() + length / 10, || false) {
-            return Ok(true);
-        }
-        let (taken, after) = missed(cluster);
-        progress.tell(format_args!(
+        Ok(())
+    }
+
+    /// Kills the aggregator, if there is one, and starts a new one after a tenth of the load.
+    fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
+        let missed = |cluster: &LocalCluster| {
+            let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();
+            (of("node.agg_commits_received"), of("node.agg_commits_missed"))
+        };
+        let Some(mut aggregator) = self.cluster.aggregator.take() else { return Ok(()) };
+        let (taken, before) = missed(self.cluster);
+        aggregator.kill();
+        self.progress.tell(format_args!(
+            "killed the aggregator with kill -9 (pid {}); nodes had received {} messages from it",
+            aggregator.pid(),
+            grouped(taken)
+        ));
+        self.cluster.aggregator = Some(aggregator);
+        let answered = self.clients.total();
+        self.wait_until(self.clock.now() + self.length / 10, || false)?;
+        let (taken, after) = missed(self.cluster);
+        self.progress.tell(format_args!(
             "{} more operations answered without an aggregator; timeouts of the leader waiting for it: {}",
-            grouped(clients.total() - answered),
+            grouped(self.clients.total() - answered),
             after.saturating_sub(before)
         ));
-        cluster.start_roles()?;
-        progress.tell("started a new aggregator");
-        let interrupted =
-            local::wait_until(events, clock, clock.now() + RECOVERY_PATIENCE, || missed(cluster).0 > taken);
-        if interrupted {
-            return Ok(true);
-        }
-        if missed(cluster).0 == taken {
+        self.cluster.start_roles()?;
+        self.progress.tell("started a new aggregator");
+        self.wait_until(self.clock.now() + RECOVERY_PATIENCE, || missed(self.cluster).0 > taken)?;
+        if missed(self.cluster).0 == taken {
             return Err(Failure::new(format!(
                 "the leader did not start to use the new aggregator within {RECOVERY_PATIENCE:?}"
             )));
         }
-        progress.tell("the leader uses the new aggregator");
+        self.progress.tell("the leader uses the new aggregator");
+        Ok(())
     }
-    Ok(local::wait_until(events, clock, start + length * 2 / 5, || false))
-}
 
-/// Kills the aggregator and then the leader, and waits until the cluster answers again. Returns the
-/// killed node, the time at which the signal was sent, and the time at which the process was gone.
-/// `None` if this program is asked to end.
-fn kill_the_leader(
-    running @ &Running { ref clients, clock, start, length }: &Running,
-    cluster: &mut LocalCluster,
-    events: &Events,
-    progress: &ProgressLog,
-) -> Result<Option<(u16, Instant, Instant)>, Failure> {
-    if local::wait_until(events, clock, start + length / 5, || false) {
-        return Ok(None);
+    /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the time
+    /// at which the signal was sent, and the time at which the process was gone.
+    fn kill_the_leader(&mut self) -> Result<(u16, Instant, Instant), Failure> {
+        let (clock, progress, answered) = (self.clock, self.progress, self.clients.total());
+        progress.tell(format_args!("{} operations answered so far", grouped(answered)));
+        if answered == 0 {
+            return Err(Failure::new("the cluster has a leader but answers no requests")
+                .means("Requests do not reach the nodes, or replies do not reach the clients.")
+                .todo("A firewall may filter multicast on loopback: try --fan-out unicast."));
+        }
+        let mut victim = None;
+        self.wait_until(clock.now() + RECOVERY_PATIENCE, || {
+            victim = self.cluster.leader();
+            victim.is_some()
+        })?;
+        let no_leader = || Failure::new("the cluster lost its leader under load and did not elect another");
+        let victim = victim.ok_or_else(no_leader)?;
+        let node = self.cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
+        let killed = clock.now();
+        node.kill();
+        let dead = clock.now();
+        self.clients.note_fault(dead);
+        progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
+        self.wait_until(dead + RECOVERY_PATIENCE, || self.clients.recovered().is_some())?;
+        progress.tell(match self.clients.recovered().map(|back| back.since(killed).as_secs_f64() * 1e3) {
+            Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
+            None => format!("the cluster did not answer within {RECOVERY_PATIENCE:?} after the kill"),
+        });
+        Ok((victim, killed, dead))
     }
-    if kill_the_aggregator(running, cluster, events, progress)? {
-        return Ok(None);
-    }
-    let answered = clients.total();
-    progress.tell(format_args!("{} operations answered so far", grouped(answered)));
-    if answered == 0 {
-        return Err(Failure::new("the cluster has a leader but answers no requests")
-            .means("Requests do not reach the nodes, or replies do not reach the clients.")
-            .todo("A firewall may filter multicast on loopback: try --fan-out unicast."));
-    }
-    let mut victim = None;
-    local::wait_until(events, clock, clock.now() + RECOVERY_PATIENCE, || {
-        victim = cluster.leader();
-        victim.is_some()
-    });
-    let no_leader = || Failure::new("the cluster lost its leader under load and did not elect another");
-    let victim = victim.ok_or_else(no_leader)?;
-    let node = cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
-    let killed = clock.now();
-    node.kill();
-    let dead = clock.now();
-    clients.note_fault(dead);
-    progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
-    if local::wait_until(events, clock, dead + RECOVERY_PATIENCE, || clients.recovered().is_some()) {
-        return Ok(None);
-    }
-    match clients.recovered() {
-        Some(back) => progress.tell(format_args!(
-            "the cluster answers again {:.0} ms after the kill",
-            back.since(killed).as_secs_f64() * 1e3
-        )),
-        None => progress.tell(format_args!("the cluster did not answer within {RECOVERY_PATIENCE:?} after the kill")),
-    }
-    if local::wait_until(events, clock, start + length, || false) {
-        return Ok(None);
-    }
-    Ok(Some((victim, killed, dead)))
 }
 
 fn summarize(report: &Report, progress: &ProgressLog) {
+    let judgement = &report.judgement;
     let replies: Vec<String> =
         report.replies.iter().map(|replies| format!("n{} {}", replies.node, grouped(replies.replies))).collect();
     progress.plain("");
@@ -399,13 +362,18 @@ fn summarize(report: &Report, progress: &ProgressLog) {
     }
     progress.plain(format_args!(
         "{:<16} {} acknowledged {}s lost, {} executed twice",
-        format!("{}s", report.counted),
-        report.lost_acknowledged,
-        report.counted,
-        report.duplicated
+        format!("{}s", judgement.counted),
+        judgement.lost_acknowledged,
+        judgement.counted,
+        judgement.duplicated
     ));
-    progress.plain(format_args!("linearizable     {} ({} {})", report.verdict(), report.parts, report.parts_name));
-    if let Some(reason) = &report.reason {
+    progress.plain(format_args!(
+        "linearizable     {} ({} {})",
+        report.verdict(),
+        judgement.parts,
+        judgement.parts_name
+    ));
+    if let Some(reason) = &judgement.reason {
         progress.plain(format_args!("\n{reason}"));
     }
     progress.plain("");
@@ -417,15 +385,7 @@ fn summarize(report: &Report, progress: &ProgressLog) {
 }
 
 fn interrupted() -> Failure {
-    Failure::new("interrupted").means("The cluster is stopped; there is no result.")
-}
-
-/// Keeps the nodes' logs after a failure that leaves no report.
-fn keep_logs(args: &Args, cluster: &mut LocalCluster, failure: Failure) -> Failure {
-    let directory = args.report.clone().unwrap_or_else(local::report_directory);
-    copy_logs(cluster, &directory);
-    tell(format_args!("the nodes' logs are in {}", directory.display()));
-    failure
+    Failure::new(INTERRUPTED).means("The cluster is stopped; there is no result.")
 }
 
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use hovercraft_runtime::trusted;
 use serde::Serialize;
 
+use crate::checked::Judgement;
 use crate::output::grouped;
 
 /// Length of one step of the timeline, in ms.
@@ -56,24 +57,10 @@ pub(crate) struct Report {
     pub failover_ms: f64,
     /// Time of the kill, since the start of the load.
     pub killed_at_ms: f64,
-    /// Acknowledged writes that were not executed.
-    pub lost_acknowledged: i128,
-    /// Writes that were executed more than once.
-    pub duplicated: i128,
-    /// Whether one order of all operations was found, and verified, that explains every reply.
-    pub linearizable: bool,
-    /// Whether the check gave up on part of the history before it was decided. Then the run has not
+    /// The verdict on the history. If the check gave up before it was decided, the run has not
     /// passed.
-    pub undecided: bool,
-    /// The violation, or why the check could not decide.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
-    /// The writes that the two numbers above count, such as "increment".
-    pub counted: &'static str,
-    /// Number of parts of the history that were checked separately.
-    pub parts: usize,
-    /// Name of these parts, such as "keys".
-    pub parts_name: &'static str,
+    #[serde(flatten)]
+    pub judgement: Judgement,
     /// Replies by node, as counted by the clients.
     pub replies: Vec<Replies>,
     /// Request bodies that the surviving nodes fetched from others, because the datagram of the
@@ -104,7 +91,7 @@ impl Report {
 
     /// Result of the linearizability check in one word.
     pub(crate) fn verdict(&self) -> &'static str {
-        match (self.linearizable, self.undecided) {
+        match (self.judgement.linearizable, self.judgement.undecided) {
             (true, _) => "yes",
             (false, true) => "UNDECIDED",
             (false, false) => "NO",
@@ -125,6 +112,7 @@ impl Report {
     }
 
     fn to_html(&self) -> String {
+        let judgement = &self.judgement;
         let verdict = if self.passed { "passed" } else { "FAILED" };
         let mut rows = String::new();
         let mut row = |name: &str, value: String| {
@@ -154,10 +142,10 @@ impl Report {
         row("failover", format!("{:.1} ms without a reply after leader n{} was killed", self.failover_ms, self.killed));
         let replies: Vec<_> = self.replies.iter().map(|r| format!("n{} {}", r.node, grouped(r.replies))).collect();
         row("replies by node", replies.join(", "));
-        row(&format!("acknowledged {}s lost", self.counted), self.lost_acknowledged.to_string());
-        row(&format!("{}s executed twice", self.counted), self.duplicated.to_string());
-        row("linearizable", format!("{} ({} {})", self.verdict(), self.parts, self.parts_name));
-        let reason = self.reason.as_deref().map_or_else(String::new, |why| format!("<pre>{}</pre>", escaped(why)));
+        row(&format!("acknowledged {}s lost", judgement.counted), judgement.lost_acknowledged.to_string());
+        row(&format!("{}s executed twice", judgement.counted), judgement.duplicated.to_string());
+        row("linearizable", format!("{} ({} {})", self.verdict(), judgement.parts, judgement.parts_name));
+        let reason = judgement.reason.as_deref().map_or_else(String::new, |why| format!("<pre>{}</pre>", escaped(why)));
         format!(
             "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\"><title>HovercRaft demo: {verdict}</title>\n\
              <style>{STYLE}</style></head>\n<body><h1>HovercRaft demo: {verdict}</h1>\n{svg}\n\
@@ -250,8 +238,7 @@ mod tests {
             killed_at_ms: 20.0,
             failover_ms: 10.0,
             timeline: vec![5, 9, 0, 7],
-            linearizable: true,
-            reason: Some("a < b & c".into()),
+            judgement: Judgement { linearizable: true, reason: Some("a < b & c".into()), ..Judgement::default() },
             ..Report::default()
         }
     }

@@ -75,7 +75,7 @@ impl Activity {
     }
 
     /// Increase of all counters whose names begin with one of the prefixes.
-    pub(crate) fn increase_of_all(&self, prefixes: &[&str]) -> u64 {
+    pub fn increase_of_all(&self, prefixes: &[&str]) -> u64 {
         let names = self.now.counters.iter().map(|counter| &counter.name);
         names
             .filter(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)))

@@ -6,8 +6,6 @@
 
 mod node;
 
-use std::fmt;
-
 use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,
@@ -15,7 +13,7 @@ use serde::de::{
 };
 use serde_json::{Value, json};
 
-use self::node::{Node, Variant};
+use self::node::{Container, Node, Variant};
 
 /// Maximum number of passes over a type. A type with more variants gets an incomplete schema.
 const PASSES_MAX: usize = 1000;
@@ -69,22 +67,7 @@ impl Around<'_> {
 }
 
 /// The error of a pass: the type has refused an invented value, or has no finite value.
-#[derive(Debug)]
-struct Refused;
-
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the type has refused an invented value")
-    }
-}
-
-impl std::error::Error for Refused {}
-
-impl Error for Refused {
-    fn custom<T: fmt::Display>(_: T) -> Self {
-        Self
-    }
-}
+type Refused = serde::de::value::Error;
 
 /// Deserializer for the part of the type at `node`.
 struct Tracer<'a> {
@@ -103,7 +86,7 @@ impl Tracer<'_> {
     ) -> Result<T, Refused> {
         let Around { named, depth, is_recursive } = self.around;
         if depth >= DEPTH_MAX {
-            return Err(Refused);
+            return Err(Refused::custom("the type has no finite value"));
         }
         let repeats = is_recursive || self.around.contains(name, parts);
         let here = Named { name, parts, around: named };
@@ -178,13 +161,13 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
         if around.is_recursive {
             visitor.visit_none()
         } else {
-            visitor.visit_some(Tracer { node: node.option(), around })
+            visitor.visit_some(Tracer { node: node.item(Container::Option), around })
         }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
         let Self { node, around } = self;
-        let item = if around.is_recursive { None } else { Some(node.list()) };
+        let item = if around.is_recursive { None } else { Some(node.item(Container::List)) };
         visitor.visit_seq(Parts { parts: item.into_iter(), around })
     }
 
@@ -204,7 +187,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
         let Self { node, around } = self;
-        let entry = if around.is_recursive { None } else { Some((None, node.map())) };
+        let entry = if around.is_recursive { None } else { Some((None, node.item(Container::Map))) };
         visitor.visit_map(Entries { entries: entry.into_iter(), value: None, around })
     }
 
@@ -236,7 +219,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
                 let open = all.iter().enumerate().filter(|(_, variant)| !variant.is_complete());
                 open.min_by_key(|(_, variant)| variant.visits).map_or(Some(0), |(at, _)| Some(at))
             };
-            let variant = chosen.and_then(|chosen| all.get_mut(chosen)).ok_or(Refused)?;
+            let variant = chosen.and_then(|chosen| all.get_mut(chosen)).ok_or_else(|| Refused::custom("no variant"))?;
             variant.visits += 1;
             visitor.visit_enum(Chosen { variant, around })
         })
@@ -278,7 +261,7 @@ impl<'de, 'a, I: Iterator<Item = (Option<&'static str>, &'a mut Node)>> MapAcces
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Refused> {
-        let node = self.value.take().ok_or(Refused)?;
+        let node = self.value.take().ok_or_else(|| Refused::custom("a value without a key"))?;
         seed.deserialize(Tracer { node, around: self.around })
     }
 }

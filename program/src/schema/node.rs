@@ -7,12 +7,18 @@ use serde_json::{Map, Value, json};
 pub(super) enum Node {
     Unknown,
     Leaf(Value),
-    Option(Box<Self>),
-    List(Box<Self>),
-    Map(Box<Self>),
+    Container(Container, Box<Self>),
     Tuple(Vec<Self>),
     Struct(Vec<(&'static str, Self)>),
     Enum(Vec<Variant>),
+}
+
+/// A type whose items all have one structure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Container {
+    Option,
+    List,
+    Map,
 }
 
 #[derive(Debug)]
@@ -28,7 +34,7 @@ impl Node {
         match self {
             Self::Unknown => false,
             Self::Leaf(_) => true,
-            Self::Option(node) | Self::List(node) | Self::Map(node) => node.is_complete(),
+            Self::Container(_, node) => node.is_complete(),
             Self::Tuple(nodes) => nodes.iter().all(Self::is_complete),
             Self::Struct(fields) => fields.iter().all(|(_, node)| node.is_complete()),
             Self::Enum(variants) => variants.iter().all(Variant::is_complete),
@@ -39,9 +45,9 @@ impl Node {
         match self {
             Self::Unknown => json!({}),
             Self::Leaf(schema) => schema.clone(),
-            Self::Option(node) => json!({ "anyOf": [node.schema(), { "type": "null" }] }),
-            Self::List(node) => json!({ "type": "array", "items": node.schema() }),
-            Self::Map(node) => json!({ "type": "object", "additionalProperties": node.schema() }),
+            Self::Container(Container::Option, node) => json!({ "anyOf": [node.schema(), { "type": "null" }] }),
+            Self::Container(Container::List, node) => json!({ "type": "array", "items": node.schema() }),
+            Self::Container(Container::Map, node) => json!({ "type": "object", "additionalProperties": node.schema() }),
             Self::Tuple(nodes) => {
                 let items: Vec<Value> = nodes.iter().map(Self::schema).collect();
                 json!({ "type": "array", "prefixItems": items, "minItems": items.len(), "maxItems": items.len() })
@@ -49,7 +55,7 @@ impl Node {
             Self::Struct(fields) => {
                 let properties: Map<String, Value> =
                     fields.iter().map(|(name, node)| ((*name).to_owned(), node.schema())).collect();
-                let is_required = |node: &Self| !matches!(node, Self::Option(_));
+                let is_required = |node: &Self| !matches!(node, Self::Container(Container::Option, _));
                 let required: Vec<_> =
                     fields.iter().filter(|(_, node)| is_required(node)).map(|(name, _)| name).collect();
                 json!({ "type": "object", "properties": properties, "required": required })
@@ -61,27 +67,12 @@ impl Node {
         }
     }
 
-    pub(super) fn list(&mut self) -> &mut Self {
-        if !matches!(self, Self::List(_)) {
-            *self = Self::List(Box::new(Self::Unknown));
+    /// The structure of the items, given that this is such a container.
+    pub(super) fn item(&mut self, container: Container) -> &mut Self {
+        if !matches!(self, Self::Container(known, _) if *known == container) {
+            *self = Self::Container(container, Box::new(Self::Unknown));
         }
-        let Self::List(node) = self else { unreachable!("it is a list now") };
-        node
-    }
-
-    pub(super) fn map(&mut self) -> &mut Self {
-        if !matches!(self, Self::Map(_)) {
-            *self = Self::Map(Box::new(Self::Unknown));
-        }
-        let Self::Map(node) = self else { unreachable!("it is a map now") };
-        node
-    }
-
-    pub(super) fn option(&mut self) -> &mut Self {
-        if !matches!(self, Self::Option(_)) {
-            *self = Self::Option(Box::new(Self::Unknown));
-        }
-        let Self::Option(node) = self else { unreachable!("it is an option now") };
+        let Self::Container(_, node) = self else { unreachable!("it is a container now") };
         node
     }
 

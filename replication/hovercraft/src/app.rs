@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::{Drawn, Workload};
-use hovercraft_program::any_app::{CounterRequests, FrontEnd, NewCheckedLoad, RandomRequests};
+use hovercraft_program::any_app::{CounterRequests, FrontEnd};
 use hovercraft_program::checked::CheckedLoad;
 use hovercraft_program::{AnyApp, Runnable};
 use hovercraft_runtime::config::ClusterConfig;
@@ -28,20 +28,12 @@ use crate::program::Program;
 /// # }
 /// ```
 pub struct App<S, K> {
-    name: String,
-    about: String,
+    app: AnyApp,
     new: Arc<dyn Fn() -> S + Send + Sync>,
-    suggestion: Option<String>,
-    requests: Option<RandomRequests>,
     #[cfg(feature = "bench")]
     workloads: Vec<Box<dyn Workload>>,
-    checked: Option<NewCheckedLoad>,
-    counter: Option<fn(&str) -> CounterRequests>,
     #[cfg(feature = "sim")]
     simulation: Option<Simulation>,
-    configure: fn(&mut ClusterConfig),
-    prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>,
-    front_end: Option<FrontEnd>,
     kind: PhantomData<fn(K)>,
 }
 
@@ -49,21 +41,15 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Creates the description of a service. `new` creates its initial state, which must be the
     /// same on every node. `name` appears in `--app` and in status reports.
     pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        let new = Arc::new(new);
+        let create = Arc::clone(&new);
         Self {
-            name: name.into(),
-            about: String::new(),
-            new: Arc::new(new),
-            suggestion: None,
-            requests: None,
+            app: AnyApp::new(&name.into(), move |_| Ok(create())),
+            new,
             #[cfg(feature = "bench")]
             workloads: Vec::new(),
-            checked: None,
-            counter: None,
             #[cfg(feature = "sim")]
             simulation: None,
-            configure: |_| {},
-            prepare: |_, _| Ok(()),
-            front_end: None,
             kind: PhantomData,
         }
     }
@@ -71,7 +57,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets the description in the help of `--app`.
     #[must_use]
     pub fn about(mut self, about: impl Into<String>) -> Self {
-        self.about = about.into();
+        self.app.about = about.into();
         self
     }
 
@@ -79,7 +65,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// program [default: `call` with a random request].
     #[must_use]
     pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
-        self.suggestion = Some(arguments.into());
+        self.app.suggestion = Some(arguments.into());
         self
     }
 
@@ -93,14 +79,14 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         mut self,
         draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
     ) -> Self {
-        self.requests = Some(RandomRequests::new(self.name.clone(), Arc::clone(&self.new), draw));
+        self.app.set_requests(Arc::clone(&self.new), draw);
         self
     }
 
     /// Sets a function that adapts the configuration to the service, in `up` and in every node.
     #[must_use]
     pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
-        self.configure = configure;
+        self.app.configure = configure;
         self
     }
 
@@ -108,7 +94,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// process. If it returns an error, the node reports that and does not start.
     #[must_use]
     pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), String>) -> Self {
-        self.prepare = prepare;
+        let new = Arc::clone(&self.new);
+        self.app.set_create(move |config| {
+            let mut service = new();
+            prepare(&mut service, config).map(|()| service)
+        });
         self
     }
 
@@ -117,7 +107,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// that `up` suggests.
     #[must_use]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
-        self.front_end = Some(FrontEnd { command, client });
+        self.app.front_end = Some(FrontEnd { command, client });
         self
     }
 
@@ -133,14 +123,14 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// all clients together keep in flight.
     #[must_use]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
-        self.checked = Some(Box::new(move |in_flight| Box::new(new(in_flight))));
+        self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
         self
     }
 
     /// Sets the counter that `bench failover` increments. The argument is the name of the counter.
     #[must_use]
     pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
-        self.counter = Some(counter);
+        self.app.counter = Some(counter);
         self
     }
 
@@ -170,41 +160,27 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Runs a program that has this service and its name.
     pub fn run(mut self) -> ExitCode {
         // Some types have no random values. Then the commands that need requests say so.
-        if self.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
+        if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
             self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
         }
         #[cfg(feature = "sim")]
         if self.simulation.is_none() {
             let new = Arc::clone(&self.new);
             let check = simulator::check::<S, K>(move || new());
-            self.simulation = Some(Simulation::from(match self.requests.as_ref().map(RandomRequests::draw) {
+            self.simulation = Some(Simulation::from(match self.app.requests.clone() {
                 None => check,
                 Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
             }));
         }
-        Program::new(self.name.clone()).app(self).run()
+        Program::new(self.app.name.clone()).app(self).run()
     }
 
     /// Erases the type of the service.
     pub(crate) fn erase(self) -> ErasedApp {
-        let Self { new, prepare, .. } = self;
-        let mut app = AnyApp::new(&self.name, move |config| {
-            let mut service = new();
-            prepare(&mut service, config).map(|()| service)
-        });
-        app.about = self.about;
-        app.suggestion = self.suggestion;
-        app.checked = self.checked;
-        app.counter = self.counter;
-        app.configure = self.configure;
-        app.front_end = self.front_end;
         #[cfg(feature = "bench")]
-        let drawn = self.requests.as_ref().map(|requests| -> Box<dyn Workload> { Box::new(Drawn(requests.draw())) });
-        if let Some(requests) = self.requests {
-            app.set_requests(requests);
-        }
+        let drawn = self.app.requests.clone().map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
         ErasedApp {
-            app,
+            app: self.app,
             #[cfg(feature = "bench")]
             workloads: self.workloads.into_iter().chain(drawn).collect(),
             #[cfg(feature = "sim")]

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 1024;
@@ -201,50 +201,19 @@ impl Request {
 
     /// Encodes the request.
     pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
-        match self {
-            Self::Get { key } => {
-                to.put_u8(GET);
-                put(&mut to, key);
-            }
-            Self::Set { key, value } => {
-                to.put_u8(SET);
-                put(&mut to, key);
-                put(&mut to, value);
-            }
+        let encoder = match self {
+            Self::Get { key } => Encoder::new(GET).part(key),
+            Self::Set { key, value } => Encoder::new(SET).part(key).part(value),
             Self::SetFor { key, value, ttl } => {
-                to.put_u8(SET_FOR);
-                put(&mut to, key);
-                put(&mut to, value);
-                to.put_u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+                Encoder::new(SET_FOR).part(key).part(value).u64(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
             }
-            Self::Del { key } => {
-                to.put_u8(DEL);
-                put(&mut to, key);
-            }
-            Self::Cas { key, expect, new } => {
-                to.put_u8(CAS);
-                put(&mut to, key);
-                put_option(&mut to, expect.as_ref());
-                put(&mut to, new);
-            }
-            Self::Incr { key, delta } => {
-                to.put_u8(INCR);
-                put(&mut to, key);
-                to.put_i64(*delta);
-            }
-            Self::Scan { start, end, limit } => {
-                to.put_u8(SCAN);
-                put(&mut to, start);
-                put_option(&mut to, end.as_ref());
-                to.put_u64(*limit);
-            }
-            Self::Watch { prefix } => {
-                to.put_u8(WATCH);
-                put(&mut to, prefix);
-            }
-        }
-        to.freeze()
+            Self::Del { key } => Encoder::new(DEL).part(key),
+            Self::Cas { key, expect, new } => Encoder::new(CAS).part(key).option(expect.as_ref()).part(new),
+            Self::Incr { key, delta } => Encoder::new(INCR).part(key).u64(*delta as u64),
+            Self::Scan { start, end, limit } => Encoder::new(SCAN).part(start).option(end.as_ref()).u64(*limit),
+            Self::Watch { prefix } => Encoder::new(WATCH).part(prefix),
+        };
+        encoder.0.freeze()
     }
 
     /// Decodes a request. Its fields share the memory of `bytes`.
@@ -253,22 +222,22 @@ impl Request {
     /// The first invalid field, or a key or value that exceeds its limit.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = bytes.clone();
-        let request = match take_u8(&mut from)? {
+        let request = match from.try_get_u8()? {
             GET => Self::Get { key: take_key(&mut from)? },
             SET => Self::Set { key: take_key(&mut from)?, value: take_value(&mut from)? },
             SET_FOR => {
                 let (key, value) = (take_key(&mut from)?, take_value(&mut from)?);
-                Self::SetFor { key, value, ttl: Duration::from_millis(take_u64(&mut from)?) }
+                Self::SetFor { key, value, ttl: Duration::from_millis(from.try_get_u64()?) }
             }
             DEL => Self::Del { key: take_key(&mut from)? },
             CAS => {
                 Self::Cas { key: take_key(&mut from)?, expect: take_option(&mut from)?, new: take_value(&mut from)? }
             }
-            INCR => Self::Incr { key: take_key(&mut from)?, delta: take_u64(&mut from)? as i64 },
+            INCR => Self::Incr { key: take_key(&mut from)?, delta: from.try_get_i64()? },
             SCAN => {
                 let start = take_key(&mut from)?;
                 let end = take_option(&mut from)?;
-                Self::Scan { start, end, limit: take_u64(&mut from)? }
+                Self::Scan { start, end, limit: from.try_get_u64()? }
             }
             WATCH => Self::Watch { prefix: take_key(&mut from)? },
             other => return Err(CodecError::UnknownKind(other)),
@@ -281,42 +250,21 @@ impl Request {
 impl Response {
     /// Encodes the response.
     pub fn encode(&self) -> Bytes {
-        let mut to = BytesMut::new();
-        match self {
-            Self::Value(value) => {
-                to.put_u8(VALUE);
-                put_option(&mut to, value.as_ref());
+        let encoder = match self {
+            Self::Value(value) => Encoder::new(VALUE).option(value.as_ref()),
+            Self::Stored => Encoder::new(STORED),
+            Self::Deleted(existed) => Encoder::new(DELETED).u8(u8::from(*existed)),
+            Self::Swapped => Encoder::new(SWAPPED),
+            Self::Mismatch(found) => Encoder::new(MISMATCH).option(found.as_ref()),
+            Self::Number(sum) => Encoder::new(NUMBER).u64(*sum as u64),
+            Self::Page(Page { pairs, next }) => {
+                let head = Encoder::new(PAGE).option(next.as_ref()).u32(pairs.len() as u32);
+                pairs.iter().fold(head, |encoder, (key, value)| encoder.part(key).part(value))
             }
-            Self::Stored => to.put_u8(STORED),
-            Self::Deleted(existed) => {
-                to.put_u8(DELETED);
-                to.put_u8(u8::from(*existed));
-            }
-            Self::Swapped => to.put_u8(SWAPPED),
-            Self::Mismatch(found) => {
-                to.put_u8(MISMATCH);
-                put_option(&mut to, found.as_ref());
-            }
-            Self::Number(sum) => {
-                to.put_u8(NUMBER);
-                to.put_i64(*sum);
-            }
-            Self::Page(page) => {
-                to.put_u8(PAGE);
-                put_option(&mut to, page.next.as_ref());
-                to.put_u32(page.pairs.len() as u32);
-                for (key, value) in &page.pairs {
-                    put(&mut to, key);
-                    put(&mut to, value);
-                }
-            }
-            Self::Watching => to.put_u8(WATCHING),
-            Self::Error(why) => {
-                to.put_u8(ERROR);
-                put(&mut to, why.as_bytes());
-            }
-        }
-        to.freeze()
+            Self::Watching => Encoder::new(WATCHING),
+            Self::Error(why) => Encoder::new(ERROR).part(why.as_bytes()),
+        };
+        encoder.0.freeze()
     }
 
     /// Decodes a response. Its fields share the memory of `bytes`.
@@ -325,16 +273,16 @@ impl Response {
     /// The first invalid field.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = bytes.clone();
-        let response = match take_u8(&mut from)? {
+        let response = match from.try_get_u8()? {
             VALUE => Self::Value(take_option(&mut from)?),
             STORED => Self::Stored,
             DELETED => Self::Deleted(take_flag(&mut from)?),
             SWAPPED => Self::Swapped,
             MISMATCH => Self::Mismatch(take_option(&mut from)?),
-            NUMBER => Self::Number(take_u64(&mut from)? as i64),
+            NUMBER => Self::Number(from.try_get_i64()?),
             PAGE => {
                 let next = take_option(&mut from)?;
-                let count = take_u32(&mut from)? as usize;
+                let count = from.try_get_u32()? as usize;
                 if count > from.remaining() / 8 {
                     return Err(CodecError::Truncated);
                 }
@@ -364,13 +312,9 @@ impl Change {
             Self::Deleted(key) => (CHANGE_DELETED, key, None),
             Self::Expired(key) => (CHANGE_EXPIRED, key, None),
         };
-        let mut to = BytesMut::with_capacity(9 + key.len() + value.map_or(0, Bytes::len));
-        to.put_u8(kind);
-        put(&mut to, key);
-        if let Some(value) = value {
-            put(&mut to, value);
-        }
-        to.freeze()
+        let room = BytesMut::with_capacity(9 + key.len() + value.map_or(0, Bytes::len));
+        let encoder = Encoder(room).u8(kind).part(key);
+        if let Some(value) = value { encoder.part(value) } else { encoder }.0.freeze()
     }
 
     /// Decodes a change. Its fields share the memory of `bytes`.
@@ -379,7 +323,7 @@ impl Change {
     /// The first invalid field.
     pub fn decode(bytes: &Bytes) -> Result<Self, CodecError> {
         let mut from = bytes.clone();
-        let change = match take_u8(&mut from)? {
+        let change = match from.try_get_u8()? {
             CHANGE_SET => Self::Set { key: take(&mut from)?, value: take(&mut from)? },
             CHANGE_DELETED => Self::Deleted(take(&mut from)?),
             CHANGE_EXPIRED => Self::Expired(take(&mut from)?),
@@ -405,32 +349,52 @@ impl Page {
     }
 }
 
-fn put(to: &mut BytesMut, part: &[u8]) {
-    to.put_u32(part.len() as u32);
-    to.put_slice(part);
-}
+/// A message that is being encoded. Each method appends one field.
+struct Encoder(BytesMut);
 
-fn put_option(to: &mut BytesMut, part: Option<&Bytes>) {
-    to.put_u8(u8::from(part.is_some()));
-    if let Some(part) = part {
-        put(to, part);
+impl Encoder {
+    fn new(kind: u8) -> Self {
+        Self(BytesMut::new()).u8(kind)
+    }
+
+    fn u8(mut self, number: u8) -> Self {
+        self.0.put_u8(number);
+        self
+    }
+
+    fn u32(mut self, number: u32) -> Self {
+        self.0.put_u32(number);
+        self
+    }
+
+    fn u64(mut self, number: u64) -> Self {
+        self.0.put_u64(number);
+        self
+    }
+
+    /// Appends bytes, after their length.
+    fn part(mut self, part: &[u8]) -> Self {
+        self.0.put_u32(part.len() as u32);
+        self.0.put_slice(part);
+        self
+    }
+
+    fn option(self, part: Option<&Bytes>) -> Self {
+        match part {
+            Some(part) => self.u8(1).part(part),
+            None => self.u8(0),
+        }
     }
 }
 
-fn take_u8(from: &mut Bytes) -> Result<u8, CodecError> {
-    from.try_get_u8().map_err(|_| CodecError::Truncated)
-}
-
-fn take_u32(from: &mut Bytes) -> Result<u32, CodecError> {
-    from.try_get_u32().map_err(|_| CodecError::Truncated)
-}
-
-fn take_u64(from: &mut Bytes) -> Result<u64, CodecError> {
-    from.try_get_u64().map_err(|_| CodecError::Truncated)
+impl From<TryGetError> for CodecError {
+    fn from(_: TryGetError) -> Self {
+        Self::Truncated
+    }
 }
 
 fn take_flag(from: &mut Bytes) -> Result<bool, CodecError> {
-    match take_u8(from)? {
+    match from.try_get_u8()? {
         0 => Ok(false),
         1 => Ok(true),
         _ => Err(CodecError::BadValue("flag")),
@@ -438,7 +402,7 @@ fn take_flag(from: &mut Bytes) -> Result<bool, CodecError> {
 }
 
 fn take(from: &mut Bytes) -> Result<Bytes, CodecError> {
-    let len = take_u32(from)? as usize;
+    let len = from.try_get_u32()? as usize;
     if len > from.remaining() {
         return Err(CodecError::Truncated);
     }

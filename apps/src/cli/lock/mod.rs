@@ -192,8 +192,7 @@ struct Holder {
 
 impl Holder {
     fn connect(options: &ClientOptions, claim: Claim) -> Result<Self, Failure> {
-        let client = PipelinedClient::connect(options)
-            .map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
+        let client = PipelinedClient::connect(options)?;
         let signals =
             receive_signals(client.waker()).map_err(|error| Failure::new(format!("cannot handle signals: {error}")))?;
         Ok(Self { silent_since: Some(client.now()), client, claim, signals, has_reply: false, has_failed: false })
@@ -373,8 +372,7 @@ fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
 
 /// Prints the locks that are held.
 fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
-    let mut client =
-        Client::<Locks>::connect(options).map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
+    let mut client = Client::<Locks>::connect(options)?;
     let mut table = Table::new(&["lock", "owner", "token", "waiting"]);
     let mut after = None;
     loop {

@@ -159,7 +159,7 @@ impl System {
             let (duration, mut load) = (Duration::from_secs(args.duration), Load::new(workload, waits));
             // Replicas need up to a second to get the records.
             let warm_up = if at == 0 { Duration::from_secs(2) } else { duration / 4 };
-            let report = closed_loop(&[address], clients, warm_up, duration, &[], &mut load, self)?;
+            let report = closed_loop(&[address], clients, warm_up, duration, &mut load, self)?;
             let [(before, start), (after, end)] = &std::mem::take(&mut self.readings)[..] else {
                 return Err("the run ended before the measurement was complete".into());
             };
@@ -183,8 +183,6 @@ impl System {
 }
 
 impl Observer for System {
-    fn progress(&mut self, _: f64, _: u64) {}
-
     fn begins(&mut self, answered: u64) {
         let used = |group: &Vec<u32>| group.iter().filter_map(|pid| processor_time(*pid).ok()).sum();
         self.readings.push((answered, self.groups.iter().map(used).collect()));

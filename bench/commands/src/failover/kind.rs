@@ -2,10 +2,11 @@
 
 use clap::ValueEnum;
 use hovercraft_program::up::ModeArg;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 /// A fault.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
     /// Kill the leader with kill -9.
     Crash,
@@ -45,11 +46,5 @@ impl Kind {
             Self::Stop => "stop",
             Self::Aggregator => "aggregator",
         }
-    }
-}
-
-impl Serialize for Kind {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.name())
     }
 }

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft_program::output::{EXIT_FAILED, Failure, say, tell};
+use hovercraft_program::output::{EXIT_FAILED, Failure, say};
 use hovercraft_program::processes::Events;
 use measure::machine::Machine;
 use r2p2_udp::Clock;
@@ -158,12 +158,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }),
     );
     if let Some(directory) = &args.out {
-        super::write(&directory.join("failover.json"), &format!("{document:#}\n"))?;
         let title = format!("{name}, {:.0} operations/s", args.rate);
-        match report::chart(&title, &rows, &peers) {
-            Ok(svg) => super::write(&directory.join("failover.svg"), &svg)?,
-            Err(error) => tell(format_args!("cannot draw the chart: {error}")),
-        }
+        super::save(directory, "failover", &document, report::chart(&title, &rows, &peers))?;
     }
     if args.json {
         say(document);

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hovercraft_core::node::ElectionStatus;
-use measure::outage::Outage;
+use measure::outage::{Outage, serialize_us};
 use r2p2::Instant;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 /// Parts of the time from the fault to the first reply.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -44,11 +44,6 @@ impl FailoverPhases {
             answer: (began + outage.until_answered).since(committed),
         })
     }
-}
-
-/// Serializes a time as µs.
-pub(super) fn serialize_us<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64(time.as_nanos() as f64 / 1e3)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hovercraft_program::output::Failure;
 use hovercraft_runtime::client::{Client, ClientOptions};
 use measure::arrivals::Process;
-use measure::generator::{self, Observer, Options};
+use measure::generator::{self, Observer, Options, Target};
 use measure::load::Pace;
 use measure::outage::{Fault, Outage};
 use r2p2_udp::Clock;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::group::Group;
 use super::increments::{Journal, Load, Recorded};
 use super::kind::Kind;
-use super::phases::{FailoverPhases, serialize_us};
+use super::phases::FailoverPhases;
 use crate::placement::PlacementArgs;
 use crate::trial;
 
@@ -43,7 +43,7 @@ pub(super) struct Repetition {
     pub(super) kind: Kind,
     /// The gaps in the replies. `None` if no operation that was sent after the fault was answered.
     #[serde(flatten)]
-    pub(super) outage: Option<Gaps>,
+    pub(super) outage: Option<Outage>,
     /// Phases of the failover, if another node was elected.
     pub(super) phases: Option<FailoverPhases>,
     /// Elections won beyond those that the fault justifies.
@@ -56,26 +56,6 @@ pub(super) struct Repetition {
     pub(super) lost: u64,
     /// Amount by which the counter exceeds the sum of all requested increments.
     pub(super) doubled: u64,
-}
-
-/// An [`Outage`] in the JSON format.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub(super) struct Gaps {
-    #[serde(rename = "until_answered_us", serialize_with = "serialize_us")]
-    pub(super) until_answered: Duration,
-    #[serde(rename = "silence_us", serialize_with = "serialize_us")]
-    pub(super) silence: Duration,
-    #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
-    pub(super) silence_before: Duration,
-    #[serde(rename = "slowest_us", serialize_with = "serialize_us")]
-    pub(super) slowest: Duration,
-}
-
-impl From<Outage> for Gaps {
-    fn from(outage: Outage) -> Self {
-        let Outage { until_answered, silence, silence_before, slowest } = outage;
-        Self { until_answered, silence, silence_before, slowest }
-    }
 }
 
 impl Plan<'_> {
@@ -94,10 +74,10 @@ impl Plan<'_> {
             let client = group.options.clone();
             let (journal, stop) = (&journal, &stop);
             let load = scope.spawn(move || {
-                let options = self.load(&client, number);
+                let options = self.load(client, number);
                 let requests =
                     |_| -> Box<dyn generator::Requests> { Box::new(Recorded::new(self.load.source(number), journal)) };
-                generator::run(&options, &|seed| client.endpoint(seed), &requests, &mut Halt(stop))
+                generator::run(&options, &requests, &mut Halt(stop))
             });
             let fault = group.wait(WARM_UP + AROUND).and_then(|()| group.inject(kind, leader, self.pause));
             stop.store(fault.is_err(), Ordering::Relaxed);
@@ -110,13 +90,12 @@ impl Plan<'_> {
         entries.answered.retain(|answer| answer.at >= start + WARM_UP);
         let outage = Outage::new(&entries.answered, fault);
         let phases = outage.as_ref().and_then(|outage| group.phases(fault.began, outage));
-        let mut client = Client::connect(&group.options)
-            .map_err(|error| Failure::new(format!("cannot create a client: {error}")))?;
+        let mut client = Client::connect(&group.options)?;
         let totals = entries.check(self.load.source(number), &mut client)?;
         let number = |number: i128| u64::try_from(number).unwrap_or(0);
         Ok(Repetition {
             kind,
-            outage: outage.map(Gaps::from),
+            outage,
             phases,
             false_alarms,
             acknowledged: number(totals.acknowledged),
@@ -126,25 +105,11 @@ impl Plan<'_> {
         })
     }
 
-    fn load(&self, client: &ClientOptions, seed: u64) -> Options {
-        Options {
-            clock: self.clock,
-            // Equal gaps between operations: a random gap without a reply would look like a fault.
-            pace: Pace::Open { process: Process::Fixed, rate: self.rate },
-            clients: CLIENTS,
-            threads: 1,
-            warm_up: WARM_UP,
-            duration: 2 * AROUND,
-            operations_max: None,
-            seed,
-            cores: self.placement.load(),
-            realtime: self.placement.realtime,
-            group: client.group.clone(),
-            ttl: client.ttl,
-            spin: self.placement.spin(),
-            keys: Some(Box::new(client.clone())),
-            silence_max: None,
-        }
+    fn load(&self, client: ClientOptions, seed: u64) -> Options {
+        // Equal gaps between operations: a random gap without a reply would look like a fault.
+        let pace = Pace::Open { process: Process::Fixed, rate: self.rate };
+        let base = self.placement.place(Options::new(Target::Cluster(Box::new(client)), pace, CLIENTS, 2 * AROUND));
+        Options { clock: self.clock, warm_up: WARM_UP, seed, ..base }
     }
 }
 
@@ -152,9 +117,6 @@ impl Plan<'_> {
 struct Halt<'a>(&'a AtomicBool);
 
 impl Observer for Halt<'_> {
-    fn progress(&mut self, _: f64, _: u64) {}
-    fn begins(&mut self, _: u64) {}
-    fn ends(&mut self, _: u64) {}
     fn give_up(&mut self) -> bool {
         self.0.load(Ordering::Relaxed)
     }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use hovercraft_program::output::{Table, grouped};
 use measure::chart::{self, ChartError, Labels};
+use measure::outage::Outage;
 use serde::Serialize;
 
 use super::distribution::Distribution;
 use super::kind::Kind;
 use super::peers::Peer;
 use super::phases::FailoverPhases;
-use super::repetition::{Gaps, Repetition};
+use super::repetition::Repetition;
 
 /// Statistics of all repetitions of one fault. Times are in µs.
 #[derive(Clone, Debug, Serialize)]
@@ -42,7 +43,7 @@ pub(super) struct Row {
 impl Row {
     pub(super) fn new(kind: Kind, all: &[Repetition]) -> Self {
         let of_kind = || all.iter().filter(move |repetition| repetition.kind == kind);
-        let gaps = |time: fn(&Gaps) -> Duration| {
+        let gaps = |time: fn(&Outage) -> Duration| {
             Distribution::of(of_kind().filter_map(|repetition| repetition.outage.as_ref()).map(time))
         };
         let all_phases = || of_kind().filter_map(|repetition| repetition.phases.as_ref());
