@@ -348,7 +348,8 @@ impl Replicated {
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
-            let Some(receiver) = self.sessions.owner(client) else {
+            // The end of an anonymous session is not reported, so its messages would stay for ever.
+            let Some(receiver) = self.sessions.owner(client).filter(|_| !self.sessions.is_anonymous(client)) else {
                 counters.messages_without_session += 1;
                 continue;
             };
@@ -531,6 +532,17 @@ mod tests {
             let cause = state.call_back(turn, &mut ApplierCounters::default()).err().map(|panic| panic.cause);
             assert_eq!((cause, state.timers().len()), ((!is_skipped).then_some(Cause::Timer), 0));
         }
+    }
+
+    /// The service is never told the id of such a session, but a request can name it.
+    #[test]
+    fn an_anonymous_session_gets_no_messages() {
+        let (mut state, mut counters) = (new(), ApplierCounters::default());
+        let terms = SessionTerms { is_anonymous: true, ..SessionTerms::of(None) };
+        state.sessions.open_with_terms(1, Instant::ZERO, (Address::NONE, 0), terms);
+        state.effects.messages.push((ClientId(1), Bytes::new()));
+        state.post(2, &mut counters, None);
+        assert_eq!((counters.messages_without_session, state.unacknowledged().fill()), (1, (0, 0)));
     }
 
     #[test]
