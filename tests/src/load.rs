@@ -39,7 +39,16 @@ impl Load {
     }
 
     fn with_rate(options: &ClientOptions, clients: u64, in_flight: usize, rate_max: f64) -> Self {
-        let requests: Arc<dyn CheckedLoad> = Arc::new(checked::Load::new(clients as usize * in_flight));
+        let requests: Arc<dyn CheckedLoad> = Arc::new(checked::Load::from(checked::Mix {
+            prefix: String::new(),
+            seed: 0,
+            shares: checked::Shares { incr: 25, count: 25, set: 15, cas: 8, del: 2 },
+            // With few keys, a stale read during a failover is likely to meet a write.
+            registers: (clients as usize * in_flight / 4).max(2),
+            operations_per_key: 400,
+            short_lived_keys: 0,
+            long_value_percent: 0,
+        }));
         let options = options.clone();
         let mut clients = Clients::start(Plan {
             clock: Clock::new(),
@@ -47,7 +56,7 @@ impl Load {
             in_flight,
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(move |Progress { elapsed, own, .. }| own as f64 <= elapsed.as_secs_f64() * rate_max),
-            crash_once_in: None,
+            crashes: None,
             reads_with_new_client: false,
         });
         clients.begin(&requests);

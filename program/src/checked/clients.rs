@@ -46,8 +46,8 @@ pub struct Plan {
     /// Whether a client may submit another operation now. This limits the rate.
     pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
     /// Average number of waits for completions after which a client abandons its operations in
-    /// flight and is replaced by a new one. `None` for never.
-    pub crash_once_in: Option<u32>,
+    /// flight and is replaced by a new one, and the seed of that choice. `None` for never.
+    pub crashes: Option<(u32, u64)>,
     /// Whether each [`read`](Clients::read) gets a new client. Otherwise client 0 sends the reads. It
     /// knows the present members and keys even if those of its options are outdated.
     pub reads_with_new_client: bool,
@@ -296,7 +296,8 @@ struct Worker<'a> {
 
 impl<'a> Worker<'a> {
     fn new(number: u64, shared: &'a Shared) -> Self {
-        let (options, rng) = ((shared.plan.options)(number), SmallRng::seed_from_u64(number));
+        let seed = shared.plan.crashes.map_or(0, |(_, seed)| seed);
+        let (options, rng) = ((shared.plan.options)(number), SmallRng::seed_from_u64(seed ^ number));
         Self { number, shared, options, rng, client: None, waiting: BTreeMap::new(), record: Record::default() }
     }
 
@@ -329,7 +330,7 @@ impl<'a> Worker<'a> {
                 self.submit(kind, request)?;
             }
             self.wait(|request, reply| load.answered(request, reply))?;
-            if plan.crash_once_in.is_some_and(|once_in| self.rng.random_ratio(1, once_in)) {
+            if plan.crashes.is_some_and(|(once_in, _)| self.rng.random_ratio(1, once_in)) {
                 self.abandon_all();
                 self.client = None;
                 self.record.crashes += 1;

@@ -182,7 +182,7 @@ impl<'a> Run<'a> {
             in_flight: args.in_flight.into(),
             options: Box::new(move |_| Ok(options.clone())),
             may_submit: Box::new(may_submit),
-            crash_once_in: None,
+            crashes: None,
             // The nodes may record each new session, so new clients would never read that record to
             // its end.
             reads_with_new_client: false,

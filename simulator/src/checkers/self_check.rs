@@ -15,10 +15,8 @@ pub const EVERY: u64 = 32;
 /// # Errors
 /// An invariant of the applier does not hold.
 pub fn applier(node: NodeId, applier: &Applier) -> Result {
-    applier.check().map_err(|invariant| Violation::InconsistentState {
-        party: Party::Node(node.0),
-        what: format!("{invariant}: not so in the applier after entry {}", applier.applied()),
-    })
+    let explain = |invariant| format!("{invariant}: not so in the applier after entry {}", applier.applied());
+    judge(Party::Node(node.0), || applier.check().map_err(explain))
 }
 
 /// Decides when one node or client checks itself.
@@ -43,13 +41,17 @@ impl SelfCheck {
         if self.steps != 0 {
             return Ok(());
         }
-        // A deliberate mistake must be found by its effect, not by a core that notices it.
-        #[cfg(feature = "mutations")]
-        if hovercraft_core::mutation::active().is_some() {
-            return Ok(());
-        }
-        check().map_err(|what| Violation::InconsistentState { party: self.party, what })
+        judge(self.party, check)
     }
+}
+
+fn judge(party: Party, check: impl FnOnce() -> std::result::Result<(), String>) -> Result {
+    // A deliberate mistake must be found by its effect, not by a core that notices it.
+    #[cfg(feature = "mutations")]
+    if hovercraft_core::mutation::active().is_some() {
+        return Ok(());
+    }
+    check().map_err(|what| Violation::InconsistentState { party, what })
 }
 
 #[cfg(test)]

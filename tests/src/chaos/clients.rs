@@ -41,7 +41,7 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
         in_flight: setup.in_flight,
         options: Box::new(options),
         may_submit: Box::new(may_submit),
-        crash_once_in: Some(CRASH_ONCE_IN),
+        crashes: Some((CRASH_ONCE_IN, seed)),
         reads_with_new_client: true,
     })
 }
