@@ -115,9 +115,6 @@ pub struct NodeConfig {
     pub limits: Limits,
     /// How the leader chooses the replier of a request.
     pub replier_choice: ReplierChoice,
-    /// Whether, with three voters, a follower commits entries that it and the leader have
-    /// persisted, without waiting for a notice (§5.6).
-    pub early_commit: bool,
     /// Addresses of gateways and routers. Their packets count as sent by the client that they name,
     /// and the node tells them which requests are answered or refused (protocol.md §9).
     pub forwarders: Vec<Address>,
@@ -343,7 +340,6 @@ impl NodeConfig {
             timing: Timing::default(),
             limits: Limits::default(),
             replier_choice: ReplierChoice::default(),
-            early_commit: true,
             forwarders: Vec::new(),
             registers: false,
             feedback_epoch: me.raft(),

@@ -15,10 +15,10 @@ impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let percent = |share: f64| format!("{:.1}%", share * 100.0);
         writeln!(f, "seed       {}", self.seed)?;
-        let Self { nodes, replier_choice, early_commit, direct_reads, tick, stuck_after, .. } = self;
+        let Self { nodes, replier_choice, direct_reads, tick, stuck_after, .. } = self;
         writeln!(
             f,
-            "cluster    {nodes} nodes, mode {}, replier choice {replier_choice:?}, early commit {early_commit}, \
+            "cluster    {nodes} nodes, mode {}, replier choice {replier_choice:?}, \
              direct reads {direct_reads}, tick {tick:?}, leader transfer after a hang of {stuck_after:?}",
             self.mode.name()
         )?;

@@ -60,8 +60,6 @@ pub struct Options {
     pub nats: bool,
     /// Share of the messages between nodes that follow an invalid one from the same address.
     pub imposters: f64,
-    /// Whether followers in groups of three commit without a commit notice.
-    pub early_commit: bool,
     /// Whether clients first send a read to a single node.
     pub direct_reads: bool,
     /// Whether senders make one copy for each node, instead of the network.
@@ -309,7 +307,6 @@ impl Options {
             node.digest_key = r2p2::DigestKey::new([7; 16]);
         }
         node.replier_choice = self.replier_choice;
-        node.early_commit = self.early_commit;
         node.durable = self.disk.is_some();
         node.timing = Timing {
             tick: self.tick,
@@ -429,7 +426,6 @@ impl Options {
             gateway_crashes: draw.chance("gateway crashes", 0.5),
             gateway_pauses: draw.chance("gateway pauses", 0.3),
             gateway_cuts: draw.chance("gateway cuts", 0.3),
-            early_commit: draw.chance("early commit", 0.7),
             direct_reads: draw.chance("direct reads", 0.5),
             unicast: draw.chance("unicast", 0.3),
             network: network(draw),

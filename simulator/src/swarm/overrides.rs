@@ -110,7 +110,6 @@ pub const FEATURES: &[Feature] = &[
     feature("reads", |o| o.mix[0] = 0),
     feature("sets", |o| o.mix[1] = 0),
     feature("cas", |o| o.mix[2] = 0),
-    feature("early-commit", |o| o.early_commit = false),
     feature("direct-reads", |o| o.direct_reads = false),
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();

@@ -202,7 +202,6 @@ fn sweep(seed: u64, durable: bool) {
     config.network = network;
     config.node.mode = mode;
     config.node.timing = Timing { tick: Duration::from_millis(1), ..Timing::default() };
-    config.node.early_commit = rng.random_bool(0.5);
     config.client.give_up = Duration::from_millis(rng.random_range(200..3000));
     config.client.session_idle = Duration::from_secs(10);
     if mode == Mode::Raft {

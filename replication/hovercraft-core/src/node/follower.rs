@@ -336,7 +336,7 @@ impl Follower {
     /// must have welcomed this process: an earlier one may have voted in a later term.
     pub(super) fn commit_early(&self, replica: &mut Replica, peers: &Peers, out: &mut Outbox) {
         let raft = replica.raft();
-        if !self.config.early_commit || raft.is_leader() {
+        if raft.is_leader() {
             return;
         }
         if !peers.is_welcome_at_leader(raft) && !mutated!(EarlyCommitUnwelcome) {

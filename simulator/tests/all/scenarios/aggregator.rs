@@ -14,13 +14,12 @@ use simulator::{Party, Scenario};
 use super::operator::{admit, lead, settle};
 use crate::common::{begin_pair, call_pair, read_pairs_at_once};
 
-/// A group with one aggregator, and an address for a second one.
+/// A group with one aggregator, and an address for a second one. In a group of three, followers
+/// commit early, so only larger groups depend on the aggregator's commit index.
 fn cluster(nodes: u16) -> Setup {
     Scenario::cluster(nodes).with(|config| {
         config.node.mode = Mode::HovercraftPlusPlus;
         config.aggregators = 2;
-        // With early commit, followers in a group of three would commit without the aggregator.
-        config.node.early_commit = false;
         read_pairs_at_once(config);
     })
 }

@@ -50,21 +50,21 @@ pub(crate) fn a_commit_notice_commits_nothing_in_a_divergent_log() {
 /// group must repair it within 100 ms.
 #[test]
 pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
-    for early_commit in [true, false] {
+    // Followers in a group of three commit early. In a group of five they wait for a notice.
+    for nodes in [3, 5] {
         for what in ["append", "commit_notice", "append_ack"] {
-            for victims in [1, 2] {
-                let setup = Scenario::cluster(3).patient_clients();
-                let mut s = setup.with(|config| config.node.early_commit = early_commit).registers();
-                let [leader, _, _] = s.cast();
+            for victims in 1..u64::from(nodes) {
+                let mut s = Scenario::cluster(nodes).patient_clients().registers();
+                let leader = s.elect();
                 assert_eq!(s.client(0).value(Add(1, 1)), 1);
                 s.run_for(Duration::from_millis(200));
                 let lost = s.lose(what).first(victims);
                 let _ = if what == "append_ack" { lost.to(leader) } else { lost.not_to(leader) };
                 s.client(0).begin(Add(1, 1));
                 let healed = s.run_until(Duration::from_millis(100), |world| {
-                    (1..=3).all(|id| world.service::<Registers>(id).value(1) == 2)
+                    (1..=nodes).all(|id| world.service::<Registers>(id).value(1) == 2)
                 });
-                assert!(healed, "{what} lost {victims} times, early commit {early_commit}");
+                assert!(healed, "{what} lost {victims} times with {nodes} nodes");
                 assert_eq!(s.client(0).values(1), [2]);
             }
         }
@@ -74,8 +74,7 @@ pub(crate) fn the_last_message_of_an_idle_group_is_repeated_if_it_is_lost() {
 /// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
 #[test]
 pub(crate) fn an_answer_does_not_wait_for_a_heartbeat() {
-    let setup = Scenario::cluster(3).clients(2).patient_clients();
-    let mut s = setup.with(|config| config.node.early_commit = false).registers();
+    let mut s = Scenario::cluster(5).clients(2).patient_clients().registers();
     s.elect();
     (0..2).for_each(|client| _ = s.client(client).value(Add(1, 1)));
     let heartbeats = s.lose("heartbeat");

@@ -110,7 +110,6 @@ pub(crate) fn a_leader_that_did_not_run_keeps_its_aggregator() {
     let setup = Scenario::cluster(5).with(|config| {
         config.node.mode = Mode::HovercraftPlusPlus;
         config.aggregators = 1;
-        config.node.early_commit = false;
         read_pairs_at_once(config);
     });
     let mut s = setup.registers();

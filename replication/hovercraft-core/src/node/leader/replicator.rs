@@ -411,7 +411,7 @@ impl Replicator {
     /// notice (§5.6).
     fn all_commit_early(&self, raft: &Consensus) -> bool {
         let membership = raft.membership();
-        self.config.early_commit && membership.members.len() == 3 && membership.has_three_voters()
+        membership.members.len() == 3 && membership.has_three_voters()
     }
 
     /// Sends a heartbeat with the log time `time`, if one is due.
@@ -843,13 +843,15 @@ mod tests {
     #[test]
     fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
         let notice = (To::Group, Message::CommitNotice(CommitNotice { commit: 2 }));
-        for (early_commit, is_awaited, expected) in
+        for (knows_persisted, is_awaited, expected) in
             [(false, true, vec![notice]), (false, false, vec![]), (true, true, vec![])]
         {
-            let (mut parts, mut leader) = Parts::leading(|config| config.early_commit = early_commit);
+            let (mut parts, mut leader) = Parts::leading(|_| {});
             parts.extend(blanks(1));
             parts.replicate(START, &mut leader);
             parts.acknowledge(START, &mut leader, 2);
+            // Followers commit early only what the Append has stated as persisted by the leader.
+            leader.replicator.persisted_told = if knows_persisted { 2 } else { 1 };
             let raft = parts.replica.raft();
             leader.replicator.replicate(START, START, |_, _| is_awaited, &mut leader.aggregation, raft, &mut parts.out);
             assert_eq!(parts.sent(), expected);
