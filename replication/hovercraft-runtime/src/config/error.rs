@@ -213,8 +213,16 @@ pub enum ConfigError {
 
 /// Returns the message of [`ConfigError::RemovedKeys`].
 fn removed(keys: &[String]) -> String {
-    match keys {
+    let mut text = match keys {
         [key] => format!("the key `{key}` was removed; delete its line"),
         _ => format!("the keys `{}` were removed; delete their lines", keys.join("`, `")),
+    };
+    let has = |name: &str| keys.iter().any(|key| key == name);
+    if has("snapshots") {
+        text += ". `snapshots` is a section: delete all lines below `[snapshots]` too";
     }
+    if has("limits.snapshot_entries") {
+        text += ". `limits.snapshot_bytes` decides when a snapshot is taken";
+    }
+    text
 }

@@ -98,7 +98,8 @@ fn an_unknown_key_is_reported_with_the_nearest_valid_key() {
 #[test]
 fn removed_keys_are_reported_together() {
     assert_parse_error("early_commit = true", "the key `early_commit` was removed; delete its line");
-    assert_parse_error("[snapshots]\nretry_after_ms = 1", "`snapshots` was removed");
+    assert_parse_error("[snapshots]\nretry_after_ms = 1", "delete all lines below `[snapshots]` too");
+    assert_parse_error("[limits]\nsnapshot_entries = 1", "`limits.snapshot_bytes` decides");
     assert_parse_error(
         "[timing]\ntick_ms = 5\nhint_after_ms = 25\n[[nodes]]\nid = 1\nincarnation = 1",
         "the keys `nodes.incarnation`, `timing.hint_after_ms` were removed; delete their lines",
