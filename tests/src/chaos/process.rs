@@ -62,7 +62,7 @@ impl Process {
         let mut command = processes::wrapped(&Lab::enter(self.host), program);
         command.args(self.role.arguments(config)).args(options);
         // Without a log the process would run, and the checks of its log would pass on nothing.
-        std::fs::File::options().create(true).append(true).open(self.role.log(&self.directory))?;
+        File::options().create(true).append(true).open(self.role.log(&self.directory))?;
         self.current = Some(processes::Process::launch(self.role, &mut command, &self.directory)?);
         (self.paused, self.stopping) = (false, false);
         Ok(())
