@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::node::ONLY_READS;
 use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, SubmitError};
 use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;
@@ -121,6 +122,7 @@ impl Connection {
                     .means("The command was not executed.")
                     .todo("Repeat the command later.")
             }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => refused(&reason),
             Outcome::Expired => Failure::new("the session of this client has expired: the outcome is unknown")
                 .means("The command may or may not have been executed.")
                 .todo(LOOK),
@@ -166,6 +168,17 @@ impl Connection {
                 .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
         }
     }
+}
+
+/// Explains that the cluster has refused a request with this reason.
+pub fn refused(reason: &str) -> Failure {
+    let failure = Failure::new(format!("the cluster has refused the command: {reason}"));
+    let todo = if reason.starts_with(ONLY_READS) {
+        "Ask an operator for a key that may write."
+    } else {
+        "Compare this program with the service and the version that `hovercraft status` shows."
+    };
+    failure.means("The command was not executed.").todo(todo)
 }
 
 /// Runs the part of a command that looks up names, so that it counts towards the command's time

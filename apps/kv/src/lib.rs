@@ -190,14 +190,15 @@ impl ParallelMachine for Partition {
 }
 
 impl StateMachine for Partition {
+    /// Bytes that are no request count as a write, so that their refusal is kept.
     fn classify(request: &[u8]) -> Class {
-        if Request::claims_to_read(request) { Class::Read } else { Class::Write }
+        if Request::is_valid_read(request) { Class::Read } else { Class::Write }
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(request) => self.change(request, context),
-            Err(error) => Response::Error(error.to_string()),
+            Err(error) => return refuse(&error, reply),
         };
         reply.write(&response.encode());
     }
@@ -206,7 +207,7 @@ impl StateMachine for Partition {
         let response = match Request::decode(request) {
             Ok(Request::Get { key }) => Response::Value(self.pairs.get(&key).cloned()),
             Ok(_) => Response::Error("a write was ordered as a read".to_owned()),
-            Err(error) => Response::Error(error.to_string()),
+            Err(error) => return refuse(&error, reply),
         };
         reply.write(&response.encode());
     }
@@ -275,6 +276,10 @@ impl StateMachine for Partition {
         *self = restored;
         Ok(())
     }
+}
+
+fn refuse(error: &CodecError, reply: &mut Reply) {
+    reply.refuse(&format!("this is no request of the key-value store: {error}"));
 }
 
 /// A snapshot of a partition.

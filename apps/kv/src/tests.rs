@@ -119,7 +119,7 @@ fn a_scan_with_limit_0_is_rejected() {
 }
 
 #[test]
-fn malformed_requests_get_an_error_and_change_nothing() {
+fn malformed_requests_are_refused_as_writes_and_change_nothing() {
     let mut kv = Kv::default();
     ask(&mut kv, set("a", "1"));
     let hash = kv.state_hash();
@@ -127,8 +127,7 @@ fn malformed_requests_get_an_error_and_change_nothing() {
         let request = Bytes::copy_from_slice(garbage);
         let mut reply = Reply::new(1000);
         execute(&mut kv, &request, &mut reply);
-        let response = Response::decode(&Bytes::copy_from_slice(reply.as_bytes()));
-        assert!(matches!(response, Ok(Response::Error(_))), "{garbage:?}: {response:?}");
+        assert!(reply.refused() && Kv::classify(garbage) == Class::Write, "{garbage:?}: {reply:?}");
     }
     assert_eq!(kv.state_hash(), hash);
 }
@@ -137,8 +136,10 @@ fn malformed_requests_get_an_error_and_change_nothing() {
 fn the_error_for_a_long_value_names_the_limit() {
     let mut kv = Kv::default();
     let request = Request::Set { key: "a".into(), value: vec![0; VALUE_MAX + 1].into() };
-    let Response::Error(why) = ask(&mut kv, request) else { panic!("the value must be rejected") };
-    assert!(why.contains(&VALUE_MAX.to_string()), "{why}");
+    let mut reply = Reply::new(1000);
+    execute(&mut kv, &request.encode(), &mut reply);
+    let why = String::from_utf8_lossy(reply.as_bytes());
+    assert!(reply.refused() && why.contains(&VALUE_MAX.to_string()), "{why}");
     assert!(pairs(&kv).is_empty());
 }
 

@@ -314,6 +314,7 @@ impl Store {
                 Some(Event::Message { body, .. }) => {
                     self.format.print_change(Change::decode(&body).map_err(|_| unexpected_reply())?);
                 }
+                Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
                 Some(Event::Missed { count }) => {
                     return Err(Failure::new(format!("{count} changes are missing"))
                         .means("There were more changes than this process has read.")
@@ -333,7 +334,8 @@ impl Store {
                     }
                     return Err(Failure::new("the cluster has ended the watch, and later changes are missing")
                         .means(format!(
-                            "It could not reach this process for {WATCH_EXPIRY:?}, or it has too many clients."
+                            "The session of this process has ended. That happens if the cluster cannot reach it for \
+                             {WATCH_EXPIRY:?}, has too many clients, or was restored or recovered."
                         ))
                         .todo(SCAN));
                 }

@@ -170,7 +170,7 @@ impl Actor {
                 Event::Message { body, .. } => {
                     self.claim.handle_event(now, &decode(&body).expect("the event is valid"))
                 }
-                Event::Missed { .. } | Event::SessionEnded => self.claim.check(now),
+                Event::Missed { .. } | Event::Unreadable { .. } | Event::SessionEnded => self.claim.check(now),
                 Event::ContactLost { .. } => {}
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use ahash::AHashMap;
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, Obstacle, Recipient};
-use hovercraft_runtime::client::{Completion, ConnectError, Kind, Outcome, SubmitError, Ticket};
+use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Guarded, SocketOptions, UdpDatapath};
@@ -240,6 +240,11 @@ impl<'a> Worker<'a> {
                 End::Answered
             }
             Outcome::Unknown => End::TimedOut,
+            // This is no sign of overload: the cluster would refuse the request at any rate.
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                self.failure.get_or_insert_with(|| format!("not executed: {reason}"));
+                End::Failed
+            }
             Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => End::Refused,
             Outcome::Expired | Outcome::ClusterReplaced | Outcome::ReplyGone => End::Failed,
             Outcome::ServiceError(why) => {

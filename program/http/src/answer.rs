@@ -57,7 +57,8 @@ impl Call {
         };
         let reply = Problem::of(outcome, self.kind, || client.obstacle())?;
         (self.app.codec.show_reply)(&reply).map_err(|why| {
-            Problem::new(StatusCode::BAD_GATEWAY, "the reply cannot be shown", why).executed(Executed::Yes)
+            let detail = format!("{why}; run this server with the version of the service that is in force");
+            Problem::new(StatusCode::BAD_GATEWAY, "this server cannot decode the reply", detail).executed(Executed::Yes)
         })
     }
 }

@@ -25,7 +25,15 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub(crate) fn push(&mut self, number: u64, text: &[u8]) {
-        let message = event("message", Some(number), text);
+        self.keep(number, event("message", Some(number), text));
+    }
+
+    /// Notes that this server cannot decode the message `number`, for this reason.
+    pub(crate) fn push_unreadable(&mut self, number: u64, reason: &str) {
+        self.keep(number, event("unreadable", Some(number), reason.as_bytes()));
+    }
+
+    fn keep(&mut self, number: u64, message: Bytes) {
         (self.newest, self.bytes) = (number, self.bytes + message.len());
         self.messages.push_back((number, message));
         while self.messages.len() > MESSAGES_MAX || self.bytes > BYTES_MAX && self.messages.len() > 1 {

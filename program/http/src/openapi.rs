@@ -17,7 +17,8 @@ fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
     let [request, reply, event] = (app.codec.schemas)();
     let content = |schema: &str| json!({ app.codec.media_type: { "schema": { "$ref": format!("#/components/schemas/{schema}") } } });
     let problem = json!({
-        "description": "There is no reply. `executed` says whether the service has executed the request.",
+        "description": "There is no reply. `executed` says whether the service has executed the request. The status \
+            409 means that the version of the service in force refuses the request.",
         "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/Problem" } } },
     });
     let body = json!({ "required": true, "content": content("Request") });
@@ -36,7 +37,7 @@ fn describe(app: &'static AnyApp, has_tokens: bool) -> Value {
     let stream = |first: &str| {
         let description = format!(
             "A stream of server-sent events. {first}`message` has an Event. `missed` has the number of messages that \
-             were lost. `end` is the last one, and has an End."
+             were lost. `unreadable` says why this server cannot decode a message. `end` is the last one, and has an End."
         );
         let content = json!({ "text/event-stream": { "schema": { "type": "string" } } });
         json!({ "200": { "description": description, "content": content }, "default": problem })

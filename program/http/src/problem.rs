@@ -1,6 +1,7 @@
 //! Answers that explain a failure.
 
 use bytes::Bytes;
+use hovercraft_core::node::ONLY_READS;
 use hovercraft_core::service::KEY_REUSED;
 use hovercraft_runtime::client::{ConnectError, Kind, NotExecuted, Obstacle, Outcome};
 use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -96,12 +97,15 @@ impl Problem {
             Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(obstacle()),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(Obstacle::Key(refusal)),
             Outcome::NotExecuted(NotExecuted::Dropped) => Self::unavailable("the cluster is overloaded", "try again"),
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
+                Self::forbidden("the client key lacks the right to write", reason)
+            }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                Self::new(StatusCode::CONFLICT, "the cluster refuses the request", reason)
+            }
             Outcome::TooLarge { limit } => Self::too_long(format!("the cluster accepts {limit} bytes")),
             Outcome::ServiceError(message) if message == KEY_REUSED => {
                 Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused", KEY_REUSED)
-            }
-            Outcome::ServiceError(message) if message == hovercraft_core::node::ONLY_READS => {
-                Self::forbidden("the client key lacks the right to write", String::from_utf8_lossy(&message))
             }
             Outcome::ServiceError(message) => {
                 let message = String::from_utf8_lossy(&message).into_owned();

@@ -191,11 +191,9 @@ impl Session {
         match event.ok_or(End::Stopping)? {
             Event::Message { number, body } => match (app.codec.show_event)(&body) {
                 Ok(text) => self.progress.send_modify(|progress| progress.backlog.push(number, &text)),
-                Err(error) => {
-                    tracing::warn!(number, error, "a message of the service cannot be shown");
-                    self.progress.send_modify(|progress| progress.backlog.miss(1));
-                }
+                Err(reason) => self.pass_unreadable(number, &reason),
             },
+            Event::Unreadable { number, reason } => self.pass_unreadable(number, &reason),
             Event::Missed { count } => self.progress.send_modify(|progress| progress.backlog.miss(count)),
             Event::ContactLost { .. } => return Err(End::Lost(self.client.obstacle())),
             Event::SessionEnded => {
@@ -204,6 +202,11 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    fn pass_unreadable(&self, number: u64, reason: &str) {
+        tracing::warn!(number, reason, "this program cannot decode a message of the service; upgrade it");
+        self.progress.send_modify(|progress| progress.backlog.push_unreadable(number, reason));
     }
 
     /// Notes a sign of life of the caller.

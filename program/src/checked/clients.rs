@@ -16,7 +16,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{ClientOptions, Completion, Kind, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::client::{ClientOptions, Completion, Kind, NotExecuted, Outcome, PipelinedClient, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
@@ -403,6 +403,11 @@ impl<'a> Worker<'a> {
                 Outcome::ReplyGone => {
                     record.history.executed(recorded, now);
                     "reply gone"
+                }
+                Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                    record.errors.push(format!("the cluster refused the request {}: {reason}", request.escape_ascii()));
+                    record.history.not_executed(recorded);
+                    "refused"
                 }
                 Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => {
                     record.history.not_executed(recorded);

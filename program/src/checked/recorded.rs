@@ -113,7 +113,9 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
 fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
     let mut own = Reply::new(reply.remaining().saturating_sub(PLACE_LEN_MAX));
     execute(&mut own);
-    if own.failed() {
+    if own.refused() {
+        reply.refuse(&String::from_utf8_lossy(own.as_bytes()));
+    } else if own.failed() {
         reply.fail(&String::from_utf8_lossy(own.as_bytes()));
     } else if own.overflowed() {
         // The service's reply is too long. Exceed this limit too, so that the node reports it.
@@ -129,13 +131,14 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
     fn classify(request: &[u8]) -> Class {
         match split(request) {
             Some((OPERATION, _, body)) => M::classify(body),
-            _ => Class::Read,
+            Some((RECORD, ..)) => Class::Read,
+            _ => Class::Write,
         }
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let Some((OPERATION, number, body)) = split(request) else {
-            return reply.fail("only `demo` uses this cluster");
+            return reply.refuse("only `demo` uses this cluster");
         };
         let at = **context;
         self.record(&at, Call::Write { number, request: body.to_vec() });
@@ -150,7 +153,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
                 reply_at(context, reply, |reply| self.machine.query(context, &body, reply));
             }
             Some((RECORD, first, _)) => self.report(first, reply),
-            _ => reply.fail("only `demo` uses this cluster"),
+            _ => reply.refuse("only `demo` uses this cluster"),
         }
     }
 

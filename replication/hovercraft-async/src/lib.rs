@@ -240,7 +240,7 @@ impl Feed {
         match event {
             Event::ContactLost { silence } => self.silence = Some(silence),
             event if has_room => self.events.push_back(event),
-            Event::Message { .. } => self.missed += 1,
+            Event::Message { .. } | Event::Unreadable { .. } => self.missed += 1,
             Event::Missed { count } => self.missed += count,
             Event::SessionEnded => self.has_session_ended = true,
         }

@@ -12,6 +12,7 @@ use std::error::Error;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing};
+use hovercraft::client::NotExecuted;
 use hovercraft::client::{ActsFor, AsyncClient, ClientOptions};
 use hovercraft::config::{FanOut, LocalPorts};
 use hovercraft::{Class, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service};
@@ -23,6 +24,7 @@ async fn add(
 ) -> Result<String, (StatusCode, &'static str)> {
     match counter.write(&Request::Add(amount)).await {
         Outcome::Ok(count) => Ok(format!("{count}\n")),
+        Outcome::NotExecuted(NotExecuted::Refused(_)) => Err((StatusCode::CONFLICT, "not executed: refused\n")),
         Outcome::NotExecuted(_) => Err((StatusCode::SERVICE_UNAVAILABLE, "not executed: try again\n")),
         _ => Err((StatusCode::GATEWAY_TIMEOUT, "no answer: it may have been executed\n")),
     }

@@ -64,6 +64,8 @@ pub(crate) enum Answer {
     Reply(Bytes),
     /// An error of the service.
     Error(Bytes),
+    /// The reason why the service has not executed the request.
+    Refused(Bytes),
     /// The reply was too long for its client.
     TooLong,
     /// The call was no request.
@@ -76,6 +78,9 @@ impl Answer {
             return Self::TooLong;
         }
         let bytes = Bytes::copy_from_slice(reply.as_bytes());
+        if reply.refused() {
+            return Self::Refused(bytes);
+        }
         if reply.failed() { Self::Error(bytes) } else { Self::Reply(bytes) }
     }
 }
@@ -193,7 +198,9 @@ impl Executed {
         state: impl FnOnce() -> State,
     ) -> bool {
         let index = call.context.index();
-        if let Action::Write(request) = &call.action {
+        if let Action::Write(request) = &call.action
+            && !matches!(done.answer, Answer::Refused(_))
+        {
             self.note(index, request);
         }
         let at = match progress.last {

@@ -158,6 +158,7 @@ impl Texts {
     pub(super) fn answer(&self, answer: &Answer) -> String {
         match answer {
             Answer::Reply(reply) => shorten(&(self.reply)(reply)),
+            Answer::Refused(reason) => format!("not executed: {}", shorten(&String::from_utf8_lossy(reason))),
             Answer::Error(message) => format!("error: {}", shorten(&String::from_utf8_lossy(message))),
             Answer::TooLong => "a reply that is too long".to_owned(),
             Answer::None => "done".to_owned(),

@@ -44,12 +44,17 @@ impl SameAnswer {
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
         let Ok(view) = Packet::new_checked(&packet[..]) else { return Ok(()) };
         let Ok(header) = Header::parse(&view) else { return Ok(()) };
-        let executed = matches!(header.extensions.status, None | Some(ReplyStatus::ServiceError));
+        // A refusal from the log is the reply of its operation, so no other copy may be executed.
+        let is_reply = match header.extensions.status {
+            None | Some(ReplyStatus::ServiceError) => true,
+            Some(ReplyStatus::Refused) => header.extensions.entry_index.is_some(),
+            Some(_) => false,
+        };
         let whole = header.first && header.last;
         let Some(session) = header.extensions.session else { return Ok(()) };
         // Answers to session updates say nothing about a write.
         let is_update = session.client != 0 && session.seq == 0;
-        if header.kind != MessageType::Response || !executed || !whole || is_update {
+        if header.kind != MessageType::Response || !is_reply || !whole || is_update {
             return Ok(());
         }
         let (client, seq, index) = (session.client, session.seq, header.extensions.entry_index);

@@ -46,6 +46,7 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
                 None if header.extensions.session.is_some_and(|session| session.seq == 0) => "updated".to_owned(),
                 None => reply(body),
                 Some(ReplyStatus::ServiceError) => format!("service error: {}", String::from_utf8_lossy(body)),
+                Some(ReplyStatus::Refused) => format!("refused: {}", String::from_utf8_lossy(body)),
                 Some(status) => status.to_string().to_lowercase(),
             };
             format!("{says}{}", about(&header))

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hovercraft_core::node::CLOCK_JUMP_MAX;
 use hovercraft_core::{MemberId, Mode, Node};
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::{Kind, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
@@ -188,7 +188,9 @@ impl Drill<'_> {
             }
             match self.outcome(world, client, ANSWERED_WITHIN) {
                 None => return Err(format!("{} and got no answer within {ANSWERED_WITHIN:?}", what())),
-                Some(Outcome::Ok(_) | Outcome::ServiceError(_)) => return Ok(()),
+                Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
+                    return Ok(());
+                }
                 Some(Outcome::Expired) => {}
                 Some(other) => return Err(format!("{} and received {other:?}", what())),
             }
@@ -253,6 +255,7 @@ impl Drill<'_> {
         for client in waiting {
             match self.outcome(world, client, SURVIVED_WITHIN) {
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone | Outcome::Expired) => {}
+                Some(Outcome::NotExecuted(NotExecuted::Refused(_))) => {}
                 other => {
                     return Err(format!(
                         "client {client} sent a request {after} µs before the leader n{leader} died, and its operation \

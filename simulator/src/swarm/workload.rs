@@ -248,7 +248,9 @@ impl Workload {
         let len = operation.request.len();
         // Refusals and lost answers must have a reason. Replies are compared with the log later.
         let is_wrong = match &completion.outcome {
-            Outcome::Ok(_) | Outcome::ServiceError(_) => len > options.request_max,
+            Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_)) => {
+                len > options.request_max
+            }
             Outcome::ClusterReplaced => true,
             Outcome::TooLarge { limit } => len <= options.request_max || *limit != options.request_max,
             Outcome::ReplyGone => options.reply_cache_bytes_max >= ENOUGH_FOR_ALL_REPLIES,

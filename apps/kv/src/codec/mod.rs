@@ -176,10 +176,15 @@ impl Request {
         matches!(self, Self::Get { .. } | Self::Scan { .. })
     }
 
-    /// Whether the first byte is not that of a write. This is enough to classify a request without
-    /// decoding it: bytes that claim to be a write but do not decode change nothing either.
-    pub(super) fn claims_to_read(bytes: &[u8]) -> bool {
-        !matches!(bytes.first(), Some(&(SET | DEL | CAS | INCR | SET_FOR | WATCH)))
+    /// Whether the bytes decode to a read. Only a scan has to be decoded for that.
+    pub(super) fn is_valid_read(bytes: &[u8]) -> bool {
+        match *bytes {
+            [GET, a, b, c, d, ref key @ ..] => {
+                key.len() == u32::from_be_bytes([a, b, c, d]) as usize && key.len() <= KEY_MAX
+            }
+            [SCAN, ..] => Self::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
+            _ => false,
+        }
     }
 
     /// The key of an encoded request; `None` if it concerns many keys. For a malformed request the

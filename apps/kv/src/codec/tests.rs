@@ -49,7 +49,7 @@ proptest! {
 
     #[test]
     fn the_first_byte_tells_reads_from_writes(request in any_request()) {
-        prop_assert_eq!(Request::claims_to_read(&request.encode()), request.is_read());
+        prop_assert_eq!(Request::is_valid_read(&request.encode()), request.is_read());
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::encode;
-use hovercraft_runtime::client::{ClientOptions, Event, Kind, Obstacle, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::client::{ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient, Ticket};
 use hovercraft_runtime::keys::KeySource;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
@@ -302,7 +302,7 @@ impl Link {
                     tracing::warn!(user = self.user, "this front end has lost the cluster: {obstacle}");
                     format!("{UNKNOWN} ({obstacle})")
                 }
-                (Event::Missed { .. } | Event::SessionEnded, _) => UNKNOWN.to_owned(),
+                (Event::Missed { .. } | Event::Unreadable { .. } | Event::SessionEnded, _) => UNKNOWN.to_owned(),
             };
             tracing::warn!("messages of the cluster are lost; closing the connections that wait for any");
             self.pieces = None;
@@ -317,6 +317,7 @@ impl Link {
             Outcome::Ok(reply) if reply.starts_with(MAGIC) => return News::Notices(reply.slice(MAGIC.len()..)),
             Outcome::Ok(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
             // A long partition ends the session. The next one repeats these reads.
             Outcome::Expired if !is_write => return News::Repeat(parts),

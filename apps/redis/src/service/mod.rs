@@ -38,7 +38,7 @@ use turn::Turn;
 /// First bytes of a snapshot. The length of the [`State`], the state and an RDB file follow.
 const FORMAT: [u8; 8] = *b"redis/1\n";
 
-const MALFORMED: &str = "not executed: this service takes requests only from `hovercraft redis` of the same version";
+const MALFORMED: &str = "this service takes requests only from `hovercraft redis` of the same version";
 const STARTED: &str = "`Redis::start` comes before any other call";
 
 /// A replicated Redis. Call [`start`](Self::start) before a node gets it.
@@ -90,8 +90,10 @@ impl Redis {
 impl StateMachine for Redis {
     const IN_FLIGHT_MAX: usize = 64;
 
+    /// The first byte of a request says whether it writes. Bytes that are no request count as a
+    /// write, so that their refusal is kept.
     fn classify(request: &[u8]) -> Class {
-        if matches!(request, [1 | PIECE, ..]) { Class::Write } else { Class::Read }
+        if matches!(request, [0, ..]) { Class::Read } else { Class::Write }
     }
 
     fn begin(&mut self, context: &QueryContext, _: Class, request: &Bytes) -> bool {
@@ -108,8 +110,8 @@ impl StateMachine for Redis {
             return match self.state.uploads.add(context.client(), piece) {
                 Ok(None) => (),
                 Ok(Some(whole)) if whole.first() == Some(&1) => self.apply(context, &whole.0.into(), reply),
-                Ok(Some(_)) => reply.fail(MALFORMED),
-                Err(error) => reply.fail(error),
+                Ok(Some(_)) => reply.refuse(MALFORMED),
+                Err(error) => reply.refuse(error),
             };
         }
         if self.in_flight.get_mut().is_empty() {
@@ -123,7 +125,7 @@ impl StateMachine for Redis {
         } else if let Some(request) = Request::parse(request) {
             turn.execute(&request.parts);
         } else {
-            return reply.fail(MALFORMED);
+            return reply.refuse(MALFORMED);
         }
         reply.write(&turn.finish());
     }
@@ -131,7 +133,7 @@ impl StateMachine for Redis {
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         let begun = self.in_flight.borrow_mut().pop_front();
         let plan = begun.or_else(|| Request::parse(request).map(|request| self.send(context, &request)));
-        let Some(plan) = plan else { return reply.fail(MALFORMED) };
+        let Some(plan) = plan else { return reply.refuse(MALFORMED) };
         let room = reply.remaining().saturating_sub(OVERHEAD_MAX);
         match self.server().borrow_mut().receive(room) {
             Ok(replies) => plan.answer_reads(context.index(), &replies, room, reply),

@@ -19,7 +19,7 @@ pub(super) struct Uploads(BTreeMap<Owner, Blob>);
 impl Uploads {
     /// Adds an encoded piece. Returns the request if it is complete.
     pub(super) fn add(&mut self, client: Option<ClientId>, piece: &[u8]) -> Result<Option<Blob>, &'static str> {
-        const BROKEN: &str = "not executed: a piece of the request is missing; send it again";
+        const BROKEN: &str = "a piece of the request is missing; send it again";
         let Piece { connection, offset, bytes } = decode(piece).map_err(|_| BROKEN)?;
         let owner = (client.ok_or(BROKEN)?, connection);
         let mut request = self.0.remove(&owner).filter(|_| offset > 0).unwrap_or_default();
@@ -31,7 +31,7 @@ impl Uploads {
             return Ok(Some(request));
         }
         if self.0.values().chain([&request]).map(|upload| upload.len()).sum::<usize>() > BYTES_MAX {
-            return Err("not executed: too many long commands arrive at once; try later");
+            return Err("too many long commands arrive at once; try later");
         }
         self.0.insert(owner, request);
         Ok(None)

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hovercraft::service::{decode, encode};
 use hovercraft_program::command::{ClusterArgs, Failure, Table, is_ignored, say, tell};
-use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, Obstacle, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
 use libc::c_int;
 use r2p2::Instant;
 use r2p2_udp::{Clock, Waker};
@@ -307,6 +307,7 @@ impl Holder {
                 Some(Event::Message { body, .. }) => {
                     self.claim.handle_event(now, &decode(&body).map_err(|_| other_service())?);
                 }
+                Some(Event::Unreadable { .. }) => return Err(other_service()),
                 Some(Event::Missed { .. } | Event::SessionEnded) => self.claim.check(now),
                 Some(Event::ContactLost { silence }) => _ = self.silent_since.get_or_insert(now - silence),
                 None => {}
@@ -316,6 +317,7 @@ impl Holder {
         for completion in self.client.wait(patience).map_err(failed)? {
             let reply = match completion.outcome {
                 Outcome::Ok(reply) => Some(decode(&reply).map_err(|_| other_service())?),
+                Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
                 Outcome::ServiceError(why) => return Err(service_error(&why)),
                 // A command that runs ends with its lease.
                 _ => match (self.client.obstacle(), self.claim.state()) {
@@ -380,6 +382,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             Outcome::Ok(Reply::Locks(locks)) => locks,
             Outcome::Ok(_) => return Err(other_service()),
             Outcome::ServiceError(why) => return Err(service_error(&why)),
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
             _ => return Err(no_answer(client.obstacle())),
         };
         after = locks.last().map(|lock| lock.name.clone());
@@ -400,10 +403,13 @@ fn no_answer(obstacle: Obstacle) -> Failure {
     }
 }
 
-/// The lock service reports no errors. So the nodes have refused the request, or they run another
-/// service.
 fn service_error(why: &[u8]) -> Failure {
-    Failure::new(format!("the cluster has refused the request: {}", String::from_utf8_lossy(why)))
+    Failure::new(format!("the service reported an error: {}", String::from_utf8_lossy(why)))
+}
+
+fn refusal(reason: &str) -> Failure {
+    Failure::new(format!("the cluster has refused the request: {reason}"))
+        .means("The request was not executed.")
         .todo("`lock` needs a key that may write, and a cluster that was started with --app locks.")
 }
 

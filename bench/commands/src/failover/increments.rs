@@ -8,7 +8,7 @@ use hovercraft_program::any_app::{AnyApp, CounterRequests};
 use hovercraft_program::catalog::{catalog, missing_requests};
 use hovercraft_program::output::Failure;
 use hovercraft_program::processes::NodeCommand;
-use hovercraft_runtime::client::{Client, Kind, Outcome};
+use hovercraft_runtime::client::{Client, Kind, NotExecuted, Outcome};
 use measure::generator::{Ended, Request, Requests};
 use measure::outage::Answered;
 
@@ -114,6 +114,10 @@ impl Requests for Recorded {
             }
             Outcome::ReplyGone => Increment::Executed { delta: 1 },
             Outcome::Unknown | Outcome::Expired | Outcome::ClusterReplaced => Increment::Unknown { delta: 1 },
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                self.entries.wrong.get_or_insert_with(|| format!("the cluster refused an increment: {reason}"));
+                return;
+            }
             Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => return,
             Outcome::ServiceError(why) => {
                 self.entries

@@ -243,9 +243,10 @@ pub(super) fn drop_request(request: &RequestHead, counters: &mut ApplierCounters
     counters.drops_sent += 1;
 }
 
-/// Replaces a reply that the service has made too long by an error message.
+/// Replaces a reply that the service has made too long by an error message, and counts refusals.
 #[inline]
 pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
+    counters.requests_refused += u64::from(reply.refused());
     if reply.overflowed() {
         // Not the status TOO LARGE, which says that the request was not executed.
         counters.replies_too_long += 1;
@@ -255,7 +256,7 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 
 /// The status with which a reply is sent and cached; `None` for success.
 pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
-    reply.failed().then_some(ReplyStatus::ServiceError)
+    if reply.refused() { Some(ReplyStatus::Refused) } else { reply.failed().then_some(ReplyStatus::ServiceError) }
 }
 
 /// Replaces the reply to a read by the message of the service's panic.

@@ -82,6 +82,9 @@ r2p2::counters! {
     messages_too_long,
     /// Messages to clients without a session, which have no effect.
     messages_without_session,
+    /// Requests refused as not executed: the version in force does not know them, their client is
+    /// one of another service, or its key permits only reads.
+    requests_refused,
     /// Entries whose write was already executed.
     duplicate_writes,
     /// Entries of expired sessions.

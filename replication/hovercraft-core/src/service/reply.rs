@@ -10,12 +10,13 @@ pub struct Reply {
     limit: usize,
     overflowed: bool,
     failed: bool,
+    refused: bool,
 }
 
 impl Reply {
     /// Creates an empty reply of at most `limit` bytes.
     pub fn new(limit: usize) -> Self {
-        Self { bytes: Vec::new(), limit, overflowed: false, failed: false }
+        Self { bytes: Vec::new(), limit, overflowed: false, failed: false, refused: false }
     }
 
     /// Appends bytes to the reply.
@@ -47,6 +48,20 @@ impl Reply {
         self.failed
     }
 
+    /// Replaces the reply by the reason why the request is not executed, cut to the maximum length.
+    ///
+    /// The client learns that the request had no effect, and may submit it again. So the service
+    /// must not have changed its state, and every node must refuse with the same reason.
+    pub fn refuse(&mut self, reason: &str) {
+        self.fail(reason);
+        (self.failed, self.refused) = (false, true);
+    }
+
+    /// Returns whether the reply is the reason for a refusal.
+    pub fn refused(&self) -> bool {
+        self.refused
+    }
+
     /// Changes the maximum length. The reply must be empty.
     pub(crate) fn set_limit(&mut self, limit: usize) {
         debug_assert!(self.bytes.is_empty(), "the limit changes between two replies");
@@ -67,7 +82,7 @@ impl Reply {
     /// Removes all bytes, so that the reply can be written again.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        (self.overflowed, self.failed) = (false, false);
+        (self.overflowed, self.failed, self.refused) = (false, false, false);
     }
 
     /// Returns whether the service has written more bytes than fit.

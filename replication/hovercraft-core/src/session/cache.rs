@@ -144,6 +144,7 @@ const fn status_code(status: Option<ReplyStatus>) -> u8 {
         Some(ReplyStatus::TooLarge) => 3,
         Some(ReplyStatus::ServiceError) => 4,
         Some(ReplyStatus::NotLeader) => 5,
+        Some(ReplyStatus::Refused) => 6,
     }
 }
 
@@ -155,6 +156,7 @@ const fn status_from(code: u8) -> Option<Option<ReplyStatus>> {
         3 => Some(ReplyStatus::TooLarge),
         4 => Some(ReplyStatus::ServiceError),
         5 => Some(ReplyStatus::NotLeader),
+        6 => Some(ReplyStatus::Refused),
         _ => return None,
     })
 }

@@ -246,17 +246,16 @@ pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
     })
 }
 
-/// Decodes a message of the service. One that this program cannot read counts as missed.
+/// Decodes a message of the service. One that this program cannot read becomes
+/// [`Event::Unreadable`].
 pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
     match event {
         Event::Message { number, body } => match S::decode_event(body) {
             Ok(body) => Event::Message { number, body },
-            Err(error) => {
-                tracing::warn!(number, error, "this program cannot read a message of the service");
-                Event::Missed { count: 1 }
-            }
+            Err(reason) => Event::Unreadable { number, reason },
         },
         Event::Missed { count } => Event::Missed { count },
+        Event::Unreadable { number, reason } => Event::Unreadable { number, reason },
         Event::SessionEnded => Event::SessionEnded,
         Event::ContactLost { silence } => Event::ContactLost { silence },
     }

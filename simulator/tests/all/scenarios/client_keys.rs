@@ -126,7 +126,7 @@ pub(crate) fn a_key_without_that_right_cannot_write() {
     let mut reader = Client::open(&mut s, 1, 0);
     assert_eq!(value(reader.ask(&mut s, reader.session, 1, &Get(1).encode())), Ok(0));
     let refused = reader.ask(&mut s, reader.session, 2, &Add(1, 1).encode());
-    assert_eq!(value(refused), Err(Some(ReplyStatus::ServiceError)));
+    assert_eq!(value(refused), Err(Some(ReplyStatus::Refused)));
     assert_eq!(value(reader.ask(&mut s, reader.session, 3, &Get(1).encode())), Ok(0));
     s.converge();
 }

@@ -118,6 +118,7 @@ fn a_client_that_takes_nothing_learns_how_much_it_has_missed() {
                 next += 1;
             }
             Event::Missed { count } => (next, missed) = (next + count, missed + count),
+            Event::Unreadable { .. } => unreachable!("the client takes bytes"),
             Event::SessionEnded => panic!("the session has ended"),
             Event::ContactLost { .. } => {}
         }
@@ -351,6 +352,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                         assert_eq!(number, session.len() as u64, "seed {seed}, client {client}");
                     }
                     Event::Missed { count } => panic!("seed {seed}: client {client} has missed {count} messages"),
+                    Event::Unreadable { .. } => unreachable!("the client takes bytes"),
                     Event::SessionEnded => taken.push(Vec::new()),
                     Event::ContactLost { .. } => {}
                 }

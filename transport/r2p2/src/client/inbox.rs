@@ -29,6 +29,14 @@ pub enum Event<M = Bytes> {
         /// Number of missed messages.
         count: u64,
     },
+    /// A message has arrived, but this program cannot decode it. The service is probably newer than
+    /// the client. A client that takes messages as bytes never gets this event.
+    Unreadable {
+        /// Number of the message in its session, counted from 1.
+        number: u64,
+        /// A sentence that says what is wrong with the bytes.
+        reason: String,
+    },
     /// The session has ended: it has expired, was closed, or its cluster was replaced. The service
     /// knows this too. Later events belong to another session.
     SessionEnded,

@@ -90,6 +90,9 @@ impl Outcome {
         Some(match status {
             None => Self::Ok(body),
             Some(ReplyStatus::ServiceError) => Self::ServiceError(body),
+            Some(ReplyStatus::Refused) => {
+                Self::NotExecuted(NotExecuted::Refused(String::from_utf8_lossy(&body).into()))
+            }
             Some(ReplyStatus::Expired) => Self::Expired,
             Some(ReplyStatus::ReplyGone) => Self::ReplyGone,
             Some(ReplyStatus::TooLarge) => Self::TooLarge { limit: stated_limit(&body).unwrap_or(request_max) },
@@ -121,7 +124,7 @@ impl<R> Outcome<R> {
 }
 
 /// Reason why an operation was certainly not executed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NotExecuted {
     /// A server or gateway dropped its only copy. Happens only without sessions, because with a
     /// session the client retries after a DROP.
@@ -130,6 +133,9 @@ pub enum NotExecuted {
     NeverSent,
     /// The operation was not sent, because the servers refuse the client's key.
     Key(KeyRefusal),
+    /// The servers have refused the operation, for example because their service does not know the
+    /// request. Contains their reason. The same request is refused again until its cause is gone.
+    Refused(String),
 }
 
 /// Reason why the servers refuse the key of a client. The message says what to do.

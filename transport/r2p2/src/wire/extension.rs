@@ -176,6 +176,9 @@ pub enum ReplyStatus {
     ServiceError,
     /// Another node is the leader. The request was not executed, and the body may name the leader.
     NotLeader,
+    /// The request was not executed, and no copy of it ever will be. The body is the reason, in
+    /// UTF-8.
+    Refused,
 }
 
 const SESSION: u8 = 1;
@@ -420,6 +423,7 @@ impl ReplyStatus {
             3 => Self::TooLarge,
             4 => Self::ServiceError,
             5 => Self::NotLeader,
+            6 => Self::Refused,
             _ => return None,
         })
     }
@@ -512,6 +516,7 @@ impl fmt::Display for ReplyStatus {
             Self::TooLarge => "TOO LARGE",
             Self::ServiceError => "SERVICE ERROR",
             Self::NotLeader => "NOT LEADER",
+            Self::Refused => "REFUSED",
         })
     }
 }

@@ -180,7 +180,7 @@ fn refuses_malformed_extensions() {
         (&[1, 0], ParseError::BadExtension { kind: 1, len: 0 }),
         (&[3, 2, 1, 1], ParseError::BadExtension { kind: 3, len: 2 }),
         (&[3, 1, 0], ParseError::UnknownStatus(0)),
-        (&[3, 1, 6], ParseError::UnknownStatus(6)),
+        (&[3, 1, 7], ParseError::UnknownStatus(7)),
         (&[4, 0], ParseError::BadExtension { kind: 4, len: 0 }),
         (&[5, 1, 0], ParseError::BadExtension { kind: 5, len: 1 }),
         (&[6, 6, 1, 2, 3, 4, 5, 6], ParseError::BadExtension { kind: 6, len: 6 }),
@@ -350,6 +350,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         ReplyStatus::TooLarge,
         ReplyStatus::ServiceError,
         ReplyStatus::NotLeader,
+        ReplyStatus::Refused,
     ]));
     let forwarded = prop::option::of(any::<(u32, u16, u8)>());
     let flags = any::<(bool, bool)>();

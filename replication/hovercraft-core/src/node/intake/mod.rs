@@ -27,8 +27,8 @@ use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
 use crate::service::Class;
 
-/// The error with which a node answers a write of a client whose key lacks that right.
-pub const ONLY_READS: &str = "not executed: the key of this client permits only reads";
+/// The reason with which a node refuses a write of a client whose key lacks that right.
+pub const ONLY_READS: &str = "the key of this client permits only reads";
 
 /// The endpoint for clients.
 pub(super) struct Intake {
@@ -193,7 +193,7 @@ impl Intake {
         out.counters_mut().requests_forbidden += 1;
         if (raft.is_leader() || self.config.mode == Mode::Unreplicated) && head.session.is_some() {
             let extensions =
-                Extensions { session: head.session, status: Some(ReplyStatus::ServiceError), ..Extensions::default() };
+                Extensions { session: head.session, status: Some(ReplyStatus::Refused), ..Extensions::default() };
             respond(head, extensions, ONLY_READS.as_bytes(), raft, out);
         }
         true

@@ -84,6 +84,7 @@ fn every_status_has_its_outcome() {
         (ReplyStatus::ServiceError, b"panicked", Outcome::ServiceError("panicked".into())),
         (ReplyStatus::TooLarge, &4096u64.to_be_bytes(), Outcome::TooLarge { limit: 4096 }),
         (ReplyStatus::TooLarge, b"", Outcome::TooLarge { limit: config().request_max }),
+        (ReplyStatus::Refused, b"unknown", Outcome::NotExecuted(NotExecuted::Refused("unknown".into()))),
         (ReplyStatus::Expired, b"", Outcome::Expired),
     ] {
         let mut world = World::open(config());
