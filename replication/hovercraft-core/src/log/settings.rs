@@ -14,9 +14,12 @@ use crate::session::{REPLY_COST, SessionLimits};
 /// Maximum number of skipped entries.
 pub const SKIPPED_MAX: usize = 1024;
 
-/// Maximum number of revoked client keys. With the skipped entries they fit a message between
-/// nodes.
+/// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
+
+/// Upper bound on the length of encoded settings, in bytes: 48 KiB for the description of the
+/// service, and the rest for the skipped entries and the revoked keys.
+pub const SETTINGS_LEN_MAX: usize = 72 << 10;
 
 /// Upper bound on the lengths of requests and replies, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;

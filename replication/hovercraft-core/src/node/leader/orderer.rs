@@ -145,8 +145,8 @@ impl Orderer {
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
             let (len, limits) = (waiting.body.len(), &self.config.limits);
-            let is_window_full =
-                last - applied >= limits.window_entries_max as u64 || self.window.sum + len > limits.window_bytes_max;
+            let is_window_full = last - applied >= limits.window_entries_max as u64
+                || !self.window.has_room(len, limits.window_bytes_max);
             if is_window_full && !mutated!(WindowUnbounded) {
                 return (entries, true);
             }
@@ -195,9 +195,10 @@ impl Orderer {
     /// The announced bodies and the hinted requests, with their limits.
     pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits;
+        let longest_alone = self.window.bodies.front().map_or(0, |(_, len)| *len);
         [
             Queue::new("announced bodies", self.window.bodies.len(), limits.window_entries_max),
-            Queue::new("bytes of announced bodies", self.window.sum, limits.window_bytes_max),
+            Queue::new("bytes of announced bodies", self.window.sum, limits.window_bytes_max.max(longest_alone)),
             Queue::new("requests known by hint", self.by_hint.len(), self.pending.len()),
         ]
     }
@@ -221,6 +222,12 @@ struct ByteWindow {
 }
 
 impl ByteWindow {
+    /// Whether a body of `len` bytes may be announced. An empty window takes a body of any length,
+    /// which would otherwise block the queue.
+    fn has_room(&self, len: usize, bytes_max: usize) -> bool {
+        self.sum + len <= bytes_max || self.bodies.is_empty()
+    }
+
     fn announce(&mut self, index: LogIndex, len: usize) {
         self.bodies.push_back((index, len));
         self.sum += len;
@@ -282,6 +289,11 @@ mod tests {
             assert_eq!([3, 4].map(|count| batch(count, limit).1), [(3, false), (3, true)]);
         }
         assert_eq!(batch(4, |config| config.limits.batch_entries_max = 3).1, (3, false), "the next batch may follow");
+    }
+
+    #[test]
+    fn a_body_that_is_longer_than_the_window_is_ordered_alone() {
+        assert_eq!(batch(2, |config| config.limits.window_bytes_max = 4).1, (1, true));
     }
 
     #[test]

@@ -370,7 +370,9 @@ impl Replicator {
             }
             self.persisted_told = persisted;
             let is_single = from == last && commit + 1 == from && !aggregation.awaits();
-            let arm = aggregation.arm().filter(|_| !is_single);
+            // Settings may need several datagrams, and the aggregator reads only single ones.
+            let has_settings = raft.log().settings_since() >= from;
+            let arm = aggregation.arm().filter(|_| !is_single && !has_settings);
             if arm.is_some() {
                 aggregation.sent(now, last, persisted);
             }

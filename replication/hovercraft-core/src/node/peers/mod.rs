@@ -39,7 +39,7 @@ use super::status::Queue;
 use crate::config::{NodeConfig, OldCopy};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
-use crate::log::settings::Settings;
+use crate::log::settings::{SETTINGS_LEN_MAX, Settings};
 use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
 use crate::message::{Envelope, Figures, MembersQuery, Message, MessageError, Refusal, Refused, StateHash, Welcome};
 use crate::snapshot::CHUNK_LEN;
@@ -99,7 +99,7 @@ impl Peers {
         replica: &mut Replica,
         out: &mut Outbox,
     ) -> Self {
-        // Only Bodies, snapshot chunks, and Appends in mode `raft` are ever larger than one
+        // Only Bodies, snapshot chunks, and Appends that carry a body are ever larger than one
         // datagram.
         let limits = ReassemblyLimits {
             message_max: message_max(config.limits.request_max),
@@ -853,9 +853,10 @@ impl Peers {
     }
 }
 
-/// Maximum length of a message between nodes, in bytes.
+/// Maximum length of a message between nodes, in bytes. Settings must fit, however short the
+/// requests of the cluster are.
 fn message_max(request_max: usize) -> usize {
-    request_max.max(CHUNK_LEN) + 4096
+    request_max.max(CHUNK_LEN).max(SETTINGS_LEN_MAX) + 4096
 }
 
 /// Whether a packet is a complete message, so that nothing of it needs to be stored.
