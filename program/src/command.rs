@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::node::ONLY_READS;
+use hovercraft_core::applier::ONLY_READS;
 use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, SubmitError};
 use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;

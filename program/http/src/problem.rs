@@ -1,7 +1,7 @@
 //! Answers that explain a failure.
 
 use bytes::Bytes;
-use hovercraft_core::node::ONLY_READS;
+use hovercraft_core::applier::ONLY_READS;
 use hovercraft_core::service::KEY_REUSED;
 use hovercraft_runtime::client::{ConnectError, Kind, NotExecuted, Obstacle, Outcome};
 use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};

@@ -411,6 +411,7 @@ mutations! {
     FenceIgnored "fence-ignored" "§3.3"
         "A node executes late copies of requests below first-unacknowledged";
     ExpiredExecuted "expired-executed" "§3.3" "A node executes a request of an expired session";
+    DirectReadRefused "direct-read-refused" "§3.3" "A node refuses a direct read, although no session keeps that";
     ExpiryByLocalClock "expiry-by-local-clock" "§6.8" "Each node expires sessions by its own clock";
     // Keys of clients.
     SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
@@ -511,6 +512,7 @@ impl Mutation {
                 | Self::VersionOfProgram
                 | Self::SessionsOfOthersUsed
                 | Self::PlainHintIgnored
+                | Self::DirectReadRefused
                 | Self::ReadersWrite
                 | Self::AnonymousSessionShown
                 | Self::AbandonedClosed

@@ -3,7 +3,7 @@
 //! with its body, and a node acknowledges only the persisted part of its log.
 
 use bytes::Bytes;
-use hovercraft_core::log::entry::{Entry, EntryKind, identity};
+use hovercraft_core::log::entry::{Entry, identity};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::DigestKey;
 
@@ -14,7 +14,7 @@ use super::{Result, Violation};
 /// # Errors
 /// The body is not the one that the entry names.
 pub fn holds(key: &DigestKey, node: NodeId, index: LogIndex, entry: &Entry, body: &Bytes) -> Result {
-    if entry.kind != EntryKind::Request {
+    if !entry.is_request() {
         return Ok(());
     }
     let (request, expected, found) = (&entry.request, entry.request.body_len as usize, body.len());

@@ -30,7 +30,7 @@ impl Fence {
         }
         self.executed = index;
         let Some(session) = entry.request.session else { return Ok(()) };
-        if !matches!(effect, Effect::Wrote | Effect::Queried | Effect::ReadElsewhere) {
+        if !matches!(effect, Effect::Wrote | Effect::Queried | Effect::ReadElsewhere | Effect::Refused) {
             return Ok(());
         }
         let (client, seq) = (session.client, session.seq);

@@ -44,12 +44,9 @@ impl SameAnswer {
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
         let Ok(view) = Packet::new_checked(&packet[..]) else { return Ok(()) };
         let Ok(header) = Header::parse(&view) else { return Ok(()) };
-        // A refusal from the log is the reply of its operation, so no other copy may be executed.
-        let is_reply = match header.extensions.status {
-            None | Some(ReplyStatus::ServiceError) => true,
-            Some(ReplyStatus::Refused) => header.extensions.entry_index.is_some(),
-            Some(_) => false,
-        };
+        // A refusal is the reply of its operation too, so no other copy may be executed.
+        let is_reply =
+            matches!(header.extensions.status, None | Some(ReplyStatus::ServiceError | ReplyStatus::Refused));
         let whole = header.first && header.last;
         let Some(session) = header.extensions.session else { return Ok(()) };
         // Answers to session updates say nothing about a write.
@@ -59,7 +56,8 @@ impl SameAnswer {
         }
         let (client, seq, index) = (session.client, session.seq, header.extensions.entry_index);
         let is_read = self.reads.contains(&(client, seq));
-        let body = view.payload();
+        // Only the first answer to a request for a session explains what is wrong with the client.
+        let body = if index == Some(client) { &[] } else { view.payload() };
         let key = (client, seq, index.filter(|_| is_read));
         let first = self.answers.get_or_insert_with(key, || Answer { by: node, index, body: body.to_vec() });
         if (first.index, &first.body[..]) == (index, body) {

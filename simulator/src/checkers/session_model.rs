@@ -71,7 +71,11 @@ impl SessionModel {
                 Effect::SessionOpened
             }
             (EntryKind::Request, Some(request)) => {
-                let executed = if entry.read_only { Effect::ReadElsewhere } else { Effect::Wrote };
+                let executed = match (entry.read_only, entry.request.only_reads) {
+                    (true, _) => Effect::ReadElsewhere,
+                    (false, true) => Effect::Refused,
+                    (false, false) => Effect::Wrote,
+                };
                 let owned = |session: &&mut Session| session.owner == entry.request.key;
                 match self.sessions.get_mut(&request.client).filter(owned) {
                     None => Effect::Expired,

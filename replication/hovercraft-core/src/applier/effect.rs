@@ -24,6 +24,9 @@ pub enum Effect {
     Queried,
     /// The entry is a read that another node executes.
     ReadElsewhere,
+    /// The request was refused without a call of the service: its client does not fit the version
+    /// in force, or lacks the right to write.
+    Refused,
     /// The write was already executed by an earlier entry.
     Duplicate,
     /// The request's session has expired or never existed. The request was not executed.
@@ -85,6 +88,8 @@ r2p2::counters! {
     /// Requests refused as not executed: the version in force does not know them, their client is
     /// one of another service, or its key permits only reads.
     requests_refused,
+    /// Writes refused because the key of their client permits only reads.
+    writes_forbidden,
     /// Entries whose write was already executed.
     duplicate_writes,
     /// Entries of expired sessions.
@@ -97,9 +102,9 @@ r2p2::counters! {
     entries_ignored_excluded,
     /// Pieces of work ignored since the service has panicked.
     work_ignored_service_halted,
-    /// Retransmissions answered from the session table.
+    /// Retransmissions, and direct reads of ended sessions, answered from the session table.
     retransmissions_answered,
-    /// Retransmissions without an answer.
+    /// Retransmissions, and direct reads of clients of another service, without an answer.
     retransmissions_unanswered,
     /// Queries that panicked.
     reads_panicked,
@@ -124,6 +129,7 @@ impl ApplierCounters {
             Effect::Wrote => &mut self.writes_applied,
             Effect::Queried => &mut self.reads_executed,
             Effect::ReadElsewhere => &mut self.reads_assigned_elsewhere,
+            Effect::Refused => &mut self.requests_refused,
             Effect::Duplicate => &mut self.duplicate_writes,
             Effect::Expired => &mut self.entries_ignored_session_expired,
             Effect::BelowWindow => &mut self.entries_ignored_below_window,

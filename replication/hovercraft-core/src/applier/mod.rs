@@ -22,6 +22,7 @@ mod failure;
 mod frozen;
 mod health;
 mod pipeline;
+mod refusal;
 mod replicated;
 mod scheduler;
 #[cfg(test)]
@@ -53,6 +54,7 @@ pub use frozen::Frozen;
 use frozen::Head;
 use health::Health;
 use pipeline::Pipeline;
+pub use refusal::ONLY_READS;
 pub use replicated::Agenda;
 use replicated::{Replicated, Turn};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
@@ -220,7 +222,7 @@ impl Applier {
         let is_replier = entry.replier == self.me;
         let skew = Duration::from_nanos(if mutated!(ExpiryByLocalClock) { self.me.0.into() } else { 0 });
         let time = self.replicated.begin_entry(index, entry.time + skew);
-        if entry.kind == EntryKind::Request {
+        if entry.is_request() {
             assert_eq!(body.len(), entry.request.body_len as usize, "entry {index} comes without its body");
         }
         let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
@@ -270,6 +272,10 @@ impl Applier {
         };
         let (request, is_replier) = (&entry.request, entry.replier == self.me);
         let effect = match admission {
+            Admission::Execute if entry.is_forbidden() => {
+                self.counters.writes_forbidden += 1;
+                self.refuse(turn.index, entry, &refusal::of_reader(), send)
+            }
             Admission::Execute => return self.execute_request(turn, entry, body, started, send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
@@ -295,6 +301,19 @@ impl Applier {
         };
         assert!(started.is_none(), "entry {} has started, but its session refuses it", turn.index);
         Ok(effect)
+    }
+
+    /// Refuses an admitted request. The session keeps the refusal as the reply of the operation,
+    /// so that no retransmission is executed after the cause is gone.
+    #[cold]
+    fn refuse(&mut self, index: LogIndex, entry: &Entry, reason: &str, send: &mut Transmit<'_>) -> Effect {
+        let reply = self.answering.new_reply();
+        reply.refuse(reason);
+        self.replicated.record_reply(index, entry.request.session, reply);
+        if entry.replier == self.me {
+            self.answering.send_reply(&entry.request, index, &mut self.counters, send);
+        }
+        Effect::Refused
     }
 
     /// Executes an admitted request, or takes its results from the job that has executed it. Caches
@@ -391,13 +410,21 @@ impl Applier {
     }
 
     /// Executes and answers a read that has no log entry of its own, on the present state.
+    ///
+    /// Only an entry can refuse a request, because no session keeps a refusal from here. A read
+    /// that would be refused therefore gets no answer, and its client sends it to all nodes.
     fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
         let (index, sessions) = (self.applied(), self.sessions());
-        let context = self.replicated.context(index, sessions.time(), sessions.reader(request));
+        if !sessions.may_read_directly(request) {
+            return self.answer_again(request, send);
+        }
+        let context = self.replicated.context(index, sessions.time(), sessions.caller(request));
         let reply = self.answering.new_reply();
         query(self.replicated.service(), &context, body, reply, &mut self.counters);
-        answering::finish_reply(reply, &mut self.counters);
-        self.answering.send_reply(request, index, &mut self.counters, send);
+        if !reply.refused() || mutated!(DirectReadRefused) {
+            answering::finish_reply(reply, &mut self.counters);
+            self.answering.send_reply(request, index, &mut self.counters, send);
+        }
         self.count(Effect::Queried)
     }
 

@@ -68,7 +68,8 @@ impl Pipeline {
         for work in upcoming.take(self.depth) {
             let &Work::Apply(Committed { index, ref entry, ref body, replayed }) = work else { return };
             time = time.max(entry.time);
-            if entry.kind != EntryKind::Request || health.skips_callbacks(index) || time >= due {
+            if entry.kind != EntryKind::Request || entry.is_forbidden() || health.skips_callbacks(index) || time >= due
+            {
                 return;
             }
             if let Some(session) = entry.request.session {

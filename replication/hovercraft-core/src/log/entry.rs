@@ -22,7 +22,8 @@ pub enum EntryKind {
     TermStart = 0,
     /// A client's request. The body travels separately.
     Request = 1,
-    /// Opens a session, whose id is the index of this entry. Has no body.
+    /// Opens a session, whose id is the index of this entry. The body is the client's introduction,
+    /// which may be empty. It travels like that of a request.
     SessionOpen = 2,
     /// Sets the membership from this entry on. The body, a [`crate::Membership`], travels and is
     /// stored with the entry.
@@ -72,12 +73,23 @@ pub struct RequestHead {
     /// Number of the key with which the client has proved itself, or 0 without one. The client's
     /// sessions belong to this key, and the answer is sealed for it.
     pub key: u32,
+    /// Whether that key lacks the right to write. The entry states it, because only the version in
+    /// force at the entry decides whether the request is a write.
+    pub only_reads: bool,
 }
 
 impl RequestHead {
     /// Head of an entry that has no request.
-    pub const NONE: Self =
-        Self { client: Address::NONE, rid: 0, session: None, nonce: 0, identity: Digest(0), body_len: 0, key: 0 };
+    pub const NONE: Self = Self {
+        client: Address::NONE,
+        rid: 0,
+        session: None,
+        nonce: 0,
+        identity: Digest(0),
+        body_len: 0,
+        key: 0,
+        only_reads: false,
+    };
 
     /// Returns the head of a request from `client` that has these extensions. Identity and length
     /// of the body are 0.
@@ -85,7 +97,8 @@ impl RequestHead {
     pub fn new(client: Address, rid: u16, extensions: &Extensions) -> Self {
         let session = extensions.session;
         let nonce = extensions.entry_index.filter(|_| session.is_none()).unwrap_or(0);
-        Self { client, rid, session, nonce, key: extensions.key.map_or(0, |key| key.number), ..Self::NONE }
+        let (key, only_reads) = extensions.key.map_or((0, false), |key| (key.number, !key.may(ClientKey::WRITE)));
+        Self { client, rid, session, nonce, key, only_reads, ..Self::NONE }
     }
 
     /// Returns the extensions that name this request in an answer (protocol.md §3.5).
@@ -199,7 +212,14 @@ impl Entry {
     /// Whether a node must hold the request's body before it may acknowledge this entry
     /// (protocol.md §6.2).
     pub fn needs_body(&self) -> bool {
-        self.kind == EntryKind::Request && self.request.body_len > 0
+        self.is_request() && self.request.body_len > 0
+    }
+
+    /// Whether the request is a write of a client without that right, which every replica refuses
+    /// (protocol.md §3.5).
+    #[inline]
+    pub fn is_forbidden(&self) -> bool {
+        self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)
     }
 
     /// Encodes the entry for the network and for the disk.
@@ -250,6 +270,9 @@ impl Entry {
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
 
+/// The bit of the encoded body length that says [`RequestHead::only_reads`]. No body is so long.
+const ONLY_READS_BIT: u32 = 1 << 31;
+
 /// Length of an encoded [`RequestHead`] in bytes. A flag outside of it says whether the request has
 /// a session.
 pub(crate) const HEAD_LEN: usize = 68;
@@ -262,7 +285,8 @@ pub(crate) fn head_bytes(head: &RequestHead) -> [u8; HEAD_LEN] {
     bytes[..2].copy_from_slice(&head.rid.to_be_bytes());
     bytes[2..4].copy_from_slice(&head.client.port().to_be_bytes());
     bytes[4..20].copy_from_slice(&head.client.ipv6().octets());
-    bytes[20..24].copy_from_slice(&head.body_len.to_be_bytes());
+    let rights = if head.only_reads { ONLY_READS_BIT } else { 0 };
+    bytes[20..24].copy_from_slice(&(head.body_len | rights).to_be_bytes());
     bytes[24..28].copy_from_slice(&head.key.to_be_bytes());
     bytes[28..36].copy_from_slice(&session.client.to_be_bytes());
     bytes[36..44].copy_from_slice(&session.seq.to_be_bytes());
@@ -281,7 +305,8 @@ pub(crate) fn parse_head(bytes: &[u8; HEAD_LEN], has_session: bool) -> RequestHe
     RequestHead {
         rid: u16_at(0),
         client: Address::v6(ip.into(), u16_at(2)),
-        body_len: u32_at(20),
+        body_len: u32_at(20) & !ONLY_READS_BIT,
+        only_reads: u32_at(20) & ONLY_READS_BIT != 0,
         session,
         nonce: if has_session { 0 } else { u64_at(36) },
         identity: Digest(u128::from(u64_at(52)) << 64 | u128::from(u64_at(60))),
@@ -308,6 +333,7 @@ mod tests {
                 identity: Digest(0x0011_2233_4455_6677_8899_aabb_ccdd_eeff),
                 body_len: 24,
                 key: 0x0102_0304,
+                only_reads: false,
             },
             time: Instant::from_nanos(0x0102_0304_0506_0708),
         }
@@ -325,6 +351,15 @@ mod tests {
         ];
         assert_eq!(bytes, expected);
         assert_eq!(Entry::parse(&bytes), Some(sample()));
+    }
+
+    #[test]
+    fn the_right_to_write_survives_the_encoding() {
+        let write = Entry { read_only: false, ..sample() };
+        let forbidden = Entry { request: RequestHead { only_reads: true, ..write.request }, ..write };
+        assert_eq!(Entry::parse(&forbidden.to_bytes()), Some(forbidden));
+        let read = Entry { read_only: true, ..forbidden };
+        assert_eq!([write, forbidden, read].map(|entry| entry.is_forbidden()), [false, true, false]);
     }
 
     #[test]

@@ -147,7 +147,7 @@ prop_compose! {
     fn any_head()(
         ip in any::<u32>(), port in any::<u16>(), rid in any::<u16>(), identity in any::<u128>(),
         session in prop::option::of((any::<u64>(), any::<u64>(), any::<u64>())), key in any::<u32>(),
-        nonce in any::<u64>(),
+        nonce in any::<u64>(), only_reads in any::<bool>(),
     ) -> RequestHead {
         RequestHead {
             client: Address::v4(Ipv4Addr::from(ip), port),
@@ -157,6 +157,7 @@ prop_compose! {
             nonce: if session.is_none() { nonce } else { 0 },
             body_len: 0,
             key,
+            only_reads,
         }
     }
 }

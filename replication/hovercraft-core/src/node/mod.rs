@@ -140,7 +140,6 @@ use crate::storage::{StorageError, Stored};
 pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
-pub use intake::ONLY_READS;
 pub use network_roles::CounterValue;
 pub use output::{AdminRequest, Counters, Destination, Output, StopReason};
 pub use snapshots::{cluster_of_snapshot, for_new_group};

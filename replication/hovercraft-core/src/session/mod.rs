@@ -471,12 +471,11 @@ impl SessionTable {
         Caller { client: client.map(ClientId), key: request.key }
     }
 
-    /// The sender of a direct read, which has a client only if its key owns its session. Such a
-    /// read bypasses `admit`, so the check is needed here: the service may grant access by client
-    /// id.
-    pub(crate) fn reader(&self, request: &RequestHead) -> Caller {
-        let Caller { client, key } = self.caller(request);
-        Caller { client: client.filter(|client| self.owner(client.0).map_or(0, |(_, owner)| owner) == key), key }
+    /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its session
+    /// is checked here: the service may grant access by client id, and only the session shows that
+    /// the bytes are meant for this service.
+    pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
+        request.session.is_none_or(|session| self.find(session.client, request.key).is_some())
     }
 
     /// Whether this session is open, and hidden from the service.

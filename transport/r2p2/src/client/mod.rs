@@ -129,6 +129,9 @@ pub struct Client {
     newest: Option<NewestEpoch>,
     /// Why the servers refuse the client's key, until they answer an operation again.
     refusal: Option<KeyRefusal>,
+    /// Body of the answer that has opened the last session: why the servers will refuse its
+    /// operations, in detail. Usually it is empty.
+    objection: Bytes,
     /// Whether new operations are held, because the key is about to be replaced.
     is_changing_key: bool,
     /// Start of the current silence. This is the time of the latest answer, or the time when the
@@ -169,6 +172,7 @@ impl Client {
             cluster: 0,
             newest: None,
             refusal: None,
+            objection: Bytes::new(),
             is_changing_key: false,
             heard: Instant::ZERO,
             counters: ClientCounters::default(),
@@ -773,7 +777,10 @@ impl Client {
             Role::Held | Role::Update { .. } | Role::Plain { .. } | Role::Admin { .. } => {}
         }
         let entry_index = answer.extensions.entry_index.filter(|_| role.nonce().is_none());
-        if let Some(outcome) = Outcome::of_reply(status, answer.body, self.config.request_max) {
+        // The servers keep no details for each session, so only the first answer has them.
+        let has_details = status == Some(ReplyStatus::Refused) && self.objection.starts_with(&answer.body);
+        let body = if has_details { self.objection.clone() } else { answer.body };
+        if let Some(outcome) = Outcome::of_reply(status, body, self.config.request_max) {
             self.end(ticket, outcome, entry_index, Some(from));
         }
     }
@@ -887,7 +894,8 @@ impl Client {
         // A caller may give two clients the same seed, to repeat a run.
         let role = Role::Open { nonce: self.rng.random::<u64>() ^ self.config.nonce_seed.unwrap_or(0) };
         // The request ends when no held operation needs the session any longer; see `end`.
-        let ticket = self.operations.insert(Operation::new(role, Kind::Write, Bytes::new(), now, Instant::FAR_FUTURE));
+        let body = self.config.introduction.clone();
+        let ticket = self.operations.insert(Operation::new(role, Kind::Write, body, now, Instant::FAR_FUTURE));
         self.send_first(now, ticket, role);
         self.sessions.requested(ticket);
     }
@@ -901,6 +909,7 @@ impl Client {
         }
         tracing::debug!(client, attempts = self.operations.find(ticket).map(Operation::attempts), "session opened");
         self.counters.sessions_opened += 1;
+        self.objection = answer.body.clone();
         self.updates.session_opened();
         self.end(ticket, Outcome::Unknown, None, None);
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::slot::SLOT_COST;
+use crate::wire::Header;
 
 /// Limits of a [`Reassembler`](super::Reassembler). When a limit is exceeded, the oldest incomplete
 /// message is dropped, because it is the most likely to have lost a packet. The smallest effective
@@ -12,6 +13,8 @@ pub struct ReassemblyLimits {
     /// Length limit of a message body in bytes, for messages of one or more packets. Packets of
     /// longer messages are refused with [`Reject::MessageTooLong`](super::Reject::MessageTooLong).
     pub message_max: usize,
+    /// Length limit of a request for a session in bytes, if it is higher than `message_max`.
+    pub opening_max: usize,
     /// Limit on the incomplete messages of one address and port.
     pub slots_per_peer: usize,
     /// Limit on all incomplete messages.
@@ -30,6 +33,7 @@ impl Default for ReassemblyLimits {
     fn default() -> Self {
         Self {
             message_max: 1 << 20,
+            opening_max: 0,
             slots_per_peer: 64,
             slots_max: 4096,
             bytes_max: 64 << 20,
@@ -39,6 +43,13 @@ impl Default for ReassemblyLimits {
 }
 
 impl ReassemblyLimits {
+    /// Returns the length limit of the message to which this packet belongs.
+    #[inline]
+    pub(super) fn len_max(&self, header: &Header) -> usize {
+        let opens_session = header.extensions.session.is_some_and(|session| session.client == 0);
+        if opens_session { self.message_max.max(self.opening_max) } else { self.message_max }
+    }
+
     pub(super) fn sanitized(self) -> Self {
         Self {
             slots_per_peer: self.slots_per_peer.max(1),

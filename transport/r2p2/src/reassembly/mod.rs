@@ -193,9 +193,8 @@ impl Reassembler {
     }
 
     fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Message, Reject> {
-        let limit = self.limits.message_max;
-        if body.len() > limit {
-            return Err(Reject::MessageTooLong { len: body.len(), limit });
+        if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
+            return Err(Reject::MessageTooLong { len: body.len(), limit: self.limits.len_max(header) });
         }
         let Header { kind, policy, rid, extensions, .. } = *header;
         let head = MessageHead { kind, policy, rid, extensions };
@@ -247,7 +246,7 @@ impl Reassembler {
     }
 
     fn add(&mut self, serial: Serial, piece: Piece<'_>) -> Result<Progress, Reject> {
-        let limit = self.limits.message_max;
+        let limit = self.limits.len_max(piece.header);
         let Some(slot) = self.slots.get_mut(&serial) else {
             debug_assert!(false, "every serial in by_key has a slot");
             return Ok(Progress::Partial);

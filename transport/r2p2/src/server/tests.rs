@@ -383,6 +383,7 @@ proptest! {
         )
     ) {
         let reassembly = ReassemblyLimits {
+            opening_max: 0,
             message_max: 200,
             slots_per_peer: 4,
             slots_max: 8,

@@ -40,6 +40,8 @@ pub(super) struct Task {
     pub(super) context: QueryContext,
     /// The request and the origin that its answer names; `None` if another node answers it.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
+    /// Whether the request is a read without a log entry.
+    pub(super) is_direct: bool,
 }
 
 impl Job {
@@ -95,7 +97,7 @@ impl Job {
     }
 
     /// Answers the client of a job that has run, if this node is the replier. A write that has
-    /// panicked gets no answer.
+    /// panicked gets no answer, nor does a direct read that the service refuses.
     pub(in crate::applier) fn answer(
         &mut self,
         answering: &Answering,
@@ -107,6 +109,9 @@ impl Job {
             && let Some(message) = self.panic.take()
         {
             answering::fail_read(index, &message, &mut self.reply, counters);
+        }
+        if self.task.is_direct && self.reply.refused() {
+            return;
         }
         answering::finish_reply(&mut self.reply, counters);
         if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {

@@ -495,8 +495,7 @@ impl Scheduler {
                 let request = &committed.entry.request;
                 request.session.is_none_or(|session| lender.sessions.would_admit(session, request.key))
             }
-            // The context names the client, which depends on the entry that opens its session.
-            Work::Query { request, .. } => request.session.is_none_or(|session| session.client <= lender.applied),
+            Work::Query { request, .. } => lender.sessions.may_read_directly(request),
             _ => false,
         };
         let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
@@ -540,10 +539,8 @@ impl Scheduler {
             Class::Write => Access::Exclusive,
         };
         let mut head = *request.head;
-        let mut caller = lender.sessions.caller(&head);
-        if matches!(slot.work, Work::Query { .. }) {
-            caller = lender.sessions.reader(&head);
-        } else if let Some(address) = slot.translated {
+        let caller = lender.sessions.caller(&head);
+        if let Some(address) = slot.translated {
             head.client = address;
         }
         let task = Task {
@@ -555,6 +552,7 @@ impl Scheduler {
             body: request.body.clone(),
             context: QueryContext { caller, ..QueryContext::at(index).with_time(time) },
             answer_to: request.is_answered.then_some((head, lender.origin)),
+            is_direct: matches!(slot.work, Work::Query { .. }),
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());
         slot.state = State::Running;

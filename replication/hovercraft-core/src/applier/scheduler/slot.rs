@@ -88,7 +88,9 @@ impl<'a> Request<'a> {
             Work::Query { request, body, .. } => {
                 Some(Self { head: request, body, class: Class::Read, is_answered: true })
             }
-            Work::Apply(Committed { entry, body, replayed, .. }) if entry.kind == EntryKind::Request => {
+            Work::Apply(Committed { entry, body, replayed, .. })
+                if entry.kind == EntryKind::Request && !entry.is_forbidden() =>
+            {
                 let is_answered = entry.replier == me && !replayed;
                 let class = if entry.read_only { Class::Read } else { Class::Write };
                 (is_answered || !entry.read_only).then_some(Self { head: &entry.request, body, class, is_answered })

@@ -167,11 +167,12 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
     let (mut opening, body) = group.open_entry(1, 0);
     opening.request.key = 2;
     group.apply((opening, body));
-    for (key, seen) in [(2, 1), (3, 0)] {
+    for (key, status, seen) in [(2, None, &[1][..]), (3, Some(ReplyStatus::Expired), &[])] {
         let (entry, body) = group.request(1, Some((1, 1, 1)), "read client");
         let (work, mut packets) =
             (Work::Query { request: RequestHead { key, ..entry.request }, body, received: Instant::ZERO }, Vec::new());
         group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
-        assert_eq!(only(packets).body, [seen]);
+        let answer = only(packets);
+        assert_eq!((answer.extensions.status, &answer.body[..]), (status, seen));
     }
 }

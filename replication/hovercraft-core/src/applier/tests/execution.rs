@@ -90,16 +90,6 @@ fn an_entry_without_its_body_panics() {
 }
 
 #[test]
-fn the_body_of_a_session_request_is_ignored() {
-    let mut group = Group::new();
-    let (mut entry, _) = group.open_entry(1, 7);
-    entry.request.body_len = 4;
-    group.apply((entry, Bytes::from_static(b"junk")));
-    group.apply((Entry { request: RequestHead { session: None, ..entry.request }, ..entry }, Bytes::new()));
-    assert_eq!(group.nodes[0].sessions().len(), 2);
-}
-
-#[test]
 fn the_context_is_the_same_on_all_nodes() {
     let mut group = Group::new();
     group.time = Instant::from_nanos(123);

@@ -194,20 +194,21 @@ impl Bodies {
         } else {
             self.unordered.take(&identity)
         };
-        let waiting = match waiting {
-            None if entry.request.opens_session() => {
-                self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
-            }
-            waiting => waiting,
+        // Behind a NAT this node's copy of a request for a session has another identity. The node
+        // has then fetched the leader's copy too, unless the body is empty.
+        let own = if entry.request.opens_session() && (waiting.is_none() || entry.needs_body()) {
+            self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
+        } else {
+            None
         };
-        if let Some(waiting) = &waiting
+        if let Some(waiting) = own.as_ref().or(waiting.as_ref())
             && entry.replier == self.config.me.node()
             && waiting.head.client != entry.request.client
             && !mutated!(AnswerAtLoggedAddress)
         {
             self.return_paths.insert(log.last() + 1, &entry.request, waiting.head.client);
         }
-        let waiting = waiting.map(|waiting| (waiting.body, waiting.at));
+        let waiting = waiting.or(own.filter(|_| !entry.needs_body())).map(|waiting| (waiting.body, waiting.at));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.
         let body = waiting.or_else(|| body_in_log(&identity, log).map(|body| (body, now)));

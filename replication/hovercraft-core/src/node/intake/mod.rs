@@ -27,9 +27,6 @@ use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
 use crate::service::Class;
 
-/// The reason with which a node refuses a write of a client whose key lacks that right.
-pub const ONLY_READS: &str = "the key of this client permits only reads";
-
 /// The endpoint for clients.
 pub(super) struct Intake {
     config: Arc<NodeConfig>,
@@ -140,8 +137,8 @@ impl Intake {
             out.push(Output::Admin(admin));
             return None;
         }
-        let (session, client_key) = (message.extensions.session, message.extensions.key);
-        let key = client_key.map_or(0, |key| key.number);
+        let session = message.extensions.session;
+        let key = message.extensions.key.map_or(0, |key| key.number);
         if raft.settings().revokes(key) {
             out.counters_mut().requests_refused_revoked += 1;
             // A gateway knows no revocations, and has given the request a credit.
@@ -161,9 +158,6 @@ impl Intake {
         if head.updates_session() {
             return Some(Incoming::SessionUpdate { via, head, body: message.body });
         }
-        if self.is_forbidden(&head, client_key, &message.body, raft, out) {
-            return None;
-        }
         // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
         // session, may be any number.
         if session.is_some_and(|s| s.client != 0 && s.client.max(s.seq).max(s.first_unacked) >= NUMBER_MAX) {
@@ -175,28 +169,6 @@ impl Intake {
             return None;
         }
         Some(Incoming::Request { via, head, body: message.body })
-    }
-
-    /// Whether the client's key does not permit this request. The leader tells the client so.
-    fn is_forbidden(
-        &self,
-        head: &RequestHead,
-        key: Option<ClientKey>,
-        body: &[u8],
-        raft: &Consensus,
-        out: &mut Outbox,
-    ) -> bool {
-        let may_write = key.is_none_or(|key| key.may(ClientKey::WRITE)) || mutated!(ReadersWrite);
-        if may_write || head.opens_session() || (self.classify)(body) == Class::Read {
-            return false;
-        }
-        out.counters_mut().requests_forbidden += 1;
-        if (raft.is_leader() || self.config.mode == Mode::Unreplicated) && head.session.is_some() {
-            let extensions =
-                Extensions { session: head.session, status: Some(ReplyStatus::Refused), ..Extensions::default() };
-            respond(head, extensions, ONLY_READS.as_bytes(), raft, out);
-        }
-        true
     }
 
     /// Whether this node answers a request by itself, without an entry for it. The client may only
@@ -458,6 +430,7 @@ impl Intake {
 fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
+    server.reassembly.opening_max = 48 << 10;
     // Clients compute the digests of long requests with the published key. Only nodes know the key
     // of the identities.
     server.digest_key = r2p2::DigestKey::default();
@@ -491,15 +464,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_the_right_to_write_only_reads() {
+    fn the_head_of_a_request_states_whether_its_key_may_write() {
         let (mut parts, _) = Parts::leading(|_| {});
-        let passes = |(rights, body): (u8, &str)| {
-            send(&mut parts, Policy::Replicated, 1, Some(rights), body.as_bytes()).is_some()
+        let only_reads = |rights| match send(&mut parts, Policy::Replicated, 1, rights, b"write") {
+            Some(Incoming::Request { head, .. }) => head.only_reads,
+            other => panic!("expected a request, got {other:?}"),
         };
-        assert_eq!([(0, "read"), (ClientKey::WRITE, "write"), (0, "write")].map(passes), [true, true, false]);
-        assert!(
-            matches!(&parts.outputs()[..], [Output::Client { packet, .. }] if packet.ends_with(ONLY_READS.as_bytes()))
-        );
+        assert_eq!([None, Some(ClientKey::WRITE), Some(0)].map(only_reads), [false, false, true]);
     }
 
     #[test]

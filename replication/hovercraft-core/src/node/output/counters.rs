@@ -28,7 +28,7 @@ r2p2::counters! {
     requests_refused_too_long,
     /// Requests with a session id or seq that no group assigns.
     requests_refused_invalid_session,
-    /// Writes of clients whose key permits only reads.
+    /// Requests without a session of clients with a key, while sessionless clients are not allowed.
     requests_forbidden,
     /// Requests under a revoked key.
     requests_refused_revoked,

@@ -36,6 +36,22 @@ fn the_first_submission_opens_a_session_for_held_operations() {
 }
 
 #[test]
+fn the_answer_to_an_introduction_completes_the_reason_of_a_refusal() {
+    let mut world = World::new(ClientConfig { introduction: "I am kv".into(), request_max: 1, ..config() });
+    world.submit("a");
+    world.submit("b");
+    let request = world.only_sent();
+    assert_eq!(&request.payload[..], b"I am kv");
+    world.answer_with(&request, NODES[0], open_reply(&request, 77), b"wrong service: this is counter");
+    for (request, (stated, reported)) in
+        world.sent().iter().zip([("wrong service", "wrong service: this is counter"), ("read only", "read only")])
+    {
+        world.answer_status(request, NODES[0], ReplyStatus::Refused, stated.as_bytes());
+        assert_eq!(world.only_done().outcome, Outcome::NotExecuted(NotExecuted::Refused(reported.into())));
+    }
+}
+
+#[test]
 fn a_session_request_keeps_its_nonce_when_retransmitted() {
     let mut world = World::new(config());
     world.submit("a");

@@ -27,6 +27,19 @@ fn message_length_at_the_limit_and_one_past_it() {
 }
 
 #[test]
+fn a_request_for_a_session_at_its_own_limit_and_one_past_it() {
+    let limits = ReassemblyLimits { message_max: 10, opening_max: 100, ..ReassemblyLimits::default() };
+    for packet_max in [74, 1000] {
+        let is_taken = |(client, len)| {
+            let (mut world, mut head) = (World::new(limits), plain(1));
+            head.extensions.session = Some(Session { client, seq: 1, first_unacked: 0 });
+            cut(&head, &numbered(len), packet_max).iter().any(|packet| matches!(world.accept(packet), Ok(Some(_))))
+        };
+        assert_eq!([(0, 100), (0, 101), (1, 11)].map(is_taken), [true, false, false]);
+    }
+}
+
+#[test]
 fn a_message_is_refused_as_soon_as_its_length_is_known() {
     let limits = ReassemblyLimits { message_max: 1000, ..ReassemblyLimits::default() };
     let mut world = World::new(limits);
@@ -138,6 +151,7 @@ fn age_at_the_limit_and_just_before_it() {
 #[test]
 fn limits_of_zero_still_accept_single_packets() {
     let mut world = World::new(ReassemblyLimits {
+        opening_max: 0,
         message_max: 0,
         slots_per_peer: 0,
         slots_max: 0,

@@ -43,6 +43,7 @@ proptest! {
         picks in prop::collection::vec((any::<prop::sample::Index>(), any::<prop::sample::Index>(), 0..40_000_000u64), 0..300),
     ) {
         let limits = ReassemblyLimits {
+            opening_max: 0,
             message_max: 190,
             slots_per_peer: 2,
             slots_max: 4,
@@ -88,6 +89,7 @@ proptest! {
         packets in prop::collection::vec((1..4u16, plausible_packet(), 0..10_000_000u64), 0..200)
     ) {
         let limits = ReassemblyLimits {
+            opening_max: 0,
             message_max: 150,
             slots_per_peer: 4,
             slots_max: 6,
