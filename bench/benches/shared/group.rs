@@ -77,7 +77,7 @@ impl Group {
         let membership = Membership::of_voters((1..=nodes).map(|node| (id(node), addresses(node))));
         let start = |node| {
             let config = NodeConfig { mode, ..NodeConfig::new(id(node), membership.clone()) };
-            let mut member = Node::new(now, config, Counter::classify);
+            let mut member = Node::new(now, config, Counter::classify_in);
             member.set_time_of_day(now, Duration::ZERO, TIME_OF_DAY);
             Member { node: member, applier: Applier::new(Counter(0), ApplierConfig::new(NodeId(node))), timeout: now }
         };

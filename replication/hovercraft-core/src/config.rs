@@ -1,5 +1,6 @@
 //! Configuration of a node core: [`NodeConfig`] with its timings and limits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::{Address, DigestKey};
@@ -14,6 +15,7 @@ use crate::requests::fetcher::FetchLimits;
 use crate::requests::repliers::ReplierChoice;
 use crate::requests::sessionless_dedup::SessionlessDedupLimits;
 use crate::requests::unordered::UnorderedLimits;
+use crate::service::Versions;
 
 /// The proof that a node continues from an old copy of its data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,8 +80,8 @@ pub struct NodeConfig {
     pub addresses: Option<Addresses>,
     /// How requests are replicated.
     pub mode: Mode,
-    /// Version of the service: [`crate::StateMachine::VERSION`].
-    pub service_version: u32,
+    /// The versions of the service that this program can execute.
+    pub service: Arc<Versions>,
     /// Whether the service has partitions, so that replicas may answer entries out of order.
     pub has_partitions: bool,
     /// The settings with which a new cluster begins. Settings in the log take precedence. The
@@ -326,7 +328,7 @@ impl NodeConfig {
             membership,
             addresses: None,
             mode: Mode::default(),
-            service_version: 1,
+            service: Arc::new(Versions::bytewise("", 1)),
             has_partitions: false,
             settings: Settings::default(),
             sessionless_clients: true,

@@ -446,6 +446,16 @@ mutations! {
         "The leader activates its service version while some members run an older program";
     VersionOfProgram "version-of-program" "§7.11"
         "A node uses the service version of its program instead of the version in the log";
+    NewFieldsKept "new-fields-kept" "§7.11"
+        "The new fields of the state keep their values when the version changes";
+    UnknownRequestExecuted "unknown-request-executed" "§7.11"
+        "A new program executes a request that the version in force does not know";
+    UndecodableIsRead "undecodable-is-read" "§7.11"
+        "A request that cannot be decoded is ordered as a read, so its refusal is not kept";
+    SnapshotOfProgram "snapshot-of-program" "§7.11"
+        "A new program writes snapshots in its own layout while an older version is in force";
+    MigrationSkipped "migration-skipped" "§7.11"
+        "The new service begins with its initial state instead of the migrated one";
 }
 
 thread_local! {
@@ -510,6 +520,11 @@ impl Mutation {
                 | Self::MovesNotRecorded
                 | Self::VersionBeforeAllCan
                 | Self::VersionOfProgram
+                | Self::NewFieldsKept
+                | Self::UnknownRequestExecuted
+                | Self::UndecodableIsRead
+                | Self::SnapshotOfProgram
+                | Self::MigrationSkipped
                 | Self::SessionsOfOthersUsed
                 | Self::PlainHintIgnored
                 | Self::DirectReadRefused

@@ -54,7 +54,7 @@ fn measure(directory: &Path, body: usize) {
     assert_eq!(stored.records.len() as u64, entries);
     let loaded = clock.now();
     let config = NodeConfig { durable: true, ..NodeConfig::new(member, membership) };
-    let node = Node::restart(loaded, config, |_| Class::Write, stored).expect("the stored log is valid");
+    let node = Node::restart(loaded, config, |_, _| Class::Write, stored).expect("the stored log is valid");
     let checked = clock.now();
     println!(
         "{body:>6} {entries:>9} {:>8}M {:>9} {:>9} {:>9} {:>9} {:>11}M",

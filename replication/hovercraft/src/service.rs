@@ -10,9 +10,9 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    AgreedClock, Bytewise, Effects, History, Interface, IntoStateMachine, Message, Needs, PARTITIONS_MAX, Parallel,
-    ParallelMachine, ParallelService, Partitions, Parts, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timers,
-    TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
+    AgreedClock, Bytewise, Descriptor, Effects, History, Interface, IntoStateMachine, Introduction, Message, Migration,
+    Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, Reply, SnapshotView,
+    StateMachine, TIMERS_MAX, Timers, TooManyTimers, Typed, Valuewise, decode, encode, partition_of,
 };
 
 #[doc(no_inline)]

@@ -102,7 +102,7 @@ where
     };
     let plan = Plan {
         new: Arc::new(move || new().into_state_machine().into()),
-        classify: <S::Machine as hovercraft_core::StateMachine>::classify,
+        classify: <S::Machine as hovercraft_core::StateMachine>::classify_in,
         clients: Arc::new(|_, _| Box::new(|rng, _| draw::<S, Kind>(rng))),
         probe: None,
         invariants: Vec::new(),

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::service::{Effects, Machine, Partitions, SnapshotView};
+use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
 use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, State, lock};
@@ -73,7 +73,19 @@ impl Machine for Observed {
         false
     }
 
-    fn classifier(&self) -> fn(&[u8]) -> Class {
+    fn versions(&self, name: &str) -> Result<Versions, String> {
+        self.machine.versions(name)
+    }
+
+    fn follow(&mut self, in_force: &Descriptor) {
+        self.machine.follow(in_force);
+    }
+
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        self.machine.upgrade(to)
+    }
+
+    fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.machine.classifier()
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Plan {
     /// Creates the initial state.
     pub(crate) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     /// Decides whether a request is a read or a write.
-    pub(crate) classify: fn(&[u8]) -> Class,
+    pub(crate) classify: fn(u32, &[u8]) -> Class,
     /// Creates the request generator of a client.
     pub(crate) clients: NewGenerator,
     /// Returns a request for the drill. Without it, the drill draws requests from `clients`.
@@ -51,7 +51,7 @@ impl Plan {
 
     /// Returns whether the service reads or writes when it executes the request.
     pub(crate) fn kind_of(&self, request: &[u8]) -> Kind {
-        match (self.classify)(request) {
+        match (self.classify)(0, request) {
             Class::Read => Kind::Read,
             Class::Write => Kind::Write,
         }

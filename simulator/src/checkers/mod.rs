@@ -126,7 +126,7 @@ pub struct Checkers {
     mode: Mode,
     limits: Limits,
     digest_key: DigestKey,
-    classify: fn(&[u8]) -> Class,
+    classify: fn(u32, &[u8]) -> Class,
     votes: votes::Votes,
     pre_vote: pre_vote::PreVote,
     elected: elected::Elected,
@@ -160,7 +160,7 @@ pub struct Checkers {
 impl Checkers {
     /// Creates checkers for a group that starts with the membership `first`. All its nodes share
     /// `config`, and their service classifies requests with `classify`.
-    pub fn new(config: &NodeConfig, first: &Membership, classify: fn(&[u8]) -> Class) -> Self {
+    pub fn new(config: &NodeConfig, first: &Membership, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self {
             mode: config.mode,
             limits: config.limits,
@@ -499,7 +499,12 @@ impl Checkers {
             let Some(record) = log.get(index) else { continue };
             self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
-            read_only::marked(id, index, &record.entry, (self.classify)(&record.body))?;
+            read_only::marked(
+                id,
+                index,
+                &record.entry,
+                (self.classify)(log.settings_at(index).service_version(), &record.body),
+            )?;
             if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
                 return Err(Violation::OwnRemovalStored { node: id, index });
             }

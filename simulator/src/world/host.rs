@@ -1,5 +1,6 @@
 //! The host of a node, on which one process after another runs.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -47,7 +48,7 @@ pub struct Packets {
 pub(super) struct Program {
     /// Creates the service for the node with this id.
     pub(super) make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
-    pub(super) classify: fn(&[u8]) -> Class,
+    pub(super) classify: fn(u32, &[u8]) -> Class,
 }
 
 /// The state with which a process has started.
@@ -133,7 +134,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
-            settings: HostSettings { service_version: world.node.service_version, ..HostSettings::default() },
+            settings: HostSettings { service_version: world.node.service.version(), ..HostSettings::default() },
             crash_after: None,
             is_report_pending: false,
             moves: 0,
@@ -354,6 +355,10 @@ impl Host {
 
         let mut settings = world.node.settings.clone();
         settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
+        let machine = (program.make)(self.id);
+        let versions = machine.versions("service").expect("the service can be run");
+        let versions = versions.with_version(self.settings.service_version);
+        settings.service = Arc::new(versions.own().with_version(0));
         let config = NodeConfig {
             settings: Settings { cluster: self.cluster, ..settings.clone() },
             me,
@@ -361,7 +366,7 @@ impl Host {
             membership: first.clone(),
             addresses: Some(self.addresses()),
             seed,
-            service_version: self.settings.service_version,
+            service: Arc::new(versions),
             feedback_epoch: drawn,
             cluster_seed: scramble(drawn),
             ..world.node.clone()
@@ -375,7 +380,7 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
-        self.process = Some(Process::new(node, Applier::new((program.make)(self.id), config), twin));
+        self.process = Some(Process::new(node, Applier::new(machine, config), twin));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));
@@ -605,7 +610,7 @@ mod tests {
     use crate::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        let program = Program { make: Box::new(|_| Registers::default().into()), classify: Registers::classify };
+        let program = Program { make: Box::new(|_| Registers::default().into()), classify: Registers::classify_in };
         host.start(Instant::ZERO, member(1), first_membership(3), world, &program)
     }
 

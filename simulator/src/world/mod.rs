@@ -126,13 +126,13 @@ impl World {
 
     /// Creates a world like [`World::new`]. `make_service` gets the id of the node that starts.
     pub fn with_services<M: StateMachine>(config: WorldConfig, make_service: impl Fn(u16) -> M + 'static) -> Self {
-        Self::with_machines(config, M::classify, Box::new(move |id| make_service(id).into()))
+        Self::with_machines(config, M::classify_in, Box::new(move |id| make_service(id).into()))
     }
 
     /// Creates a world like [`World::with_services`], for services whose type is erased.
     pub(crate) fn with_machines(
         config: WorldConfig,
-        classify: fn(&[u8]) -> Class,
+        classify: fn(u32, &[u8]) -> Class,
         make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
     ) -> Self {
         let config = config.completed();

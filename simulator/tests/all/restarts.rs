@@ -267,7 +267,7 @@ impl Core {
             .collect();
         let stored = Stored { hard_state, records, ..Stored::default() };
         let welcome = Welcome { boot_id: config.boot_id, process: config.process() };
-        Self { node: Node::restart(Instant::ZERO, config, Registers::classify, stored).unwrap(), welcome }
+        Self { node: Node::restart(Instant::ZERO, config, Registers::classify_in, stored).unwrap(), welcome }
     }
 
     fn receive(&mut self, from: u16, term: Term, message: &Message) {

@@ -75,7 +75,8 @@ fn a_rolling_upgrade_switches_at_one_entry_when_all_members_can() {
 #[test]
 fn a_new_group_uses_the_version_of_its_first_leader() {
     for version in [1, 2] {
-        let mut upgrade = Upgrade::new(1, 3, |config| config.node.service_version = version);
+        let mut upgrade =
+            Upgrade::new(1, 3, |config| config.node.service = config.node.service.with_version(version).into());
         upgrade.world.elect();
         upgrade.run_for(A_WHILE);
         assert!(upgrade.journal.lock().unwrap().values().all(|by| *by == version));
@@ -104,7 +105,10 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
     let old = upgrade.world.leader().expect("there is a leader") % 3 + 1;
     upgrade.install(old, 1);
     upgrade.run_until(Duration::from_secs(5), |upgrade| upgrade.world.host(old).stopped().is_some());
-    assert_eq!(upgrade.world.host(old).stopped(), Some(&StopReason::ServiceTooOld { has: 1, needed: 2 }));
+    assert_eq!(
+        upgrade.world.host(old).stopped(),
+        Some(&StopReason::Misfit(hovercraft_core::service::Misfit::TooOld { has: 1, needed: 2 }))
+    );
     // The new program can continue with the same data.
     upgrade.install(old, 2);
     upgrade.run_for(A_WHILE);
@@ -273,7 +277,7 @@ impl tracing::Subscriber for Warnings {
 fn a_peer_with_another_message_version_is_reported_once() {
     let membership = Membership::of_voters((1..=3).map(|id| (member(id), addresses(id))));
     let config = NodeConfig::new(member(1), membership);
-    let mut node = Node::restart(Instant::ZERO, config, Registers::classify, Stored::default()).expect("a new node");
+    let mut node = Node::restart(Instant::ZERO, config, Registers::classify_in, Stored::default()).expect("a new node");
     let warnings = Arc::new(AtomicU64::new(0));
     let guard = tracing::subscriber::set_default(Warnings(Arc::clone(&warnings)));
     let mut said = Vec::new();

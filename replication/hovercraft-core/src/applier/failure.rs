@@ -8,6 +8,7 @@ use thiserror::Error;
 
 use super::Committed;
 use crate::id::LogIndex;
+use crate::service::Misfit;
 use crate::session::SnapshotError;
 
 /// The service panicked while it applied an entry. It would do so on every replica.
@@ -50,6 +51,7 @@ impl ApplyPanic {
             Cause::Timer => (&[][..], message + " (when it handled a timer)"),
             Cause::SessionStart => (&[][..], message + " (when it handled a new session)"),
             Cause::SessionEnd => (&[][..], message + " (when it handled the end of a session)"),
+            Cause::Upgrade => (&[][..], message + " (when it changed its state for the new version)"),
         };
         let (identity, client) = (entry.request.identity, entry.request.client);
         Self { index: *index, identity, client, body_start: body.into(), message: message.into() }
@@ -70,6 +72,7 @@ pub(super) enum Cause {
     Timer,
     SessionStart,
     SessionEnd,
+    Upgrade,
 }
 
 /// Reason why a snapshot cannot be restored.
@@ -92,16 +95,9 @@ pub enum RestoreError {
         /// Index of the last entry applied by this node.
         applied: LogIndex,
     },
-    /// The group uses a version of the service that this program does not have.
-    #[error(
-        "the snapshot needs version {needed} of the service, this program has version {has}; start a newer program"
-    )]
-    TooOld {
-        /// Version of the service that the group uses.
-        needed: u32,
-        /// Version of the service in this program.
-        has: u32,
-    },
+    /// The snapshot has a version of the service that this program cannot execute.
+    #[error(transparent)]
+    Misfit(#[from] Misfit),
     /// The service returned an error or panicked.
     #[error("the service cannot restore its part of the snapshot: {0}")]
     Service(String),

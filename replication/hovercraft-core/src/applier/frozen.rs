@@ -112,9 +112,13 @@ impl Head {
 
     /// Reads a snapshot up to the service's part. Any bytes are safe.
     ///
-    /// It refuses a snapshot that ends before the entry at `applied_min`, or that needs a later
-    /// version of the service than `version_max`.
-    pub(super) fn read(from: &mut dyn Read, applied_min: LogIndex, version_max: u32) -> Result<Self, RestoreError> {
+    /// It refuses a snapshot that ends before the entry at `applied_min`, or has a version that
+    /// `service` does not fit.
+    pub(super) fn read(
+        from: &mut dyn Read,
+        applied_min: LogIndex,
+        service: &dyn Machine,
+    ) -> Result<Self, RestoreError> {
         use SnapshotError as Bad;
         let version = u16::from_be_bytes(array(from)?);
         if version != VERSION {
@@ -131,9 +135,7 @@ impl Head {
         }
         let settings = Settings::parse(&read_section(from, SECTION_SETTINGS)?);
         let settings = settings.ok_or(Bad::Damaged("the settings cannot be read"))?;
-        if settings.service_version > version_max {
-            return Err(RestoreError::TooOld { needed: settings.service_version, has: version_max });
-        }
+        service.versions(settings.service.name()).map_err(RestoreError::Service)?.check(&settings.service)?;
         let sessions = SessionTable::restore(settings.sessions, &read_section(from, SECTION_SESSIONS)?)?;
         let (clock, timers, unacknowledged) = parse_pending(&read_section(from, SECTION_PENDING)?)?;
         let mut hashes = io::Cursor::new(read_section(from, SECTION_HASHES)?);

@@ -238,8 +238,8 @@ impl Applier {
             }
             EntryKind::Settings => {
                 let settings = Settings::parse(body).expect("the node core has parsed the settings");
-                self.answering.follow(&settings);
-                self.replicated.change_settings(index, settings);
+                self.replicated.change_settings(index, settings)?;
+                self.answering.follow(self.replicated.settings());
                 self.replicated.close_sessions(turn, &mut self.counters)?;
                 Effect::Settings
             }
@@ -555,7 +555,7 @@ impl Applier {
     /// After an earlier error that left the state unspecified.
     pub fn restore(&mut self, from: &mut dyn Read) -> Result<(), RestoreError> {
         assert!(!self.health.is_broken(), "an applier cannot go on after an error");
-        let head = Head::read(from, self.applied(), self.service().version())?;
+        let head = Head::read(from, self.applied(), self.service())?;
         let restored = self.replicated.restore(head, from);
         self.health.restored(restored.is_ok());
         self.answering.follow(self.replicated.settings());

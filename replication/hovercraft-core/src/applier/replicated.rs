@@ -17,8 +17,8 @@ use crate::log::entry::{Entry, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::SessionUpdate;
 use crate::service::{
-    AgreedClock, Caller, Class, ClientId, Context, Effects, Machine, Partitions, QueryContext, Reply, SessionEnd,
-    Timers, UnixTime,
+    AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply,
+    SessionEnd, Timers, UnixTime,
 };
 use crate::session::{Admission, SessionTable, mix, mix_bytes};
 
@@ -161,14 +161,14 @@ impl Replicated {
     /// `now`.
     pub(super) fn context(&self, index: LogIndex, now: Instant, caller: Caller) -> QueryContext {
         // Without a log (mode `unreplicated`) the version of the program is in force.
-        let version = if self.has_log() { self.settings.service_version } else { self.program };
+        let version = if self.has_log() { self.settings.service_version() } else { self.program };
         let seed = mix(&[self.settings.seed, index]);
         QueryContext { index, now, version, seed, caller, clock: self.clock, history: self.settings.history }
     }
 
     /// Whether a log entry has set the settings.
     fn has_log(&self) -> bool {
-        self.settings.service_version > 0
+        self.settings.service_version() > 0
     }
 
     /// Begins the next entry: advances log time to the entry's time, which ends expired sessions.
@@ -277,11 +277,8 @@ impl Replicated {
 
     /// Executes the entry at `index`, which sets the settings. Sessions end if they exceed the new
     /// limits, belong to a revoked key, or belong to an earlier history.
-    pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) {
-        assert!(
-            settings.service_version <= self.program,
-            "the node core stops before a version that this program does not have"
-        );
+    pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
+        self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
@@ -290,6 +287,17 @@ impl Replicated {
             self.sessions.end_all();
         }
         self.adopt(settings);
+        Ok(())
+    }
+
+    /// Tells the service about the version that a log entry sets. The error is that of its migration.
+    fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
+        assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
+        match self.settings.service_version() {
+            0 => catch(|| self.service.follow(to)),
+            from if from < to.version() => catch(|| self.service.upgrade(to))?,
+            _ => Ok(()),
+        }
     }
 
     /// Puts the settings of a log entry or a snapshot into force.
@@ -423,6 +431,7 @@ impl Replicated {
     /// Replaces the state by that of a snapshot. `head` was read from `from`, where the service's
     /// part follows. After an error the state is unspecified.
     pub(super) fn restore(&mut self, head: Head, from: &mut dyn Read) -> Result<(), RestoreError> {
+        catch(|| self.service.follow(&head.tables.settings.service)).map_err(RestoreError::Service)?;
         frozen::read_service(from, &mut *self.service)?;
         self.install(head.tables);
         // Another version of the service may compute another hash for the same state.
@@ -435,6 +444,7 @@ impl Replicated {
     /// Returns to the state before the first entry. The error says why the service cannot.
     pub(super) fn reset(&mut self) -> Result<(), String> {
         let state = self.initial.0.as_ref().ok_or("it could not write that state")?;
+        catch(|| self.service.follow(&self.initial.1.service))?;
         catch(|| self.service.restore_from(&mut &state[..]))??;
         self.install(Tables::empty(self.initial.1.clone()));
         Ok(())
@@ -517,7 +527,7 @@ mod tests {
         let (mut original, mut restored, mut bytes) = (greeted(), new(), Vec::new());
         Box::new(original.freeze()).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
-        restored.restore(Head::read(from, 0, 1).unwrap(), from).unwrap();
+        restored.restore(Head::read(from, 0, original.service()).unwrap(), from).unwrap();
         assert_eq!((restored.checkpoint_hash(), restored.agenda()), (original.checkpoint_hash(), original.agenda()));
         assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();

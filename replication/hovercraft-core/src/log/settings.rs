@@ -1,6 +1,7 @@
 //! Settings of a cluster: everything beside the requests that determines replicated state
 //! (protocol.md §7.12).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,7 +9,7 @@ use prost::Message as _;
 use r2p2::wire::ClientKey;
 
 use crate::id::{ClusterId, LogIndex};
-use crate::service::History;
+use crate::service::{Descriptor, History};
 use crate::session::{REPLY_COST, SessionLimits};
 
 /// Maximum number of skipped entries.
@@ -36,8 +37,9 @@ pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 pub struct Settings {
     /// Identity of the cluster.
     pub cluster: ClusterId,
-    /// Version of the service's behaviour. 0 before the first entry that sets it.
-    pub service_version: u32,
+    /// The version of the service that is in force. Its number is 0 before the first entry that sets
+    /// it.
+    pub service: Arc<Descriptor>,
     /// Limits of the session table.
     pub sessions: SessionLimits,
     /// Maximum length of a reply in bytes.
@@ -60,7 +62,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             cluster: ClusterId::UNKNOWN,
-            service_version: 0,
+            service: Arc::default(),
             sessions: SessionLimits::default(),
             reply_max: 64 << 10,
             request_max: 64 << 10,
@@ -76,7 +78,19 @@ impl Default for Settings {
 impl Settings {
     /// Whether a log entry can set these settings: they name the cluster and the service's version.
     pub fn is_complete(&self) -> bool {
-        self.cluster.is_complete() && self.service_version > 0
+        self.cluster.is_complete() && self.service_version() > 0
+    }
+
+    /// Number of the version of the service that is in force; 0 before the first entry that sets it.
+    #[inline]
+    pub fn service_version(&self) -> u32 {
+        self.service.version()
+    }
+
+    /// These settings with another number for the version of the service.
+    #[must_use]
+    pub fn with_service_version(&self, version: u32) -> Self {
+        Self { service: Arc::new(self.service.with_version(version)), ..self.clone() }
     }
 
     /// Encodes the settings as protobuf. Equal settings give equal bytes.
@@ -85,7 +99,7 @@ impl Settings {
         let [first_index, first_token, began_ns, token_lead, lease_wait_s] = self.history.to_numbers();
         let message = SettingsMessage {
             cluster: self.cluster.0,
-            service_version: self.service_version,
+            service: self.service.emit(),
             sessions_max: sessions_max as u64,
             session_expiry_ns: u64::try_from(session_expiry.as_nanos()).unwrap_or(u64::MAX),
             seq_window,
@@ -111,7 +125,7 @@ impl Settings {
         let len = |len: u64| usize::try_from(len).ok().filter(|len| (1..=MESSAGE_LEN_MAX).contains(len));
         let settings = Self {
             cluster: ClusterId(message.cluster),
-            service_version: message.service_version,
+            service: Arc::new(Descriptor::parse(&message.service)?),
             sessions: SessionLimits {
                 sessions_max: usize::try_from(message.sessions_max).ok()?,
                 session_expiry: Duration::from_nanos(message.session_expiry_ns),
@@ -317,8 +331,9 @@ const SEQ_WINDOW_MAX: u64 = 1 << 20;
 struct SettingsMessage {
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    #[prost(uint32, tag = "2")]
-    service_version: u32,
+    /// Encoded by [`Descriptor::emit`].
+    #[prost(bytes = "bytes", tag = "2")]
+    service: Bytes,
     #[prost(uint64, tag = "3")]
     sessions_max: u64,
     #[prost(uint64, tag = "4")]
@@ -360,7 +375,7 @@ mod tests {
     fn sample() -> Settings {
         Settings {
             cluster: ClusterId(7 << 32 | 8),
-            service_version: 2,
+            service: Arc::new(Descriptor::bytewise("book", 2)),
             seed: 9,
             skipped: vec![3, 5],
             spared: vec![5],
@@ -375,7 +390,7 @@ mod tests {
             assert_eq!(Settings::parse(&settings.emit()), Some(settings));
         }
         assert!(sample().is_complete() && sample().skips(5) && !sample().skips(4));
-        assert!(!Settings { service_version: 0, ..sample() }.is_complete());
+        assert!(!sample().with_service_version(0).is_complete());
         assert!(!Settings { cluster: ClusterId::of_origin(7), ..sample() }.is_complete());
     }
 

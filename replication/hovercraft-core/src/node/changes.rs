@@ -17,6 +17,8 @@
 
 use std::collections::BTreeSet;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use r2p2::Instant;
 
@@ -346,20 +348,23 @@ impl Changes<'_> {
     #[inline]
     pub(super) fn next_settings(&self, time: &Timekeeper) -> Option<(AppendEntry, u32)> {
         let is_current = self.peers.has_own_settings(self.raft())
-            && self.raft().settings().service_version >= self.config.service_version;
+            && self.raft().settings().service_version() >= self.config.service.version();
         let leader = self.leader.filter(|leader| !is_current && self.may_propose_settings(leader))?;
         let current = self.raft().settings();
-        let (version, ours) = (current.service_version, self.config.service_version);
+        let (version, ours) = (current.service_version(), self.config.service.version());
         let next_version = if version == 0 || mutated!(VersionBeforeAllCan) {
             ours
         } else {
-            leader.replicator().lowest_version().unwrap_or(version).min(ours).max(version)
+            // The leader has the descriptor of no version but its own.
+            if leader.replicator().lowest_version().unwrap_or(version) >= ours { ours.max(version) } else { version }
         };
         if next_version == version && self.peers.has_own_settings(self.raft()) {
             return None;
         }
         let mut next = if version == 0 { self.first_settings() } else { current.clone() };
-        next.service_version = next_version;
+        if next_version != version {
+            next.service = Arc::clone(self.config.service.own());
+        }
         next.cluster = match self.peers.cluster() {
             known if known.is_complete() => known,
             _ if current.cluster.is_complete() => current.cluster,

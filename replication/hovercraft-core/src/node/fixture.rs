@@ -72,7 +72,7 @@ impl Parts {
         Self {
             peers,
             snapshots: Snapshots::new(START, &config, None, 0, replica.raft().log()),
-            intake: Intake::new(START, &config, |body| if body == b"read" { Class::Read } else { Class::Write }),
+            intake: Intake::new(START, &config, |_, body| if body == b"read" { Class::Read } else { Class::Write }),
             execution: Execution::new(&config, replica.raft().log()),
             bodies: Bodies::new(&config, SessionlessDedup::new(config.limits.plain)),
             replica,
@@ -230,7 +230,7 @@ pub(super) fn group() -> Membership {
 
 /// The settings of a complete cluster.
 pub(super) fn settings() -> Settings {
-    Settings { cluster: ClusterId(1 << 32 | 1), service_version: 1, ..Settings::default() }
+    Settings { cluster: ClusterId(1 << 32 | 1), ..Settings::default() }.with_service_version(1)
 }
 
 /// The envelope of a member in term 1. Its boot id is its node id.

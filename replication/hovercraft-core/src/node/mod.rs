@@ -170,8 +170,8 @@ pub struct Node {
 /// Construction, and the cycle of inputs and outputs.
 impl Node {
     /// Creates a node with an empty log that has not heard any other node. `classify` is
-    /// [`crate::StateMachine::classify`].
-    pub fn new(now: Instant, config: NodeConfig, classify: fn(&[u8]) -> Class) -> Self {
+    /// the [classifier](crate::service::Machine::classifier) of the service.
+    pub fn new(now: Instant, config: NodeConfig, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self::restart(now, config, classify, Stored::default()).expect("an empty store is valid")
     }
 
@@ -187,7 +187,7 @@ impl Node {
     pub fn restart(
         now: Instant,
         config: NodeConfig,
-        classify: fn(&[u8]) -> Class,
+        classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
     ) -> Result<Self, StorageError> {
         let Restored { log, sessionless } = replica::restore(now, &config, &stored)?;
@@ -1153,7 +1153,7 @@ impl Node {
             out.counters_mut().snapshots_outdated += 1;
             return self.step(now, |raft| raft.commit_known(index, meta.known_in));
         }
-        if !self.execution.can_execute(meta.settings.service_version, out) {
+        if !self.execution.can_execute(&meta.settings.service, out) {
             return;
         }
         tracing::info!(node = %self.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
@@ -1430,7 +1430,7 @@ impl Node {
 
     /// The version of the service in the latest settings entry of the log; 0 if there is none.
     pub fn service_version(&self) -> u32 {
-        self.replica.raft().settings().service_version
+        self.replica.raft().settings().service_version()
     }
 
     /// Whether this node has heard a member. It then remembers that member's boot id, and refuses

@@ -82,7 +82,7 @@ fn requests_from_before_a_restart_are_not_ordered_again_after_a_snapshot() {
     let old = StoredRecord { term: 1, entry: entry.to_bytes(), body: Bytes::from_static(b"x") };
     let hard_state = HardState { term: 2, vote: None };
     let stored = Stored { hard_state, records: vec![old; 3], ..Stored::default() };
-    let node = Node::restart(Instant::ZERO, config(group()), |_| Class::Write, stored).unwrap();
+    let node = Node::restart(Instant::ZERO, config(group()), |_, _| Class::Write, stored).unwrap();
     let mut core = Core { node, archive: MemoryArchive::new(), now: Instant::ZERO };
     core.receive(
         2,
@@ -235,7 +235,7 @@ fn a_restarted_node_continues_from_the_newer_of_snapshot_and_journal() {
     let restart = |base, terms: &[Term], has_snapshot: bool| {
         let snapshot = has_snapshot.then(|| (info, meta.clone()));
         let stored = Stored { hard_state, base, records: records(terms), snapshot, ..Stored::default() };
-        Node::restart(Instant::ZERO, config(group()), |_| Class::Write, stored)
+        Node::restart(Instant::ZERO, config(group()), |_, _| Class::Write, stored)
     };
     // Entry before the journal, terms of its records, whether there is a snapshot of entry 3; first
     // and last index of the restored log.
@@ -306,7 +306,7 @@ impl Core {
     fn with(config: NodeConfig, terms: &[Term], term: Term) -> Self {
         let hard_state = HardState { term, vote: None };
         let stored = Stored { hard_state, records: records(terms), ..Stored::default() };
-        let node = Node::restart(Instant::ZERO, config, |_| Class::Write, stored).unwrap();
+        let node = Node::restart(Instant::ZERO, config, |_, _| Class::Write, stored).unwrap();
         Self { node, archive: MemoryArchive::new(), now: Instant::ZERO }
     }
 

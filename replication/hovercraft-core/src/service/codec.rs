@@ -40,32 +40,28 @@ pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match decode_first(bytes)? {
         (value, []) => Ok(value),
-        (_, rest) => Err(trailing::<T>(rest)),
+        (_, rest) => Err(format!("{} bytes follow a complete {}", rest.len(), name::<T>())),
     }
 }
 
 /// Decodes a request, and the idempotency key behind it if there is one.
-pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Option<&str>), String> {
-    let (request, rest) = decode_first(bytes)?;
+pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
+    let (request, rest) = postcard::take_from_bytes(bytes).ok()?;
     if rest.is_empty() {
-        return Ok((request, None));
+        return Some((request, None));
     }
     match postcard::take_from_bytes::<&str>(rest) {
         Ok((key, [])) if (1..=KEY_LEN_MAX).contains(&key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).len()) => {
-            Ok((request, Some(key)))
+            Some((request, Some(key)))
         }
-        _ => Err(trailing::<T>(rest)),
+        _ => None,
     }
 }
 
 /// Decodes a value, and returns the bytes behind it.
-fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
+pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
     postcard::take_from_bytes(bytes)
         .map_err(|error| format!("{} bytes are not a valid {}: {error}", bytes.len(), name::<T>()))
-}
-
-fn trailing<T>(rest: &[u8]) -> String {
-    format!("{} bytes follow a complete {}", rest.len(), name::<T>())
 }
 
 fn name<T>() -> &'static str {

@@ -129,6 +129,13 @@ impl IdempotencyTable {
         }
     }
 
+    /// Replaces every remembered reply by an error with this text. The writes are still not
+    /// executed again.
+    pub(super) fn drop_replies(&mut self, why: &str) {
+        let executed = std::mem::take(self).executed.into_values();
+        *self = Self::from(Vec::from_iter(executed.map(|of| Executed { failed: true, reply: why.into(), ..of })));
+    }
+
     fn push(&mut self, executed: Executed) {
         let number = self.executed.last_key_value().map_or(0, |(newest, _)| newest + 1);
         let share = self.owners.entry(executed.owner).or_default();

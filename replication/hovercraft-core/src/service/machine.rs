@@ -6,7 +6,10 @@ use std::io::Read;
 
 use bytes::Bytes;
 
-use super::{Class, ClientId, Context, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine};
+use super::{
+    Class, ClientId, Context, Descriptor, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
+    Versions,
+};
 
 /// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
 /// compiled once for all services.
@@ -18,8 +21,24 @@ pub trait Machine: Any + Send {
     fn version(&self) -> u32;
     /// Returns [`StateMachine::IN_FLIGHT_MAX`].
     fn in_flight_max(&self) -> usize;
-    /// Returns the function [`StateMachine::classify`].
-    fn classifier(&self) -> fn(&[u8]) -> Class;
+    /// Describes the versions of the service that this program has, under the service's `name`.
+    ///
+    /// # Errors
+    /// Why no node can run the service, such as a type that the encoding cannot carry.
+    fn versions(&self, name: &str) -> Result<Versions, String>;
+    /// Learns the version of the state that comes next; see [`StateMachine::follow`].
+    ///
+    /// # Panics
+    /// May panic for a version that fails [`Versions::check`].
+    fn follow(&mut self, in_force: &Descriptor);
+    /// Changes the state for a higher version that has passed [`Versions::check`].
+    ///
+    /// # Errors
+    /// As for [`StateMachine::upgrade`].
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String>;
+    /// Returns the function that [classifies](StateMachine::classify) a request, given the version in
+    /// force.
+    fn classifier(&self) -> fn(u32, &[u8]) -> Class;
     /// Executes a write; see [`StateMachine::apply`].
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
     /// Executes a read; see [`StateMachine::query`].
@@ -57,6 +76,11 @@ impl dyn Machine {
             None => panic!("the service is not a {}", std::any::type_name::<M>()),
         }
     }
+
+    /// Returns the state machine from which this object was made, which must be an `M`.
+    pub(super) fn into_inner<M: StateMachine>(self: Box<Self>) -> M {
+        (self as Box<dyn Any>).downcast::<Adapter<M>>().expect("the caller has made the machine from an M").0
+    }
 }
 
 impl fmt::Debug for dyn Machine {
@@ -84,8 +108,20 @@ impl<M: StateMachine> Machine for Adapter<M> {
         M::IN_FLIGHT_MAX
     }
 
-    fn classifier(&self) -> fn(&[u8]) -> Class {
-        M::classify
+    fn versions(&self, name: &str) -> Result<Versions, String> {
+        M::versions(name)
+    }
+
+    fn follow(&mut self, in_force: &Descriptor) {
+        self.0.follow(in_force);
+    }
+
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        self.0.upgrade(to)
+    }
+
+    fn classifier(&self) -> fn(u32, &[u8]) -> Class {
+        M::classify_in
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {

@@ -11,6 +11,7 @@
 //! partitions, and [`Typed`] makes a state machine out of a service. At the bottom every state
 //! machine becomes a `Box<dyn Machine>`, the only form that the applier knows ([`Machine`]).
 
+mod adapter;
 mod codec;
 mod context;
 mod history;
@@ -19,14 +20,17 @@ mod interface;
 mod machine;
 mod parallel;
 mod reply;
+pub mod schema;
 mod timers;
 mod typed;
+mod version;
 mod wall_clock;
 
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 
+pub use adapter::Typed;
 pub use codec::{KEY_LEN_MAX, Message, decode, encode};
 pub(crate) use context::Caller;
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
@@ -39,8 +43,10 @@ pub use parallel::{
     Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Partitions, Parts, partition_of,
 };
 pub use reply::Reply;
+pub use schema::Schema;
 pub use timers::{TIMERS_MAX, Timers, TooManyTimers};
-pub use typed::{Bytewise, IntoStateMachine, Service, Typed, Valuewise};
+pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
+pub use version::{DESCRIPTOR_LEN_MAX, Descriptor, Fit, Introduction, Migration, Misfit, Versions};
 pub use wall_clock::{AgreedClock, UnixTime};
 
 /// A deterministic state machine whose requests and replies are bytes. Every node of a group runs
@@ -92,7 +98,7 @@ pub trait StateMachine: Send + 'static {
     /// The version of a group never decreases. A node whose program is older than the group's
     /// version stops before it executes anything of the newer version. A new group starts with the
     /// version of its first leader. The code for an old version can be removed when no group uses
-    /// it any longer (architecture.md, Upgrades).
+    /// it any longer (docs/upgrading.md).
     const VERSION: u32 = 1;
 
     /// Maximum number of requests that have [begun](Self::begin) and are not complete.
@@ -111,6 +117,13 @@ pub trait StateMachine: Send + 'static {
     /// # Panics
     /// Must not panic: a panic stops the node, and the same request may then stop the next leader.
     fn classify(request: &[u8]) -> Class;
+
+    /// Classifies a request while `version` is in force. Only a service with a migration needs this.
+    #[doc(hidden)]
+    fn classify_in(version: u32, request: &[u8]) -> Class {
+        let _ = version;
+        Self::classify(request)
+    }
 
     /// Executes a write: changes the state and writes the reply.
     ///
@@ -229,6 +242,36 @@ pub trait StateMachine: Send + 'static {
         let mut snapshot = Vec::new();
         from.read_to_end(&mut snapshot).map_err(|error| error.to_string())?;
         self.restore(&snapshot)
+    }
+
+    /// Learns the version of the state that comes next: of the initial state before the first request,
+    /// or of a snapshot before it is [restored](Self::restore). Version 0 stands for the program's own.
+    ///
+    /// A machine that has changed its snapshots remembers the version, and writes the old form until
+    /// [`upgrade`](Self::upgrade). Each node can then go back to the old program.
+    fn follow(&mut self, in_force: &Descriptor) {
+        let _ = in_force;
+    }
+
+    /// Changes the state for a higher version. Every node calls this at the log entry that brings the
+    /// version into force, so it must be deterministic.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong. It counts as a panic: no node executes anything behind that
+    /// entry until it has a corrected program.
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        let _ = to;
+        Ok(())
+    }
+
+    /// Describes the versions that this program has. Only a wrapper around another machine overrides
+    /// this method, to pass the call on.
+    ///
+    /// # Errors
+    /// Why no node can run the service.
+    #[doc(hidden)]
+    fn versions(name: &str) -> Result<Versions, String> {
+        Ok(Versions::bytewise(name, Self::VERSION))
     }
 
     /// Returns the partitions of a [`Parallel`] service, which the node lends to worker threads.

@@ -25,7 +25,7 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
     let mut config = first_of_three();
     config.limits.retention.entries_max = 100;
     config.limits.window_entries_max = 64;
-    let mut node = Node::new(Instant::ZERO, config, Registers::classify);
+    let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
     let (mut work, mut rid, mut prev) = (0, 0, 0);
     for round in 0..2000 {
         let now = Instant::from_nanos(round * 100_000);
@@ -87,7 +87,7 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
     let mut config = first_of_three();
     config.mode = Mode::HovercraftPlusPlus;
     config.aggregator = Some(aggregator_address());
-    let mut node = Node::new(Instant::ZERO, config, Registers::classify);
+    let mut node = Node::new(Instant::ZERO, config, Registers::classify_in);
     let append = |prev: u64, arm: u64| {
         let kind = if prev == 0 { EntryKind::TermStart } else { EntryKind::Request };
         let entry = Entry { kind, ..Entry::term_start() };

@@ -139,7 +139,7 @@ pub(super) fn without_a_majority_replicas_only_report() {
 
 #[test]
 pub(super) fn other_versions_of_the_service_are_not_compared() {
-    let setup = Scenario::cluster(3).with(|config| (config.node.durable, config.node.service_version) = (true, 1));
+    let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
     let mut s = setup.of(Buggy::default);
     let [_, upgraded, _] = s.cast();
     s.kill(upgraded);

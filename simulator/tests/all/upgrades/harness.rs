@@ -132,13 +132,13 @@ impl Upgrade {
         println!("seed {seed}, {nodes} nodes");
         let mut config = config_of(seed, nodes);
         config.node.durable = true;
-        config.node.service_version = 1;
+        config.node.service = config.node.service.with_version(1).into();
         // Clients never pause, so the latency decides how many operations a test costs.
         config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
         config.client.give_up = Duration::from_secs(1000);
         change(&mut config);
-        let (version, clients) = (config.node.service_version, config.clients);
+        let (version, clients) = (config.node.service.version(), config.clients);
         let journal = Journal::default();
         let shared = Arc::clone(&journal);
         let make = move || Versioned { registers: Registers::default(), journal: Arc::clone(&shared) };

@@ -164,7 +164,7 @@ impl Group {
     /// Applies the first settings of a cluster.
     fn found(&mut self) {
         let cluster = ClusterId::UNKNOWN.drawn(1);
-        let settings = Settings { cluster, service_version: 1, ..self.config.settings.clone() }.emit();
+        let settings = Settings { cluster, ..self.config.settings.with_service_version(1) }.emit();
         self.apply((Entry::settings(settings.len(), self.time), settings));
     }
 

@@ -29,11 +29,11 @@ fn snapshots_of_other_versions_are_refused_and_change_nothing() {
     let refused = node.restore(&mut &newer[..]);
     assert_eq!(refused, Err(SnapshotError::Version { found: 9, expected: 5 }.into()));
     // The format is known, but the snapshot needs a newer version of the service.
-    let mut newer = Group::with(|config| config.settings.service_version = Text::VERSION + 1);
+    let mut newer = Group::with(|config| config.settings = config.settings.with_service_version(Text::VERSION + 1));
     newer.apply(newer.request(1, None, "append x"));
     let refused = node.restore(&mut &newer.nodes[0].snapshot()[..]).unwrap_err();
-    assert_eq!(refused, RestoreError::TooOld { needed: 2, has: 1 });
-    assert!(refused.to_string().contains("version 2 of the service, this program has version 1"), "{refused}");
+    assert_eq!(refused, crate::service::Misfit::TooOld { needed: 2, has: 1 }.into());
+    assert!(refused.to_string().contains("version 2 of the service, but this program has only version 1"), "{refused}");
     assert_eq!(node.state_hash(), before);
     assert_eq!(node.restore(&mut &bytes[..]), Ok(()));
 }

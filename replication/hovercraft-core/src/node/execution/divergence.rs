@@ -124,7 +124,7 @@ impl Divergence {
     /// Notes the hash of another member. Returns false if it cannot be compared: other versions of
     /// the service may hash equal states differently.
     pub(super) fn add_other(&mut self, from: MemberId, StateHash { index, hash, program }: StateHash) -> bool {
-        let is_comparable = index > 0 && (program == self.config.service_version || mutated!(HashesOfAnyVersion));
+        let is_comparable = index > 0 && (program == self.config.service.version() || mutated!(HashesOfAnyVersion));
         if is_comparable {
             self.checkpoints.add(from, Checkpoint { index, hash });
         }
@@ -163,7 +163,7 @@ impl Divergence {
     ) {
         self.round = (now + PERIOD, dispatched);
         let Some(Checkpoint { index, hash }) = self.checkpoints.newest(self.config.me) else { return };
-        let message = Message::StateHash(StateHash { index, hash, program: self.config.service_version });
+        let message = Message::StateHash(StateHash { index, hash, program: self.config.service.version() });
         for peer in members {
             out.send(peer.node(), term, &message);
         }

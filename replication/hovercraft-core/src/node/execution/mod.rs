@@ -26,6 +26,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind};
 use crate::message::StateHash;
+use crate::service::Descriptor;
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
 
 /// How far this node has executed its log.
@@ -221,8 +222,7 @@ impl Execution {
             let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
             let committed = Committed { index, entry: record.entry, body: record.body.clone(), replayed };
             if record.entry.kind == EntryKind::Settings
-                && !(self.can_execute(log.settings_at(index).service_version, out)
-                    && self.agrees_with_skips(index, log, out))
+                && !(self.can_execute(&log.settings_at(index).service, out) && self.agrees_with_skips(index, log, out))
             {
                 return;
             }
@@ -306,13 +306,9 @@ impl Execution {
         false
     }
 
-    /// Whether this program has the version `needed` of the service. If not, the node stops.
-    pub(super) fn can_execute(&self, needed: u32, out: &mut Outbox) -> bool {
-        let has = self.config.service_version;
-        if needed > has {
-            out.stop(StopReason::ServiceTooOld { has, needed });
-        }
-        needed <= has
+    /// Whether this program fits a version of the service. If not, the node stops.
+    pub(super) fn can_execute(&self, in_force: &Descriptor, out: &mut Outbox) -> bool {
+        self.config.service.check(in_force).map_err(|misfit| out.stop(StopReason::Misfit(misfit))).is_ok()
     }
 
     /// Lets the applier continue from a snapshot.
@@ -327,7 +323,7 @@ impl Execution {
 
     /// Continues from the snapshot in the archive after a restart, if this program can execute it.
     pub(super) fn resume(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
-        if self.can_execute(log.settings_at(info.index).service_version, out) {
+        if self.can_execute(&log.settings_at(info.index).service, out) {
             out.archive(ArchiveWork::RemoveBefore(info.index));
             self.install(info, log, out);
         }
@@ -511,8 +507,8 @@ mod tests {
     #[test]
     fn a_node_stops_before_a_version_of_the_service_that_it_does_not_have() {
         for (service_version, stops) in [(2, false), (3, true)] {
-            let mut parts = Parts::following(|config| config.service_version = 2);
-            parts.extend(vec![settings_entry(&Settings { service_version, ..settings() })]);
+            let mut parts = Parts::following(|config| config.service = Arc::new(config.service.with_version(2)));
+            parts.extend(vec![settings_entry(&settings().with_service_version(service_version))]);
             assert_eq!((parts.commit().is_empty(), parts.out.is_stopped()), (stops, stops));
         }
     }

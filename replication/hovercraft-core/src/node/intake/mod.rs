@@ -31,8 +31,10 @@ use crate::service::Class;
 pub(super) struct Intake {
     config: Arc<NodeConfig>,
     server: Server,
-    /// Tells reads from writes; see [`crate::StateMachine::classify`].
-    classify: fn(&[u8]) -> Class,
+    /// Tells reads from writes; see [`crate::service::Machine::classifier`].
+    classify: fn(u32, &[u8]) -> Class,
+    /// Version of the service in the latest settings of the log.
+    version: u32,
     /// Maximum length of a request in bytes, by the latest settings in the log.
     request_max: usize,
     /// The cluster whose requests the node takes. Before the first settings are committed, it is
@@ -59,11 +61,12 @@ pub(super) enum Incoming {
 impl Intake {
     /// Creates the endpoint. It takes requests that name a cluster only after
     /// [`Self::follow_settings`].
-    pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(&[u8]) -> Class) -> Self {
+    pub(super) fn new(now: Instant, config: &Arc<NodeConfig>, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self {
             config: Arc::clone(config),
             server: Server::new(server_config(config)),
             classify,
+            version: 0,
             request_max: config.limits.request_max,
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
@@ -78,6 +81,7 @@ impl Intake {
     /// Adopts the cluster of this node and the length limit in the latest `settings`. All nodes
     /// need the same limit, or some would lack the bodies of entries.
     pub(super) fn follow_settings(&mut self, cluster: ClusterId, settings: &Settings) {
+        self.version = settings.service_version();
         let serves = if cluster.is_complete() { cluster } else { settings.cluster };
         if serves != self.serves {
             self.serves = serves;
@@ -178,12 +182,12 @@ impl Intake {
             && self.config.mode != Mode::Unreplicated
             && message.extensions.session.is_some_and(|session| session.client != 0)
             && message.extensions.forwarded.is_none()
-            && ((self.classify)(&message.body) == Class::Read || mutated!(PolicyBelieved))
+            && ((self.classify)(self.version, &message.body) == Class::Read || mutated!(PolicyBelieved))
     }
 
     /// Whether the service takes this request for a read.
     pub(super) fn is_read(&self, head: &RequestHead, body: &[u8]) -> bool {
-        !head.opens_session() && (self.classify)(body) == Class::Read
+        !head.opens_session() && (self.classify)(self.version, body) == Class::Read
     }
 
     /// Makes the entry that orders a request.

@@ -301,7 +301,7 @@ impl Aggregation {
     pub(crate) fn report_persisted(&mut self, raft: &Consensus, applied: LogIndex, peers: &Peers, out: &mut Outbox) {
         let persisted = raft.persisted();
         let commit = raft.commit();
-        let (epoch, version) = (raft.membership().epoch, self.config.service_version);
+        let (epoch, version) = (raft.membership().epoch, self.config.service.version());
         let Some(arm) = self.arm() else { return };
         // The aggregator only waits for entries that were sent under this arm id.
         if persisted <= self.persisted_told || self.persisted_told >= self.sent {

@@ -146,7 +146,7 @@ impl Leader {
     /// node stops when it executes the version entry.
     pub(super) fn may_order(&self, replica: &Replica, peers: &Peers) -> bool {
         peers.has_own_settings(replica.raft())
-            && replica.raft().settings().service_version <= self.config.service_version
+            && replica.raft().settings().service_version() <= self.config.service.version()
             && replica.is_term_safe()
     }
 

@@ -12,6 +12,7 @@ pub(super) use self::outbox::Outbox;
 use crate::applier::Work;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::Membership;
+use crate::service::Misfit;
 use crate::snapshot::ArchiveWork;
 use crate::storage::{Persist, StorageError};
 
@@ -142,18 +143,10 @@ pub enum StopReason {
         /// The identity of this node.
         me: MemberId,
     },
-    /// The group executes a version of the service that this program does not have (protocol.md
+    /// The group executes a version of the service that this program does not fit (protocol.md
     /// §7.11).
-    #[error(
-        "the group executes version {needed} of the service, but this program has only version {has}. Start this node \
-         with the same program as the other nodes: an upgraded group never goes back to an earlier version"
-    )]
-    ServiceTooOld {
-        /// The version of this program.
-        has: u32,
-        /// The version that the group executes.
-        needed: u32,
-    },
+    #[error(transparent)]
+    Misfit(Misfit),
     /// The group skips an entry on which the service has panicked here, but this node can no longer
     /// restore the state before that entry.
     #[error(

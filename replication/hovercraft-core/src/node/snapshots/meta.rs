@@ -205,7 +205,7 @@ mod tests {
             known_in: 4,
             log_time: Instant::from_nanos(99),
             membership: Membership::of_voters([(member, addresses)]),
-            settings: Settings { service_version: 2, ..Settings::default() },
+            settings: Settings::default().with_service_version(2),
             sessionless: vec![(at(9), Digest(5), Duration::from_nanos(3)), (at(8), Digest(6), Duration::ZERO)],
         }
     }

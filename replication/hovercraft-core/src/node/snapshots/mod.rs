@@ -37,7 +37,6 @@ use crate::config::{NodeConfig, SnapshotLimits};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::ENTRY_LEN;
-use crate::log::settings::Settings;
 use crate::log::{Log, LogRecord};
 use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
@@ -458,7 +457,7 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
         log_time: log.time_at(index),
         membership: log.membership_at(index).clone(),
         settings: if mutated!(SnapshotWithoutVersion) {
-            Settings { service_version: 0, ..log.settings_at(index).clone() }
+            log.settings_at(index).with_service_version(0)
         } else {
             log.settings_at(index).clone()
         },

@@ -12,7 +12,8 @@ use r2p2::Instant;
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::service::{
-    Bytewise, Class, ClientId, Context, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine, Timers,
+    Bytewise, Class, ClientId, Context, Descriptor, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
+    Timers, Versions,
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
@@ -131,6 +132,18 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
             self.follow_across(number);
         }
         read_end(from)
+    }
+
+    fn versions(name: &str) -> Result<Versions, String> {
+        Ok(Versions::only(Descriptor::bytewise(name, M::VERSION).with_partitions(M::PARTITIONS)))
+    }
+
+    fn follow(&mut self, in_force: &Descriptor) {
+        (0..M::PARTITIONS as u64).for_each(|number| self.parts.partition_mut(number).exclusive().0.follow(in_force));
+    }
+
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        (0..M::PARTITIONS as u64).try_for_each(|number| self.parts.partition_mut(number).exclusive().0.upgrade(to))
     }
 
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {

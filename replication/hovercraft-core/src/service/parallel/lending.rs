@@ -18,9 +18,13 @@ pub trait Partitions {
     fn cost(&self, request: &[u8]) -> Duration;
 
     /// The partitions of a request. `None` if no worker can execute it, because it has an
-    /// idempotency key or cannot be decoded.
+    /// idempotency key or the version in force does not know it.
     #[doc(hidden)]
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet>;
+
+    /// Lets workers execute only the requests that `filter` accepts, or with `None` all again.
+    #[doc(hidden)]
+    fn restrict(&mut self, filter: Option<Filter>);
 
     /// The partitions that learn of the beginning or the end of a session.
     #[doc(hidden)]
@@ -51,6 +55,9 @@ pub trait Partitions {
     #[doc(hidden)]
     fn drop_timer(&mut self, partition: u64, of_applier: &mut Timers);
 }
+
+/// Decides whether a worker may execute an encoded request.
+pub(super) type Filter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
 /// The way in which a request borrows its partitions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -93,7 +100,12 @@ impl<S: Send + Sync + 'static, Kind: Layer<S>> Partitions for Parallel<S, Kind> 
     }
 
     fn of_request(&self, request: &[u8]) -> Option<PartitionSet> {
-        Some(Kind::needs(request)?.of_request(Kind::COUNT))
+        let needs = Kind::needs(request).filter(|_| self.filter.as_ref().is_none_or(|accepts| accepts(request)))?;
+        Some(needs.of_request(Kind::COUNT))
+    }
+
+    fn restrict(&mut self, filter: Option<Filter>) {
+        self.filter = filter;
     }
 
     fn of_session(&self, client: ClientId, end: Option<SessionEnd>) -> PartitionSet {

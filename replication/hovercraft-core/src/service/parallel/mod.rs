@@ -18,6 +18,7 @@ mod parts;
 mod tests;
 mod valuewise;
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
@@ -26,9 +27,9 @@ use r2p2::Instant;
 use super::{ClientId, Context, SessionEnd, Timers, Valuewise};
 use crate::session::mix;
 pub use bytewise::ParallelMachine;
-use lending::Layer;
 pub use lending::Partitions;
 pub(crate) use lending::{Access, Loan};
+use lending::{Filter, Layer};
 pub(crate) use needs::PartitionSet;
 pub use needs::{Needs, PARTITIONS_MAX, partition_of};
 use parts::Partition;
@@ -40,13 +41,20 @@ pub use valuewise::ParallelService;
 /// `Parallel<S>` is a [`Service`](super::Service) if `S` is a [`ParallelService`].
 /// `Parallel<S, Bytewise>` is a [`StateMachine`](super::StateMachine) if `S` is a
 /// [`ParallelMachine`].
-#[derive(Debug)]
 pub struct Parallel<S, Kind = Valuewise> {
     parts: Parts<S>,
     /// By partition: the time of its next timer that needs several partitions. The scheduler needs
     /// this time even while a write has borrowed the partition with its timers.
     across: Timers,
+    /// Set while an older version is in force, which does not know all requests.
+    filter: Option<Filter>,
     kind: PhantomData<fn(Kind)>,
+}
+
+impl<S: fmt::Debug, Kind> fmt::Debug for Parallel<S, Kind> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Parallel").field("parts", &self.parts).field("across", &self.across).finish_non_exhaustive()
+    }
 }
 
 impl<S: Default, Kind: Layer<S>> Default for Parallel<S, Kind> {
@@ -66,6 +74,14 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
         self.parts.present().map(|partition| &*partition.state)
     }
 
+    /// Converts the state of each partition, and keeps its timers.
+    pub(super) fn map<T>(self, convert: impl Fn(S) -> T) -> Parallel<T, Kind>
+    where
+        Kind: Layer<T>,
+    {
+        Parallel::whole(self.parts.into_states().map(|(state, timers)| (convert(state), timers)))
+    }
+
     fn whole(partitions: impl Iterator<Item = (S, Timers)>) -> Self {
         const {
             let is_valid = Kind::COUNT.is_power_of_two() && Kind::COUNT <= PARTITIONS_MAX;
@@ -79,7 +95,7 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     }
 
     fn holding(parts: Parts<S>) -> Self {
-        Self { parts, across: Timers::default(), kind: PhantomData }
+        Self { parts, across: Timers::default(), filter: None, kind: PhantomData }
     }
 
     /// Executes a write with `in_one` if it needs one partition, and otherwise with `across`.

@@ -51,6 +51,12 @@ impl<S> Parts<S> {
         places.map(|(_, place)| place.as_mut().expect(PRESENT).exclusive().0)
     }
 
+    /// Takes all partitions apart. No request may have borrowed one.
+    pub(super) fn into_states(self) -> impl Iterator<Item = (S, Timers)> {
+        let partitions = self.partitions.into_iter().map(|place| place.expect(PRESENT));
+        partitions.map(|of| (Arc::into_inner(of.state).expect("no read shares the partition"), of.timers))
+    }
+
     /// Sets a timer that declares these same partitions. It fires in `timer_across`.
     ///
     /// In all else it is a [timer](Context::set_timer) of the lowest of these partitions. That

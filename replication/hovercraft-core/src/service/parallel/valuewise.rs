@@ -8,8 +8,11 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
+use crate::service::adapter::{read, refuse_unknown};
 use crate::service::codec::{decode_request, encode_into};
-use crate::service::{Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise};
+use crate::service::{
+    Class, ClientId, Context, Migration, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise,
+};
 
 /// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
 ///
@@ -88,6 +91,12 @@ pub trait ParallelService: Service + Sync {
         let _ = (parts, id, context);
         missing("timer_across")
     }
+
+    /// Returns the [migration](Service::migration) from the previous version, made with
+    /// [`Migration::by_partition`].
+    fn partition_migration() -> Option<Migration<Parallel<Self>>> {
+        None
+    }
 }
 
 impl<S: ParallelService> Service for Parallel<S> {
@@ -96,6 +105,7 @@ impl<S: ParallelService> Service for Parallel<S> {
     type Event = S::Event;
 
     const VERSION: u32 = S::VERSION;
+    const PARTITION_COUNT: usize = S::PARTITIONS;
 
     fn classify(request: &S::Request) -> Class {
         S::classify(request)
@@ -126,6 +136,11 @@ impl<S: ParallelService> Service for Parallel<S> {
         self.hash(S::state_hash)
     }
 
+    fn migration() -> Option<Migration<Self>> {
+        assert!(S::migration().is_none(), "a ParallelService implements `partition_migration` instead of `migration`");
+        S::partition_migration()
+    }
+
     fn partitions(&mut self) -> Option<&mut dyn Partitions> {
         Some(self)
     }
@@ -139,7 +154,7 @@ impl<S: ParallelService> Layer<S> for Valuewise {
     }
 
     fn needs(request: &[u8]) -> Option<Needs> {
-        let (request, key) = decode_request(request).ok()?;
+        let (request, key) = decode_request(request)?;
         // The table of idempotency keys belongs to no partition.
         key.is_none().then(|| S::needs(&request))
     }
@@ -154,9 +169,9 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 
     fn execute(on: &mut Parallel<S>, class: Class, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         match (decode_request(request), class) {
-            (Ok((request, _)), Class::Read) => encode_into(&on.query(request, context), reply),
-            (Ok((request, _)), Class::Write) => encode_into(&on.apply(request, &mut context.with_events()), reply),
-            (Err(error), _) => reply.fail(&error),
+            (Some((request, _)), Class::Read) => read(on, request, context, reply),
+            (Some((request, _)), Class::Write) => encode_into(&on.apply(request, &mut context.with_events()), reply),
+            (None, _) => refuse_unknown(context, reply),
         }
     }
 }
@@ -164,16 +179,17 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         let partitions = self.parts.present();
-        serializer.collect_seq(partitions.map(|of| (&*of.state, of.timers.with_partitions().collect::<Vec<_>>())))
+        // The state comes last, because the schema lacks what follows a type that validates its input.
+        serializer.collect_seq(partitions.map(|of| (of.timers.with_partitions().collect::<Vec<_>>(), &*of.state)))
     }
 }
 
 impl<'de, S: ParallelService> Deserialize<'de> for Parallel<S> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let stored = Vec::<(S, Vec<(Instant, u64, u64)>)>::deserialize(deserializer)?;
+        let stored = Vec::<(Vec<(Instant, u64, u64)>, S)>::deserialize(deserializer)?;
         check_count(stored.len(), S::PARTITIONS).map_err(Error::custom)?;
         let mut partitions = Vec::new();
-        for (number, (state, pending)) in (0..).zip(stored) {
+        for (number, (pending, state)) in (0..).zip(stored) {
             let mut timers = Timers::share(S::PARTITIONS);
             for timer in pending {
                 restore_timer(&mut timers, (number, S::PARTITIONS), timer).map_err(Error::custom)?;

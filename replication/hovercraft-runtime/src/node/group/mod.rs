@@ -9,6 +9,7 @@ mod execution;
 mod membership_record;
 mod status_requests;
 
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -87,7 +88,7 @@ impl Group {
         let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
         let mut node_config = NodeConfig {
             old_copy,
-            service_version: service.version(),
+            service: Arc::new(service.versions(name).map_err(StartError::Service)?),
             has_partitions: service.partitions().is_some(),
             cluster_seed,
             feedback_epoch,
@@ -99,6 +100,7 @@ impl Group {
         let mut applier_config =
             ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(id) };
         (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
+        applier_config.settings.service = Arc::new(node_config.service.own().with_version(0));
         let resignation = node_config.timing.election_min();
         let mut node = Node::restart(clock.now(), node_config, service.classifier(), stored)?;
         for entry in &config.nodes {

@@ -5,12 +5,13 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::Node;
-use hovercraft_core::service::{Class, IntoStateMachine, Machine};
+use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine};
 use hovercraft_core::snapshot::Archive as _;
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
@@ -43,13 +44,13 @@ pub struct StoredState {
     /// index.
     snapshots: Option<FileArchive>,
     /// Version of the service that the log after the snapshot needs.
-    version: u32,
+    in_force: Arc<Descriptor>,
 }
 
 impl StoredState {
     /// The state of a node that is restored from this backup.
     pub fn of_backup(backup: FileArchive) -> Self {
-        Self { snapshots: Some(backup), version: 0 }
+        Self { snapshots: Some(backup), in_force: Arc::default() }
     }
 
     /// Loads the state into `service`, and drops both. This needs as much memory as a node does.
@@ -62,9 +63,7 @@ impl StoredState {
         node: NodeId,
         service: TrialService,
     ) -> Result<(), RestoreError> {
-        if self.version > service.0.version() {
-            return Err(RestoreError::TooOld { needed: self.version, has: service.0.version() });
-        }
+        service.0.versions(self.in_force.name()).map_err(RestoreError::Service)?.check(&self.in_force)?;
         let Some(snapshots) = &mut self.snapshots else { return Ok(()) };
         let Some(newest) = snapshots.list().pop() else { return Ok(()) };
         let opened = snapshots.open(newest.id).map_err(|error| RestoreError::Read(error.to_string()))?;
@@ -116,8 +115,8 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     let membership = identity.membership.unwrap_or_else(|| config.first_membership());
     let node_config = config.node_config(identity.member, identity.boot_id, membership);
     // The core gets no request, so it classifies none.
-    let core = Node::restart(Clock::new().now(), node_config, |_| Class::Write, stored)?;
-    Ok(StoredState { snapshots: Some(snapshots), version: core.service_version() })
+    let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored)?;
+    Ok(StoredState { snapshots: Some(snapshots), in_force: Arc::clone(&core.consensus().settings().service) })
 }
 
 /// Passes on an error only if it says that another user can change the data. [`check_writable`]

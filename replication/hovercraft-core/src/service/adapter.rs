@@ -1,0 +1,435 @@
+//! The state machine of a [`Service`]: [`Typed`] (protocol.md §7.11).
+//!
+//! It decodes requests and encodes replies, and lets the service behave as the version in force:
+//!
+//! | in force | executed by | requests | snapshots |
+//! |---|---|---|---|
+//! | the service's own version | the service | all that can be decoded | its own layout |
+//! | an older one that it extends | the service | only those without new variants | without the new fields |
+//! | one before its migration | the previous service | as that one decides | as that one writes them |
+//!
+//! So until the version changes, the old program and the new one give the same replies, refuse the
+//! same requests, and read each other's snapshots.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::codec::{decode, decode_first, decode_request, encode, encode_into};
+use super::idempotency::IdempotencyTable;
+use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older};
+use super::version::Schemas;
+use super::{
+    Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
+    StateMachine, Versions,
+};
+
+/// The state machine of a [`Service`]: decodes requests and encodes replies.
+///
+/// A request that the version in force does not know is [refused](Reply::refuse). A write with an
+/// [idempotency key](super::with_key) is executed once, whichever clients with the same client key
+/// send it.
+#[derive(Debug, Default)]
+pub struct Typed<S>(pub S, IdempotencyTable, InForce);
+
+/// The version in force, seen from the service.
+#[derive(Debug, Default)]
+enum InForce {
+    #[default]
+    Own,
+    /// An older version that the service extends.
+    Older(Arc<Older>),
+    /// A version before the service's migration. This machine has the state and the idempotency keys.
+    Previous(Box<dyn Machine>),
+}
+
+/// The differences between the service and an older version that it extends.
+#[derive(Debug, Default)]
+struct Older {
+    requests: Mapping,
+    state: Mapping,
+}
+
+const FITS: &str = "the caller has checked that this program fits the version";
+
+impl<S: Service> Typed<S> {
+    pub(super) fn new(service: S) -> Self {
+        Self(service, IdempotencyTable::default(), InForce::Own)
+    }
+
+    /// Decodes a [snapshot](StateMachine::snapshot) of the service's own version.
+    ///
+    /// # Errors
+    /// A sentence that says what is wrong with the bytes.
+    pub fn from_snapshot(snapshot: &[u8]) -> Result<Self, String> {
+        decode(snapshot).map(|(keys, service)| Self(service, keys, InForce::Own))
+    }
+
+    /// The service; `None` while the previous service of its [migration](Service::migration) has the
+    /// state.
+    pub fn current(&self) -> Option<&S> {
+        (!matches!(self.2, InForce::Previous(_))).then_some(&self.0)
+    }
+
+    pub(super) fn into_parts(self) -> (S, IdempotencyTable) {
+        (self.0, self.1)
+    }
+
+    /// Decodes a request and its idempotency key, if the version in force knows the request.
+    #[inline]
+    fn known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
+        decode_request(request).filter(|(request, _)| match &self.2 {
+            InForce::Older(older) => older.knows(request),
+            InForce::Own | InForce::Previous(_) => true,
+        })
+    }
+
+    /// Lets the service itself execute a version, which is its own or one that it extends.
+    fn execute_as(&mut self, in_force: &Descriptor) {
+        self.2 = match in_force.schemas() {
+            _ if !(1..S::VERSION).contains(&in_force.version()) => InForce::Own,
+            None => InForce::Older(Arc::default()),
+            Some(old) => {
+                let new = Schemas::of::<S>().expect(FITS);
+                let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
+                let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
+                InForce::Older(Arc::new(Older { requests, state }))
+            }
+        };
+        self.restrict_workers();
+    }
+
+    /// Keeps requests that the version in force does not know from the workers, which would execute
+    /// them.
+    fn restrict_workers(&mut self) {
+        let older = if let InForce::Older(older) = &self.2 { Some(Arc::clone(older)) } else { None };
+        if let Some(partitions) = self.0.partitions() {
+            partitions.restrict(older.map(|older| {
+                let knows = move |request: &[u8]| {
+                    decode_request::<S::Request>(request).is_some_and(|(request, _)| older.knows(&request))
+                };
+                Arc::new(knows) as Arc<_>
+            }));
+        }
+    }
+
+    /// Turns the state of the previous service into that of this one.
+    fn migrate(&mut self, mut previous: Box<dyn Machine>, name: &str) -> Result<(), String> {
+        let migration = S::migration().ok_or("`migration` has returned a migration before, and none now")?;
+        let versions = previous.versions(name)?;
+        // The previous service may itself extend the version that was in force.
+        previous.upgrade(versions.own())?;
+        if mutated!(MigrationSkipped) {
+            return Ok(());
+        }
+        (self.0, self.1) = migration.run(previous);
+        let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
+        if !compare(old.reply(), new.reply(), Rules::Message).is_ok_and(|mapping| mapping.removed().is_none()) {
+            self.1.drop_replies("executed before an upgrade of the service, which has changed the form of the reply");
+        }
+        Ok(())
+    }
+
+    /// Writes the idempotency keys, and the state in the layout of the version in force.
+    fn write_state(&self) -> Result<Vec<u8>, String> {
+        match &self.2 {
+            InForce::Older(older) if !mutated!(SnapshotOfProgram) => {
+                encode_older(&self.0, &older.state, NewVariants::Refused, encode(&self.1).into()).map_err(|why| {
+                    format!(
+                        "the previous program could not read this state: {why}. The service must store new variants \
+                         only when `Context::version` is its own"
+                    )
+                })
+            }
+            InForce::Own | InForce::Older(_) => Ok(encode(&(&self.1, &self.0)).into()),
+            InForce::Previous(previous) => {
+                let mut to = Vec::new();
+                previous.view().write(&mut to).map(|()| to).map_err(|error| error.to_string())
+            }
+        }
+    }
+}
+
+impl Older {
+    fn knows(&self, request: &impl Serialize) -> bool {
+        self.requests.added().is_none()
+            || encode_older(request, &self.requests, NewVariants::Refused, Vec::new()).is_ok()
+            || mutated!(UnknownRequestExecuted)
+    }
+}
+
+impl<S: Service> StateMachine for Typed<S> {
+    const VERSION: u32 = S::VERSION;
+
+    /// A request that cannot be decoded counts as a write. So every replica refuses it, and its
+    /// session keeps that refusal: a later copy is not executed, even if a later version knows it.
+    fn classify(request: &[u8]) -> Class {
+        let unknown = if mutated!(UndecodableIsRead) { Class::Read } else { Class::Write };
+        decode_request(request).map_or(unknown, |(request, _)| S::classify(&request))
+    }
+
+    fn classify_in(version: u32, request: &[u8]) -> Class {
+        if (1..S::VERSION).contains(&version)
+            && let Some(migration) = S::migration().filter(|migration| version <= migration.version())
+        {
+            return migration.classify(version, request);
+        }
+        Self::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if let InForce::Previous(previous) = &mut self.2 {
+            return previous.apply(context, request, reply);
+        }
+        let Some((value, key)) = self.known(request) else { return refuse_unknown(context, reply) };
+        if key.is_some_and(|key| self.1.repeat(context, key, request, reply)) {
+            return;
+        }
+        encode_into(&self.0.apply(value, &mut context.with_events()), reply);
+        if let Some(key) = key {
+            self.1.record(context, key, request, reply);
+        }
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        if let InForce::Previous(previous) = &self.2 {
+            return previous.query(context, request, reply);
+        }
+        match self.known(request) {
+            Some((request, _)) => read(&self.0, request, context, reply),
+            None => refuse_unknown(context, reply),
+        }
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        match &mut self.2 {
+            InForce::Previous(previous) => previous.timer(id, context),
+            _ => self.0.timer(id, &mut context.with_events()),
+        }
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        match &mut self.2 {
+            InForce::Previous(previous) => previous.session_opened(client, context),
+            _ => self.0.session_opened(client, &mut context.with_events()),
+        }
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        match &mut self.2 {
+            InForce::Previous(previous) => previous.session_closed(client, reason, context),
+            _ => self.0.session_closed(client, reason, &mut context.with_events()),
+        }
+    }
+
+    /// There is none while an older version is in force: new fields differ between replicas until
+    /// the change.
+    fn state_hash(&self) -> Option<u64> {
+        if let InForce::Own = self.2 { self.0.state_hash() } else { None }
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        match &mut self.2 {
+            InForce::Previous(previous) => previous.partitions(),
+            _ => self.0.partitions(),
+        }
+    }
+
+    /// # Panics
+    /// If the state cannot be written in the layout of the version in force.
+    fn snapshot(&self) -> Vec<u8> {
+        self.write_state().unwrap_or_else(|why| panic!("{why}"))
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        Box::new(Written(self.write_state()))
+    }
+
+    fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
+        (self.1, self.0) = match &mut self.2 {
+            InForce::Own => decode(snapshot)?,
+            InForce::Older(older) => {
+                let (keys, state) = decode_first(snapshot)?;
+                (keys, decode_older(state, &older.state)?)
+            }
+            InForce::Previous(previous) => return previous.restore_from(&mut snapshot),
+        };
+        self.restrict_workers();
+        Ok(())
+    }
+
+    fn versions(name: &str) -> Result<Versions, String> {
+        Versions::of::<S>(name)
+    }
+
+    fn follow(&mut self, in_force: &Descriptor) {
+        match S::migration().filter(|migration| (1..=migration.version()).contains(&in_force.version())) {
+            Some(migration) => {
+                let mut previous = migration.initial();
+                previous.follow(in_force);
+                self.2 = InForce::Previous(previous);
+            }
+            None => self.execute_as(in_force),
+        }
+    }
+
+    fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        if let InForce::Previous(previous) = &mut self.2
+            && to.version() <= previous.version()
+        {
+            return previous.upgrade(to);
+        }
+        match std::mem::take(&mut self.2) {
+            InForce::Previous(previous) => self.migrate(previous, to.name())?,
+            // Each replica has written to the new fields since its own restart.
+            InForce::Older(older) if older.state.added().is_some() && !mutated!(NewFieldsKept) => {
+                let state = encode_older(&self.0, &older.state, NewVariants::Kept, Vec::new())?;
+                self.0 = decode_older(&state, &older.state)?;
+            }
+            InForce::Own | InForce::Older(_) => {}
+        }
+        self.execute_as(to);
+        Ok(())
+    }
+}
+
+/// Refuses a request. The text is a part of the replicated state, so it must not depend on the
+/// reason: the old program cannot decode a request that the new one finds too new.
+#[cold]
+pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
+    reply.refuse(&format!(
+        "version {} of the service, which is in force, does not know this request. If an upgrade is under way, send it \
+         again afterwards",
+        context.version()
+    ));
+}
+
+/// Executes a request that was ordered as a read, unless this program takes it for a write.
+///
+/// The answer is then no refusal, which promises that no copy is ever executed: another leader may
+/// order a later copy as a write.
+#[inline]
+pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
+    match S::classify(&request) {
+        Class::Read => encode_into(&service.query(request, context), reply),
+        Class::Write => reply.fail(
+            "the leader's program takes this request for a read, and the program of this node for a write, so this \
+             node has not executed it. All versions of a service must classify a request alike",
+        ),
+    }
+}
+
+/// A state that is encoded already, or the reason why it cannot be.
+struct Written(Result<Vec<u8>, String>);
+
+impl SnapshotView for Written {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&self.0.map_err(io::Error::other)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+    use crate::service::{Effects, IntoStateMachine, KEY_REUSED, with_key};
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Stock(BTreeMap<String, u32>);
+
+    #[derive(Serialize, Deserialize)]
+    enum Request {
+        Add(String, u32),
+        Count(String),
+    }
+
+    impl Service for Stock {
+        type Request = Request;
+        type Reply = u32;
+        type Event = ();
+
+        fn classify(request: &Request) -> Class {
+            if matches!(request, Request::Count(_)) { Class::Read } else { Class::Write }
+        }
+
+        fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u32 {
+            let Request::Add(name, count) = request else { return 0 };
+            let all = self.0.entry(name).or_default();
+            *all += count;
+            *all
+        }
+
+        fn query(&self, request: Request, _: &QueryContext) -> u32 {
+            let Request::Count(name) = request else { return 0 };
+            self.0.get(&name).copied().unwrap_or_default()
+        }
+    }
+
+    fn apply(stock: &mut Typed<Stock>, request: &[u8]) -> Reply {
+        let (mut effects, mut reply) = (Effects::default(), Reply::new(100));
+        let request = Bytes::copy_from_slice(request);
+        stock.apply(&mut Context::new(QueryContext::at(1), &mut effects), &request, &mut reply);
+        reply
+    }
+
+    #[test]
+    fn values_are_decoded_executed_and_encoded() {
+        let mut stock = Stock::default().into_state_machine();
+        let request = encode(&Request::Add("bolt".into(), 300));
+        assert_eq!(Typed::<Stock>::classify(&request), Class::Write);
+        apply(&mut stock, &request);
+        assert_eq!(decode(apply(&mut stock, &request).as_bytes()), Ok(600u32));
+
+        let mut copy = Typed::<Stock>::default();
+        copy.restore(&stock.snapshot()).unwrap();
+        let mut reply = Reply::new(100);
+        copy.query(&QueryContext::at(2), &encode(&Request::Count("bolt".into())), &mut reply);
+        assert_eq!(decode(reply.as_bytes()), Ok(600u32));
+    }
+
+    #[test]
+    fn a_repeated_key_repeats_the_reply_also_after_a_restart() {
+        let mut stock = Typed::<Stock>::default();
+        let request = with_key(&encode(&Request::Add("bolt".into(), 300)), "order 7");
+        assert_eq!(Typed::<Stock>::classify(&request), Class::Write);
+        for _ in 0..2 {
+            assert_eq!(decode(apply(&mut stock, &request).as_bytes()), Ok(300u32));
+        }
+        let mut restarted = Typed::<Stock>::default();
+        restarted.restore(&stock.snapshot()).unwrap();
+        assert_eq!(decode(apply(&mut restarted, &request).as_bytes()), Ok(300u32));
+        let another = with_key(&encode(&Request::Add("bolt".into(), 300)), "order 8");
+        assert_eq!(decode(apply(&mut restarted, &another).as_bytes()), Ok(600u32));
+        let reused = apply(&mut restarted, &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"));
+        assert!(reused.failed() && reused.as_bytes() == KEY_REUSED.as_bytes());
+        assert!(restarted.0.0.len() == 1);
+    }
+
+    #[test]
+    fn malformed_requests_are_writes_that_are_refused() {
+        let mut stock = Typed::<Stock>::default();
+        let long = [&encode(&Request::Count("bolt".into()))[..], b"!"].concat();
+        for malformed in [&[9][..], &[], &[0, 200], &long] {
+            assert_eq!(Typed::<Stock>::classify(malformed), Class::Write);
+            assert!(apply(&mut stock, malformed).refused());
+        }
+        assert!(stock.0.0.is_empty());
+        assert!(copy_of_garbage().is_err());
+    }
+
+    #[test]
+    fn a_write_never_reaches_query() {
+        let (add, mut reply) = (encode(&Request::Add("bolt".into(), 1)), Reply::new(1000));
+        Typed::<Stock>::default().query(&QueryContext::at(1), &add, &mut reply);
+        assert!(reply.failed() && !reply.refused(), "another copy may be ordered as a write");
+    }
+
+    fn copy_of_garbage() -> Result<(), String> {
+        Typed::<Stock>::default().restore(&[1, 255])
+    }
+}

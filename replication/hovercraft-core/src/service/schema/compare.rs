@@ -1,0 +1,282 @@
+//! Decides whether one schema extends another: [`compare`].
+//!
+//! A schema extends an older one if every old value means the same in it. Enums may have further
+//! variants at their end, and structs of a state further fields with defaults. Fields and variants
+//! are matched by name. The names of types do not matter, and neither do newtypes.
+//!
+//! A client chooses the schema in its introduction, so the work here is bounded for any input.
+
+use std::collections::BTreeMap;
+
+use super::{Field, Names, Schema, Shape, ShapeId, Variant};
+
+/// Maximum number of parts that one comparison looks at.
+const PARTS_MAX: usize = 1 << 16;
+
+/// The step of a unit variant. It does not exist, and so has no differences.
+const UNIT: usize = usize::MAX;
+
+/// The kind of value that two schemas describe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::service) enum Rules {
+    /// A request, reply or event. Its receiver does not know the sender's layout, so it cannot get
+    /// further fields.
+    Message,
+    /// A state. A snapshot has the schema in which it was written.
+    State,
+}
+
+/// The differences between two schemas that agree on all that they have in common.
+#[derive(Clone, Debug, Default)]
+pub(in crate::service) struct Mapping {
+    /// One step for each pair of shapes, beginning with the roots.
+    steps: Vec<Step>,
+    /// The first field or variant that only the new schema has.
+    added: Option<String>,
+    /// The first variant that only the old schema has.
+    removed: Option<String>,
+}
+
+/// A shape of the new schema, seen from the old one.
+#[derive(Clone, Debug, Default)]
+struct Step {
+    /// Whether this shape or one inside it has a new field or variant.
+    differs: bool,
+    parts: Vec<Part>,
+}
+
+/// An item, a key, a value, an element, a field or a variant of the new schema.
+#[derive(Clone, Debug)]
+struct Part {
+    /// Name of a field or variant.
+    name: String,
+    /// Index of its step; `None` if the old schema lacks this part.
+    step: Option<usize>,
+}
+
+/// A place in a [`Mapping`], which follows a value while it is encoded or decoded.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cursor<'a> {
+    steps: &'a [Step],
+    /// `None` if both schemas are equal from here on.
+    step: Option<&'a Step>,
+}
+
+impl Mapping {
+    /// Names the first field or variant that only the new schema has.
+    pub(in crate::service) fn added(&self) -> Option<&str> {
+        self.added.as_deref()
+    }
+
+    /// Names the first variant that only the old schema has.
+    pub(in crate::service) fn removed(&self) -> Option<&str> {
+        self.removed.as_deref()
+    }
+
+    pub(super) fn root(&self) -> Cursor<'_> {
+        Cursor::at(&self.steps, 0)
+    }
+}
+
+impl<'a> Cursor<'a> {
+    fn at(steps: &'a [Step], step: usize) -> Self {
+        Self { steps, step: steps.get(step).filter(|step| step.differs) }
+    }
+
+    /// Whether both schemas are equal from here on.
+    pub(super) fn is_same(self) -> bool {
+        self.step.is_none()
+    }
+
+    /// The part at `position` of the new shape; `None` if the old shape lacks it.
+    pub(super) fn part(self, position: usize) -> Option<Self> {
+        match self.parts().get(position) {
+            Some(part) => part.step.map(|step| Self::at(self.steps, step)),
+            None => Some(Self { step: None, ..self }),
+        }
+    }
+
+    /// Like [`part`](Self::part), but a part that the old shape lacks keeps its new layout.
+    pub(super) fn kept(self, position: usize) -> Self {
+        self.part(position).unwrap_or(Self { step: None, ..self })
+    }
+
+    /// Name of the field at `position`; `None` behind the last one.
+    pub(super) fn name(self, position: usize) -> Option<&'a str> {
+        self.parts().get(position).map(|part| part.name.as_str())
+    }
+
+    /// Whether the new shape itself has a field or variant that the old one lacks.
+    pub(super) fn has_new_parts(self) -> bool {
+        self.parts().iter().any(|part| part.step.is_none())
+    }
+
+    fn parts(self) -> &'a [Part] {
+        self.step.map_or(&[], |step| &step.parts)
+    }
+}
+
+/// Compares two schemas. Either may have variants at the end of an enum that the other lacks.
+///
+/// # Errors
+/// A sentence that names the first difference that changes the meaning of a value.
+pub(in crate::service) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
+    let mut walk = Walk { old, new, rules, pairs: Vec::new(), known: BTreeMap::new(), mapping: Mapping::default() };
+    walk.step_of(Schema::ROOT, Schema::ROOT, None);
+    let mut parts_seen = 0;
+    while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
+        let parts = walk.parts(pair)?;
+        parts_seen += parts.len();
+        if parts_seen > PARTS_MAX {
+            return Err("the types are too large to be compared".to_owned());
+        }
+        walk.mapping.steps.push(Step { differs: parts.iter().any(|part| part.step.is_none()), parts });
+    }
+    let mut mapping = walk.mapping;
+    if mapping.added.is_some() {
+        spread_differences(&mut mapping.steps);
+    }
+    Ok(mapping)
+}
+
+/// Marks every step from which a marked one can be reached.
+fn spread_differences(steps: &mut [Step]) {
+    let mut holders = vec![Vec::new(); steps.len()];
+    for (holder, step) in steps.iter().enumerate() {
+        step.parts
+            .iter()
+            .filter_map(|part| part.step)
+            .filter(|part| *part != UNIT)
+            .for_each(|part| holders[part].push(holder));
+    }
+    let mut marked: Vec<usize> = (0..steps.len()).filter(|step| steps[*step].differs).collect();
+    while let Some(step) = marked.pop() {
+        marked.extend(holders[step].iter().filter(|holder| !std::mem::replace(&mut steps[**holder].differs, true)));
+    }
+}
+
+/// Two shapes that hold the same values, and the innermost field or variant that has them.
+#[derive(Clone, Copy)]
+struct Pair<'a> {
+    old: ShapeId,
+    new: ShapeId,
+    within: Option<(&'a str, &'a Names)>,
+}
+
+/// A comparison in progress.
+struct Walk<'a> {
+    old: &'a Schema,
+    new: &'a Schema,
+    rules: Rules,
+    /// The pair of each step, including those that are still to be compared.
+    pairs: Vec<Pair<'a>>,
+    known: BTreeMap<(ShapeId, ShapeId), usize>,
+    mapping: Mapping,
+}
+
+impl<'a> Walk<'a> {
+    /// Returns the index of the step for two shapes, and queues them if they are new.
+    fn step_of(&mut self, old: ShapeId, new: ShapeId, within: Option<(&'a str, &'a Names)>) -> usize {
+        *self.known.entry((old, new)).or_insert_with(|| {
+            self.pairs.push(Pair { old, new, within });
+            self.pairs.len() - 1
+        })
+    }
+
+    fn parts(&mut self, Pair { old, new, within }: Pair<'a>) -> Result<Vec<Part>, String> {
+        let (old, new) = (unwrapped(self.old, old), unwrapped(self.new, new));
+        let (was, is) = (self.old.shape(old), self.new.shape(new));
+        match (was, is) {
+            (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
+            (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
+            (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
+            (Shape::Primitive(was), Shape::Primitive(is)) if was == is => {}
+            (Shape::Tuple(was), Shape::Tuple(is)) if was.len() == is.len() => {}
+            (Shape::Option(_), Shape::Option(_)) | (Shape::Seq(_), Shape::Seq(_)) => {}
+            (Shape::Map(..), Shape::Map(..)) => {}
+            _ => {
+                let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
+                return Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)));
+            }
+        }
+        let part = |(old, new)| Part { name: String::new(), step: Some(self.step_of(old, new, within)) };
+        Ok(was.parts().zip(is.parts()).map(part).collect())
+    }
+
+    fn fields(&mut self, name: &'a str, was: &'a [Field], is: &'a [Field]) -> Result<Vec<Part>, String> {
+        let mut kept = Vec::new();
+        for Field { names, .. } in was {
+            match is.iter().position(|field| field.names.meets(names)) {
+                None => return Err(gone("field", name, names)),
+                Some(at) if kept.last().is_some_and(|last| *last >= at) => {
+                    return Err(format!("the field `{name}::{names}` has moved forward; keep the order of the fields"));
+                }
+                Some(at) => kept.push(at),
+            }
+        }
+        let mut was = was.iter().zip(kept).peekable();
+        let part = |(at, field): (usize, &'a Field)| {
+            let Field { names, shape, has_default } = field;
+            let old = was.next_if(|(_, kept_at)| *kept_at == at);
+            let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
+            if step.is_none() {
+                if self.rules == Rules::Message {
+                    return Err(format!(
+                        "the field `{name}::{names}` is new, and requests, replies and events cannot get new fields; \
+                         append a new variant instead"
+                    ));
+                }
+                if *has_default == Some(false) {
+                    return Err(format!("the new field `{name}::{names}` has no default; add `#[serde(default)]`"));
+                }
+                self.mapping.added.get_or_insert_with(|| format!("the field `{name}::{names}`"));
+            }
+            Ok(Part { name: names.first().to_owned(), step })
+        };
+        is.iter().enumerate().map(part).collect()
+    }
+
+    fn variants(&mut self, name: &'a str, was: &'a [Variant], is: &'a [Variant]) -> Result<Vec<Part>, String> {
+        let mut parts = Vec::new();
+        for (at, (old, new)) in was.iter().zip(is).enumerate() {
+            let names = &old.names;
+            if !names.meets(&new.names) {
+                return Err(match is.iter().position(|variant| variant.names.meets(names)) {
+                    None => gone("variant", name, names),
+                    Some(now) => format!(
+                        "`{name}::{names}` was variant {at} and is now variant {now}; append new variants at the end"
+                    ),
+                });
+            }
+            let step = match (old.shape, new.shape) {
+                (Some(old), Some(shape)) => self.step_of(old, shape, Some((name, &new.names))),
+                (None, None) => UNIT,
+                _ => {
+                    return Err(format!(
+                        "the contents of `{name}::{names}` have changed; append a new variant instead"
+                    ));
+                }
+            };
+            parts.push(Part { name: String::new(), step: Some(step) });
+        }
+        let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);
+        self.mapping.added = self.mapping.added.take().or_else(|| is.get(was.len()).map(named));
+        self.mapping.removed = self.mapping.removed.take().or_else(|| was.get(is.len()).map(named));
+        parts.resize(is.len(), Part { name: String::new(), step: None });
+        Ok(parts)
+    }
+}
+
+fn gone(kind: &str, name: &str, names: &Names) -> String {
+    format!(
+        "the {kind} `{name}::{names}` is gone; keep it, or if it only has another name, add `#[serde(alias = \"{}\")]`",
+        names.first()
+    )
+}
+
+/// The shape inside all newtypes. A client may send a cycle of them, which is left as it is.
+fn unwrapped(schema: &Schema, id: ShapeId) -> ShapeId {
+    const NEWTYPES_MAX: usize = 64;
+    let inner = |id: &ShapeId| if let Shape::Newtype(_, inner) = schema.shape(*id) { Some(*inner) } else { None };
+    std::iter::successors(Some(id), inner).take(NEWTYPES_MAX).last().unwrap_or(id)
+}

@@ -1,0 +1,269 @@
+//! The structure of serde types: [`Schema`] (protocol.md §7.11).
+//!
+//! Postcard writes values without names or tags, so bytes mean something only together with their
+//! type. A schema records that type, so that another program can tell whether it reads the same
+//! meaning.
+//!
+//! | module | task |
+//! |---|---|
+//! | `trace` | finds the schema of a type through its `Deserialize` implementation |
+//! | `compare` | decides whether one schema extends another, and maps their parts |
+//! | `read`, `write` | decode and encode values of a type in the layout of an older schema |
+//!
+//! The crate serde-reflection traces types too. It needs a sample value from the user for each type
+//! that validates its input, and it does not find out which fields have defaults.
+
+mod compare;
+mod read;
+#[cfg(test)]
+mod tests;
+mod trace;
+mod write;
+
+use std::fmt;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::Message;
+pub(super) use compare::{Mapping, Rules, compare};
+pub(super) use read::decode_older;
+pub(super) use write::{NewVariants, encode_older};
+
+/// The structure of one serde type, as a graph of [`Shape`]s. A recursive type has a cycle.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "Vec<Shape>", into = "Vec<Shape>")]
+pub struct Schema {
+    /// The type itself comes first. Every [`ShapeId`] in a shape is an index of this list.
+    shapes: Vec<Shape>,
+}
+
+/// Position of a [`Shape`] in its [`Schema`].
+pub type ShapeId = usize;
+
+/// The outermost layer of a type.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Shape {
+    /// A type that could not be examined; see [`Schema::gaps`].
+    Unknown,
+    /// A type without parts.
+    Primitive(Primitive),
+    /// An optional value.
+    Option(ShapeId),
+    /// A list or a set.
+    Seq(ShapeId),
+    /// A map from keys to values.
+    Map(ShapeId, ShapeId),
+    /// A tuple, an array, or the fields of a tuple struct or a tuple variant.
+    Tuple(Vec<ShapeId>),
+    /// A name for another shape, which adds nothing to the encoding.
+    Newtype(String, ShapeId),
+    /// A struct, or the fields of a struct variant.
+    Struct(String, Vec<Field>),
+    /// An enum.
+    Enum(String, Vec<Variant>),
+}
+
+/// A type of serde's data model that has no parts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "each variant is the Rust type of that name")]
+pub enum Primitive {
+    Unit,
+    Bool,
+    I8,
+    I16,
+    I32,
+    I64,
+    I128,
+    U8,
+    U16,
+    U32,
+    U64,
+    U128,
+    F32,
+    F64,
+    Char,
+    String,
+    Bytes,
+}
+
+/// A field of a struct.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Field {
+    /// The name and its aliases.
+    pub names: Names,
+    /// The type of the field.
+    pub shape: ShapeId,
+    /// Whether the struct can be decoded without the field. `None` if the fields before it accept
+    /// no made-up value, so that this could not be tried.
+    pub has_default: Option<bool>,
+}
+
+/// A variant of an enum.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Variant {
+    /// The name and its aliases.
+    pub names: Names,
+    /// The contents; `None` for a unit variant.
+    pub shape: Option<ShapeId>,
+}
+
+/// The name of a field or a variant together with its `#[serde(alias)]`es. Serde does not tell
+/// which of them is the name.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Names(Vec<String>);
+
+impl Names {
+    /// Iterates over the names.
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+
+    /// One of the names.
+    pub fn first(&self) -> &str {
+        self.iter().next().unwrap_or_default()
+    }
+
+    /// Whether both have a name in common, and so stand for the same field or variant.
+    fn meets(&self, other: &Self) -> bool {
+        self.iter().any(|name| other.iter().any(|same| name == same))
+    }
+}
+
+impl fmt::Display for Names {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.join("|"))
+    }
+}
+
+/// Maximum number of aliases of a field or variant. It bounds the time to compare two schemas.
+const NAMES_MAX: usize = 32;
+
+/// Depth from which the text of a type leaves its parts out.
+const TEXT_DEPTH_MAX: usize = 3;
+
+impl Schema {
+    /// The shape of the type itself.
+    pub const ROOT: ShapeId = 0;
+
+    /// Finds the schema of `T` in postcard.
+    ///
+    /// # Errors
+    /// A sentence that names the part of `T` that postcard cannot carry, and the remedy.
+    pub fn of<T: Message>() -> Result<Self, String> {
+        trace::binary::<T>()
+    }
+
+    /// Finds the schema of `T` in formats for people, such as JSON. A UUID is a string there.
+    pub fn of_text<T: DeserializeOwned>() -> Self {
+        trace::text::<T>()
+    }
+
+    /// The shape with this id.
+    ///
+    /// # Panics
+    /// If the id is not one of this schema.
+    pub fn shape(&self, id: ShapeId) -> &Shape {
+        &self.shapes[id]
+    }
+
+    /// Names the types that have a part that could not be examined, so that changes of that part go
+    /// unnoticed.
+    ///
+    /// The elements of a tuple are decoded in order. So the element after a type that accepts no
+    /// made-up value, such as a product code with a check digit, is out of reach.
+    pub fn gaps(&self) -> Vec<String> {
+        let has_gap = |id: ShapeId| self.shapes[id].parts().any(|part| self.shapes[part] == Shape::Unknown);
+        let name = |id: ShapeId| {
+            let variant = self.shapes.iter().find_map(|shape| {
+                let Shape::Enum(name, variants) = shape else { return None };
+                variants.iter().find(|of| of.shape == Some(id)).map(|of| format!("{name}::{}", of.names))
+            });
+            variant.unwrap_or_else(|| self.text(id))
+        };
+        (0..self.shapes.len()).filter(|id| has_gap(*id)).map(name).collect()
+    }
+
+    /// Writes a type as Rust would, with named types by their names.
+    pub(super) fn text(&self, id: ShapeId) -> String {
+        self.text_within(id, TEXT_DEPTH_MAX)
+    }
+
+    fn text_within(&self, id: ShapeId, depth: usize) -> String {
+        let part = |id: &ShapeId| depth.checked_sub(1).map_or("…".to_owned(), |depth| self.text_within(*id, depth));
+        match &self.shapes[id] {
+            Shape::Unknown => "?".to_owned(),
+            Shape::Primitive(Primitive::Unit) => "()".to_owned(),
+            Shape::Primitive(Primitive::String) => "String".to_owned(),
+            Shape::Primitive(primitive) => format!("{primitive:?}").to_lowercase(),
+            Shape::Option(item) => format!("Option<{}>", part(item)),
+            Shape::Seq(item) => format!("Vec<{}>", part(item)),
+            Shape::Map(key, value) => format!("Map<{}, {}>", part(key), part(value)),
+            Shape::Tuple(items) if items.len() > 8 => format!("[{}; {}]", part(&items[0]), items.len()),
+            Shape::Tuple(items) => format!("({})", items.iter().map(part).collect::<Vec<_>>().join(", ")),
+            Shape::Newtype(name, _) | Shape::Struct(name, _) | Shape::Enum(name, _) => name.clone(),
+        }
+    }
+}
+
+/// Lists the type, and then each named type in it on a line of its own.
+impl fmt::Display for Schema {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text(Self::ROOT))?;
+        for shape in &self.shapes {
+            let field = |field: &Field| format!("{}: {}", field.names, self.text(field.shape));
+            let variant = |variant: &Variant| match variant.shape.map(|id| (id, &self.shapes[id])) {
+                None => variant.names.to_string(),
+                Some((_, Shape::Struct(name, _))) if name.contains("::") => format!("{} {{ .. }}", variant.names),
+                Some((id, Shape::Tuple(_))) => format!("{}{}", variant.names, self.text(id)),
+                Some((id, _)) => format!("{}({})", variant.names, self.text(id)),
+            };
+            let (kind, name, parts): (_, _, Vec<_>) = match shape {
+                Shape::Newtype(name, inner) => {
+                    write!(f, "\n  struct {name}({})", self.text(*inner))?;
+                    continue;
+                }
+                Shape::Struct(name, fields) => ("struct", name, fields.iter().map(field).collect()),
+                Shape::Enum(name, variants) => ("enum", name, variants.iter().map(variant).collect()),
+                _ => continue,
+            };
+            write!(f, "\n  {kind} {name} {{ {} }}", parts.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+impl Shape {
+    /// Iterates over the shapes that this one contains directly.
+    fn parts(&self) -> Box<dyn Iterator<Item = ShapeId> + '_> {
+        match self {
+            Self::Unknown | Self::Primitive(_) => Box::new([].into_iter()),
+            Self::Option(item) | Self::Seq(item) | Self::Newtype(_, item) => Box::new([*item].into_iter()),
+            Self::Map(key, value) => Box::new([*key, *value].into_iter()),
+            Self::Tuple(items) => Box::new(items.iter().copied()),
+            Self::Struct(_, fields) => Box::new(fields.iter().map(|field| field.shape)),
+            Self::Enum(_, variants) => Box::new(variants.iter().filter_map(|variant| variant.shape)),
+        }
+    }
+}
+
+impl TryFrom<Vec<Shape>> for Schema {
+    type Error = &'static str;
+
+    fn try_from(shapes: Vec<Shape>) -> Result<Self, Self::Error> {
+        let has_few_names = |shape: &Shape| match shape {
+            Shape::Struct(_, fields) => fields.iter().all(|field| field.names.0.len() <= NAMES_MAX),
+            Shape::Enum(_, variants) => variants.iter().all(|variant| variant.names.0.len() <= NAMES_MAX),
+            _ => true,
+        };
+        let is_closed = shapes.iter().flat_map(Shape::parts).all(|part| part < shapes.len());
+        let is_valid = !shapes.is_empty() && is_closed && shapes.iter().all(has_few_names);
+        is_valid.then_some(Self { shapes }).ok_or("these shapes are no schema")
+    }
+}
+
+impl From<Schema> for Vec<Shape> {
+    fn from(schema: Schema) -> Self {
+        schema.shapes
+    }
+}

@@ -1,0 +1,215 @@
+//! Decodes a value from the layout of an older schema: [`decode_older`].
+//!
+//! A struct with new fields gets its old ones as a map from their names. Its derived implementation
+//! then fills in the defaults. Parts without differences go to postcard directly.
+
+use std::marker::PhantomData;
+
+use postcard::de_flavors::Slice;
+use serde::de::value::{Error, StrDeserializer, U32Deserializer};
+use serde::de::{
+    Deserialize, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, MapAccess, SeqAccess,
+    VariantAccess, Visitor,
+};
+
+use super::Mapping;
+use super::compare::Cursor;
+
+/// Decodes a value that must take up all bytes. Fields that the older schema lacks get their
+/// defaults.
+///
+/// # Errors
+/// A sentence that says what is wrong with the bytes.
+pub(in crate::service) fn decode_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, String> {
+    let mut from = postcard::Deserializer::from_bytes(bytes);
+    let value = read(&mut from, mapping.root(), PhantomData).map_err(|error| error.to_string())?;
+    match from.finalize().map_err(|error| error.to_string())? {
+        [] => Ok(value),
+        rest => Err(format!("{} bytes are left over", rest.len())),
+    }
+}
+
+type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
+
+fn read<'de, T: DeserializeSeed<'de>>(from: &mut Input<'de>, at: Cursor<'_>, seed: T) -> Result<T::Value, Error> {
+    if at.is_same() { seed.deserialize(from).map_err(Error::custom) } else { seed.deserialize(Reader { from, at }) }
+}
+
+/// Deserializer for a value that has a difference somewhere inside.
+struct Reader<'a, 'de> {
+    from: &'a mut Input<'de>,
+    at: Cursor<'a>,
+}
+
+impl<'a, 'de> Reader<'a, 'de> {
+    /// Reads a length, a flag or the index of a variant.
+    fn number<T: Deserialize<'de>>(&mut self) -> Result<T, Error> {
+        T::deserialize(&mut *self.from).map_err(Error::custom)
+    }
+
+    fn parts(self, left: usize, kind: Kind) -> Parts<'a, 'de> {
+        Parts { from: self.from, at: self.at, kind, next: 0, left }
+    }
+}
+
+macro_rules! forward {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            self.from.$method(visitor).map_err(Error::custom)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for Reader<'_, 'de> {
+    type Error = Error;
+
+    forward! {
+        deserialize_any deserialize_ignored_any deserialize_identifier deserialize_unit deserialize_bool
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+        deserialize_f32 deserialize_f64 deserialize_char deserialize_str deserialize_string
+        deserialize_bytes deserialize_byte_buf
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
+        if self.number()? { visitor.visit_some(Reader { at: self.at.kept(0), ..self }) } else { visitor.visit_none() }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
+        let len = self.number()?;
+        visitor.visit_seq(self.parts(len, Kind::Items))
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(mut self, visitor: V) -> Result<V::Value, Error> {
+        let len = self.number()?;
+        visitor.visit_map(self.parts(len, Kind::Items))
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_seq(self.parts(len, Kind::Fields))
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.struct_variant(fields, visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_enum(self)
+    }
+}
+
+impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
+        let index: u32 = self.number()?;
+        Ok((seed.deserialize(U32Deserializer::new(index))?, Self { at: self.at.kept(index as usize), ..self }))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Reader<'_, 'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        read(self.from, self.at, seed)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Result<V::Value, Error> {
+        let has_new_fields = self.at.has_new_parts();
+        let parts = self.parts(fields.len(), Kind::Fields);
+        if has_new_fields { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
+    }
+}
+
+/// The relation between the parts of a value and those of its shape.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Any number of items or entries, all of one shape.
+    Items,
+    /// One value for each element or field.
+    Fields,
+}
+
+/// The parts of one value.
+struct Parts<'a, 'de> {
+    from: &'a mut Input<'de>,
+    at: Cursor<'a>,
+    kind: Kind,
+    /// Position in the shape of the part that is read next.
+    next: usize,
+    /// Number of the items, entries or elements that are still to come.
+    left: usize,
+}
+
+impl<'de> SeqAccess<'de> for Parts<'_, 'de> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        let at = self.at.kept(self.next);
+        (self.left, self.next) = (left, self.next + usize::from(self.kind == Kind::Fields));
+        read(self.from, at, seed).map(Some)
+    }
+}
+
+impl<'de> MapAccess<'de> for Parts<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+        if self.kind == Kind::Items {
+            return self.next_element_seed(seed);
+        }
+        while self.at.part(self.next).is_none() {
+            self.next += 1;
+        }
+        self.at.name(self.next).map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        if self.kind == Kind::Items {
+            return read(self.from, self.at.kept(1), seed);
+        }
+        self.next += 1;
+        read(self.from, self.at.kept(self.next - 1), seed)
+    }
+}

@@ -1,0 +1,360 @@
+//! The deserializer of a pass: [`At`]. It reports to the [`Tracer`] what a type asks for.
+
+use std::any::type_name;
+use std::fmt;
+use std::hash::{Hash, Hasher};
+
+use serde::de::value::{StrDeserializer, U32Deserializer};
+use serde::de::{DeserializeSeed, Deserializer, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
+
+use super::tracer::{CompoundId, Content, Goal, Layout, Tracer, Way};
+use crate::service::schema::Primitive;
+
+/// The error of a pass. It keeps only the name of a missing field.
+#[derive(Debug, thiserror::Error)]
+#[error("a made-up value was refused")]
+pub(super) struct Refused(Option<&'static str>);
+
+impl Refused {
+    pub(super) const VALUE: Self = Self(None);
+
+    /// The field without a default that a struct has missed.
+    pub(super) fn missing(&self) -> Option<&'static str> {
+        self.0
+    }
+}
+
+impl serde::de::Error for Refused {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::VALUE
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        Self(Some(field))
+    }
+}
+
+type Traced<T> = Result<T, Refused>;
+
+/// Deserializer for the value in one slot.
+pub(super) struct At<'a> {
+    tracer: &'a mut Tracer,
+    way: Way<'a>,
+}
+
+impl<'a> At<'a> {
+    pub(super) fn new(tracer: &'a mut Tracer, way: Way<'a>) -> Self {
+        Self { tracer, way }
+    }
+
+    /// Notes that the slot has a type with parts, and returns the access to them.
+    fn parts(self, layout: Layout, rust_type: Option<&'static str>) -> Parts<'a> {
+        let Self { tracer, way } = self;
+        let id = tracer.note_compound(way.slot, layout, rust_type);
+        Parts { tracer, way, id, layout, next: 0, left: 0 }
+    }
+
+    /// Like [`parts`](Self::parts), for the type that the visitor `V` produces.
+    fn parts_of<'de, V: Visitor<'de>>(self, layout: Layout) -> Parts<'a> {
+        self.parts(layout, Some(type_name::<(V, V::Value)>()))
+    }
+}
+
+/// Implements the methods for types without parts.
+macro_rules! primitives {
+    ($sample:ident; $($method:ident: $primitive:ident, $visit:ident($($value:expr)?);)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
+            self.tracer.note(self.way.slot, Content::Primitive(Primitive::$primitive));
+            let $sample = self.tracer.sample(self.way);
+            let _ = $sample;
+            visitor.$visit($($value)?)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for At<'_> {
+    type Error = Refused;
+
+    primitives! { sample;
+        deserialize_unit: Unit, visit_unit();
+        deserialize_bool: Bool, visit_bool(sample.number() % 2 == 1);
+        deserialize_i8: I8, visit_i8(sample.number() as i8);
+        deserialize_i16: I16, visit_i16(sample.number() as i16);
+        deserialize_i32: I32, visit_i32(sample.number() as i32);
+        deserialize_i64: I64, visit_i64(sample.number() as i64);
+        deserialize_i128: I128, visit_i128(sample.number().into());
+        deserialize_u8: U8, visit_u8(sample.number() as u8);
+        deserialize_u16: U16, visit_u16(sample.number() as u16);
+        deserialize_u32: U32, visit_u32(sample.number() as u32);
+        deserialize_u64: U64, visit_u64(sample.number());
+        deserialize_u128: U128, visit_u128(sample.number().into());
+        deserialize_f32: F32, visit_f32(sample.number() as f32);
+        deserialize_f64: F64, visit_f64(sample.number() as f64);
+        deserialize_char: Char, visit_char(sample.text().chars().next().unwrap_or(' '));
+        deserialize_str: String, visit_str(&sample.text());
+        deserialize_string: String, visit_string(sample.text());
+        deserialize_bytes: Bytes, visit_bytes(&sample.bytes());
+        deserialize_byte_buf: Bytes, visit_byte_buf(sample.bytes());
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.tracer.is_text()
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
+        self.tracer.note_self_describing(self.way.slot);
+        visitor.visit_str(&self.tracer.sample(self.way).text())
+    }
+
+    serde::forward_to_deserialize_any!(identifier ignored_any);
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Traced<V::Value> {
+        self.deserialize_unit(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Traced<V::Value> {
+        self.parts_of::<V>(Layout::Newtype(name)).enter(0, |at| visitor.visit_newtype_struct(at))
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
+        let mut parts = self.parts_of::<V>(Layout::Option);
+        if parts.items() == 0 { visitor.visit_none() } else { parts.enter(0, |at| visitor.visit_some(at)) }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
+        let mut parts = self.parts_of::<V>(Layout::Seq);
+        visitor.visit_seq(Parts { left: parts.items(), ..parts })
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Traced<V::Value> {
+        let mut parts = self.parts_of::<V>(Layout::Map);
+        visitor.visit_map(Parts { left: parts.items(), ..parts })
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
+        visitor.visit_seq(Parts { left: len, ..self.parts_of::<V>(Layout::Tuple(len)) })
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(self, name: &'static str, len: usize, visitor: V) -> Traced<V::Value> {
+        self.parts_of::<V>(Layout::Newtype(name)).enter(0, |at| at.tuple_variant(len, visitor))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Traced<V::Value> {
+        self.parts_of::<V>(Layout::Struct(name, fields)).visit_struct(fields, visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Traced<V::Value> {
+        visitor.visit_enum(self.parts_of::<V>(Layout::Enum(name, variants)))
+    }
+}
+
+impl At<'_> {
+    fn tuple_variant<'de, V: Visitor<'de>>(self, len: usize, visitor: V) -> Traced<V::Value> {
+        visitor.visit_seq(Parts { left: len, ..self.parts(Layout::Tuple(len), None) })
+    }
+}
+
+/// The parts of the type in one slot.
+struct Parts<'a> {
+    tracer: &'a mut Tracer,
+    way: Way<'a>,
+    id: CompoundId,
+    layout: Layout,
+    /// Position of the next element or field, or of the chosen variant.
+    next: usize,
+    /// Number of the items, entries or fields that are still to come.
+    left: usize,
+}
+
+impl Parts<'_> {
+    /// Position of the part that leads to the goal.
+    fn on_route(&self) -> Option<usize> {
+        self.way.route?.first().copied()
+    }
+
+    /// The goal of the pass, if this type is at the end of the route.
+    fn goal(&self) -> Option<Goal> {
+        self.way.route?.is_empty().then(|| self.tracer.goal())
+    }
+
+    /// Whether the pass only goes through this type, and needs no value of it.
+    fn is_passed(&self) -> bool {
+        self.on_route().is_some() && !matches!(self.tracer.goal(), Goal::Sample { .. })
+    }
+
+    /// Lets `run` deserialize the part at `position`.
+    fn enter<T>(&mut self, position: usize, run: impl FnOnce(At<'_>) -> Traced<T>) -> Traced<T> {
+        let slot = self.tracer.slot(self.id, position).ok_or(Refused::VALUE)?;
+        let route = self.way.route.and_then(|route| route.strip_prefix(&[position]));
+        self.tracer.enter(Way { slot, route, ..self.way }, run)
+    }
+
+    /// Number of the items of an option, a list or a map. They are empty unless the route or a
+    /// variation needs an item.
+    fn items(&mut self) -> usize {
+        let is_cheap = |at| self.tracer.slot(self.id, at).is_none_or(|slot| self.tracer.cost(slot) == (false, 0));
+        let varied = if self.way.variation == 0 || !is_cheap(0) || !is_cheap(1) {
+            0
+        } else if self.tracer.validates(self.way.slot) {
+            self.tracer.sample(self.way).len()
+        } else {
+            1
+        };
+        varied.max(self.on_route().is_some().into())
+    }
+
+    fn visit_struct<'de, V: Visitor<'de>>(self, fields: &'static [&'static str], visitor: V) -> Traced<V::Value> {
+        let (id, takes_names) = (self.id, self.tracer.takes_names(self.id));
+        let goal = self.goal();
+        let positions = match goal {
+            Some(Goal::Identify(_)) => vec![0],
+            Some(Goal::Omit(omitted)) if takes_names => {
+                let can_be_made = |at| self.tracer.slot(id, at).is_some_and(|slot| !self.tracer.cost(slot).0);
+                (0..self.tracer.len(id)).rev().filter(|at| *at != omitted && can_be_made(*at)).collect()
+            }
+            Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
+            _ if takes_names && self.is_passed() => self.on_route().into_iter().collect(),
+            _ => return visitor.visit_seq(Parts { left: fields.len(), ..self }),
+        };
+        let mut named = NamedFields { parts: self, positions };
+        let value = visitor.visit_map(&mut named);
+        if let Some(Goal::Omit(omitted)) = goal {
+            named.parts.tracer.note_omitted(id, omitted, value.as_ref().map(drop));
+        }
+        Err(named.parts.tracer.stop())
+    }
+
+    /// Finds out for which field or variant the stated name with this index stands, and ends the pass.
+    fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name: usize, seed: K) -> Refused {
+        if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
+            && let Some(text) = names.get(name)
+            && let Ok(key) = seed.deserialize(StrDeserializer::<Refused>::new(text))
+        {
+            // A derived implementation maps names to a small enum, and aliases to the same variant.
+            let mut hasher = siphasher::sip::SipHasher13::new();
+            if size_of_val(&key) <= 2 {
+                std::mem::discriminant(&key).hash(&mut hasher)
+            } else {
+                name.hash(&mut hasher)
+            }
+            self.tracer.note_identity(self.id, name, hasher.finish());
+        }
+        self.tracer.stop()
+    }
+}
+
+impl<'de> SeqAccess<'de> for Parts<'_> {
+    type Error = Refused;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Traced<Option<T::Value>> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        let position = self.next;
+        (self.left, self.next) = (left, position + usize::from(self.layout != Layout::Seq));
+        self.enter(position, |at| seed.deserialize(at)).map(Some)
+    }
+}
+
+impl<'de> MapAccess<'de> for Parts<'_> {
+    type Error = Refused;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
+        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
+        self.left = left;
+        self.enter(0, |at| seed.deserialize(at)).map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
+        self.enter(1, |at| seed.deserialize(at))
+    }
+
+    /// Goes to the value without a key, which its type might refuse.
+    fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+        value: V,
+    ) -> Traced<Option<(K::Value, V::Value)>> {
+        if self.is_passed() && self.on_route() == Some(1) {
+            return self.next_value_seed(value).and_then(|_| Err(self.tracer.stop()));
+        }
+        self.next_key_seed(key)?.map(|key| Ok((key, self.next_value_seed(value)?))).transpose()
+    }
+}
+
+impl<'de> EnumAccess<'de> for Parts<'_> {
+    type Error = Refused;
+    type Variant = Self;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Traced<(V::Value, Self)> {
+        if let Some(Goal::Identify(name)) = self.goal() {
+            return Err(self.identify(name, seed));
+        }
+        let len = self.tracer.len(self.id);
+        let rotated = (0..len).map(|at| (at + self.way.variation as usize) % len);
+        let cheapest = rotated.min_by_key(|at| self.tracer.slot(self.id, *at).map(|slot| self.tracer.cost(slot)));
+        self.next = self.on_route().or(cheapest).ok_or(Refused::VALUE)?;
+        let variant = match self.tracer.names(self.id).get(self.next) {
+            Some([name, ..]) if self.tracer.is_text() => seed.deserialize(StrDeserializer::new(name)),
+            _ => seed.deserialize(U32Deserializer::new(self.next as u32)),
+        };
+        Ok((variant?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Parts<'_> {
+    type Error = Refused;
+
+    fn unit_variant(mut self) -> Traced<()> {
+        self.enter(self.next, |at| {
+            at.tracer.note(at.way.slot, Content::Nothing);
+            Ok(())
+        })
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Traced<T::Value> {
+        self.enter(self.next, |at| seed.deserialize(at))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(mut self, len: usize, visitor: V) -> Traced<V::Value> {
+        self.enter(self.next, |at| at.tuple_variant(len, visitor))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(mut self, fields: &'static [&'static str], visitor: V) -> Traced<V::Value> {
+        self.enter(self.next, |at| at.parts(Layout::Struct("", fields), None).visit_struct(fields, visitor))
+    }
+}
+
+/// Some fields of a struct, as a map from their names.
+struct NamedFields<'a> {
+    parts: Parts<'a>,
+    /// Positions of the fields that are still to come, the next one last.
+    positions: Vec<usize>,
+}
+
+impl<'de> MapAccess<'de> for NamedFields<'_> {
+    type Error = Refused;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Traced<Option<K::Value>> {
+        if let Some(Goal::Identify(name)) = self.parts.goal() {
+            return Err(self.parts.identify(name, seed));
+        }
+        let Some(position) = self.positions.pop() else { return Ok(None) };
+        self.parts.next = position;
+        let names = self.parts.tracer.names(self.parts.id);
+        let name = names.get(position).and_then(|names| names.first()).ok_or(Refused::VALUE)?;
+        seed.deserialize(StrDeserializer::new(name)).map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Traced<V::Value> {
+        self.parts.enter(self.parts.next, |at| seed.deserialize(at))
+    }
+}

@@ -1,0 +1,97 @@
+//! Made-up values for types that validate their input.
+
+/// Texts in the forms that common types demand.
+const TEXTS: &[&str] = &[
+    "",
+    "1",
+    "abc",
+    "ABC",
+    "AB",
+    "abcdefgh",
+    "67e55044-10b1-426f-9247-bb680e5fe0c8",
+    "01ARZ3NDEKTSV4RRFFQ69G5FAV",
+    "2001-01-01T01:01:01Z",
+    "2001-01-01T01:01:01",
+    "2001-01-01T01:01:01+00:00[UTC]",
+    "2001-01-01",
+    "01:01:01",
+    "1s",
+    "PT1S",
+    "UTC",
+    "Mon",
+    "https://example.org/",
+    "a@example.org",
+    "example.org",
+    "/a",
+    "a/b",
+    "a:b",
+    "a-1",
+    "A-1",
+    "127.0.0.1",
+    "127.0.0.1:1",
+    "127.0.0.0/8",
+    "::1",
+    "02:00:00:00:00:01",
+    "1.0.0",
+    "1.5",
+    "USD",
+    "+12025550101",
+    "AAAA",
+    "0x01",
+    "010101010101010101010101",
+    "01010101010101010101010101010101",
+    "0101010101010101010101010101010101010101",
+    "0101010101010101010101010101010101010101010101010101010101010101",
+];
+
+const NUMBERS: &[u64] = &[0, 1, 2, 7, 10, 18, 64, 100, 200, 1000, 1024, 2001, 8080, 1 << 16, 1 << 20, 1 << 30, 1 << 40];
+
+/// Number of variations after which a type counts as one that accepts no made-up value.
+pub(super) const VARIATIONS_MAX: u32 = 200;
+
+/// The choice of one made-up value.
+///
+/// Variation 0 gives the plainest values. Odd variations give rising numbers, for rules such as
+/// "start before end", and ever longer lists. Even ones go through the tables above.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub(super) variation: u32,
+    /// Number of the values that were made before this one in the same pass.
+    pub(super) serial: u32,
+    /// Whether variation 0 gives zeros and empty texts, which `skip_serializing_if` often tests for.
+    pub(super) is_empty: bool,
+}
+
+impl Sample {
+    pub(super) fn number(self) -> u64 {
+        match self.variation {
+            0 => u64::from(!self.is_empty),
+            odd if odd % 2 == 1 => u64::from((odd / 2 + self.serial) % 100 + 1),
+            _ => self.pick(NUMBERS),
+        }
+    }
+
+    pub(super) fn text(self) -> String {
+        match self.variation {
+            0 if self.is_empty => String::new(),
+            even if even > 0 && even % 2 == 0 => self.pick(TEXTS).to_owned(),
+            _ => "a".repeat(self.len().max(1)),
+        }
+    }
+
+    pub(super) fn bytes(self) -> Vec<u8> {
+        vec![1; self.len()]
+    }
+
+    /// Length of a list that its own type validates.
+    pub(super) fn len(self) -> usize {
+        self.variation.div_ceil(2) as usize
+    }
+
+    /// All values of a pass take the same item in the first round through a table, and different
+    /// ones in later rounds.
+    fn pick<T: Copy>(self, table: &[T]) -> T {
+        let turn = self.variation as usize / 2 - 1;
+        table[(turn + turn / table.len() * self.serial as usize) % table.len()]
+    }
+}

@@ -1,0 +1,221 @@
+//! Encodes a value in the layout of an older schema: [`encode_older`].
+
+use std::cell::Cell;
+
+use serde::ser::{self, Serialize, Serializer};
+
+use super::Mapping;
+use super::compare::Cursor;
+
+/// The treatment of a variant that the older schema lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::service) enum NewVariants {
+    /// The value cannot be encoded.
+    Refused,
+    /// The variant is written as it is. Only this program can read the result.
+    Kept,
+}
+
+/// Appends `value` to `to` without the fields that the older schema lacks.
+///
+/// # Errors
+/// A sentence that names a refused variant, or the error of the type's `Serialize` implementation.
+pub(in crate::service) fn encode_older<T: Serialize>(
+    value: &T,
+    mapping: &Mapping,
+    new_variants: NewVariants,
+    to: Vec<u8>,
+) -> Result<Vec<u8>, String> {
+    let refused = &Cell::new(None);
+    let at = Place { cursor: mapping.root(), new_variants, refused };
+    postcard::to_extend(&Older(value, at), to).map_err(|error| match refused.get() {
+        Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
+        None => error.to_string(),
+    })
+}
+
+/// The position of a value in the mapping.
+#[derive(Clone, Copy)]
+struct Place<'a> {
+    cursor: Cursor<'a>,
+    new_variants: NewVariants,
+    /// Names of the enum and the variant that was refused. Postcard's errors carry no text.
+    refused: &'a Cell<Option<(&'static str, &'static str)>>,
+}
+
+impl Place<'_> {
+    /// The place of a part; `None` if the older schema lacks it.
+    fn part(self, position: usize) -> Option<Self> {
+        self.cursor.part(position).map(|cursor| Self { cursor, ..self })
+    }
+
+    /// The place of a part that is written in any case.
+    fn kept(self, position: usize) -> Self {
+        Self { cursor: self.cursor.kept(position), ..self }
+    }
+
+    fn variant<E: ser::Error>(self, name: &'static str, index: u32, variant: &'static str) -> Result<Self, E> {
+        if self.part(index as usize).is_none() && self.new_variants == NewVariants::Refused {
+            self.refused.set(Some((name, variant)));
+            return Err(E::custom("a new variant"));
+        }
+        Ok(self.kept(index as usize))
+    }
+}
+
+/// A value that is serialized in the older layout.
+struct Older<'a, T: ?Sized>(&'a T, Place<'a>);
+
+impl<T: Serialize + ?Sized> Serialize for Older<'_, T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let Self(value, at) = *self;
+        if at.cursor.is_same() { value.serialize(to) } else { value.serialize(Writer::new(to, at)) }
+    }
+}
+
+/// Passes a value or its parts on to `to`, and leaves new fields out.
+struct Writer<'a, S> {
+    to: S,
+    at: Place<'a>,
+    /// Position of the next element or field.
+    next: usize,
+}
+
+impl<'a, S> Writer<'a, S> {
+    fn new(to: S, at: Place<'a>) -> Self {
+        Self { to, at, next: 0 }
+    }
+
+    /// The place of the next element or field; `None` if the older schema lacks it.
+    fn advance(&mut self) -> Option<Place<'a>> {
+        self.next += 1;
+        self.at.part(self.next - 1)
+    }
+}
+
+macro_rules! forward {
+    ($($method:ident($($value:ident: $type:ty)?))*) => {
+        $(fn $method(self $(, $value: $type)?) -> Result<S::Ok, S::Error> {
+            self.to.$method($($value)?)
+        })*
+    };
+}
+
+impl<'a, S: Serializer> Serializer for Writer<'a, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+    type SerializeSeq = Writer<'a, S::SerializeSeq>;
+    type SerializeTuple = Writer<'a, S::SerializeTuple>;
+    type SerializeTupleStruct = Writer<'a, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = Writer<'a, S::SerializeTupleVariant>;
+    type SerializeMap = Writer<'a, S::SerializeMap>;
+    type SerializeStruct = Writer<'a, S::SerializeStruct>;
+    type SerializeStructVariant = Writer<'a, S::SerializeStructVariant>;
+
+    forward! {
+        serialize_unit() serialize_none() serialize_unit_struct(name: &'static str) serialize_bool(v: bool)
+        serialize_i8(v: i8) serialize_i16(v: i16) serialize_i32(v: i32) serialize_i64(v: i64) serialize_i128(v: i128)
+        serialize_u8(v: u8) serialize_u16(v: u16) serialize_u32(v: u32) serialize_u64(v: u64) serialize_u128(v: u128)
+        serialize_f32(v: f32) serialize_f64(v: f64) serialize_char(v: char) serialize_str(v: &str)
+        serialize_bytes(v: &[u8])
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.to.is_human_readable()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        self.to.serialize_some(&Older(value, self.at.kept(0)))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Result<S::Ok, S::Error> {
+        self.to.serialize_newtype_struct(name, &Older(value, self.at))
+    }
+
+    fn serialize_unit_variant(self, name: &'static str, index: u32, variant: &'static str) -> Result<S::Ok, S::Error> {
+        self.at.variant(name, index, variant)?;
+        self.to.serialize_unit_variant(name, index, variant)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        let at = self.at.variant(name, index, variant)?;
+        self.to.serialize_newtype_variant(name, index, variant, &Older(value, at))
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        len: usize,
+    ) -> Result<Self::SerializeTupleVariant, S::Error> {
+        let at = self.at.variant(name, index, variant)?;
+        Ok(Writer::new(self.to.serialize_tuple_variant(name, index, variant, len)?, at))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        len: usize,
+    ) -> Result<Self::SerializeStructVariant, S::Error> {
+        let at = self.at.variant(name, index, variant)?;
+        Ok(Writer::new(self.to.serialize_struct_variant(name, index, variant, len)?, at))
+    }
+
+    fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
+        Ok(Writer::new(self.to.serialize_seq(len)?, self.at))
+    }
+
+    fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+        Ok(Writer::new(self.to.serialize_map(len)?, self.at))
+    }
+
+    fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
+        Ok(Writer::new(self.to.serialize_tuple(len)?, self.at))
+    }
+
+    fn serialize_tuple_struct(self, name: &'static str, len: usize) -> Result<Self::SerializeTupleStruct, S::Error> {
+        Ok(Writer::new(self.to.serialize_tuple_struct(name, len)?, self.at))
+    }
+
+    fn serialize_struct(self, name: &'static str, len: usize) -> Result<Self::SerializeStruct, S::Error> {
+        Ok(Writer::new(self.to.serialize_struct(name, len)?, self.at))
+    }
+}
+
+/// Implements the trait for the parts of one kind of value. Each method names the place of its part.
+macro_rules! parts {
+    ($writer:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
+        $(impl<S: ser::$kind> ser::$kind for Writer<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, $($key: &'static str,)? value: &T) -> Result<(), S::Error> {
+                let $writer = self;
+                $place.map_or(Ok(()), |at| $writer.to.$method($($key,)? &Older(value, at)))
+            })*
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.to.end()
+            }
+        })*
+    };
+}
+
+parts! { writer;
+    SerializeSeq { serialize_element() => writer.at.part(0); }
+    SerializeMap { serialize_key() => writer.at.part(0); serialize_value() => writer.at.part(1); }
+    SerializeTuple { serialize_element() => writer.advance(); }
+    SerializeTupleStruct { serialize_field() => writer.advance(); }
+    SerializeTupleVariant { serialize_field() => writer.advance(); }
+    SerializeStruct { serialize_field(key) => writer.advance(); }
+    SerializeStructVariant { serialize_field(key) => writer.advance(); }
+}

@@ -1,0 +1,165 @@
+//! One version of a service, as the log records it: [`Descriptor`].
+
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::Introduction;
+use crate::service::schema::Schema;
+use crate::service::{Service, decode, encode};
+use crate::session::mix_bytes;
+
+/// Maximum length of an encoded [`Descriptor`] or [`Introduction`] in bytes. A field or a variant
+/// takes about 4 bytes beside its name.
+pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
+
+/// The name and the version of a service, and for a [`Service`] the schemas of its types.
+///
+/// Version 0 means that no log entry has set the descriptor. In mode `unreplicated` it stays so, and
+/// the other fields are those of the program.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Descriptor {
+    name: String,
+    version: u32,
+    /// Number of partitions; 0 unless the service is a parallel one.
+    partitions: usize,
+    schemas: Option<Schemas>,
+}
+
+/// The schemas of a [`Service`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(in crate::service) struct Schemas {
+    /// Those of [`MESSAGES`].
+    messages: [Schema; 3],
+    state: Schema,
+}
+
+/// The values that clients and a service exchange, as messages name them.
+pub(super) const MESSAGES: [&str; 3] = ["requests", "replies", "events"];
+
+impl Descriptor {
+    /// Describes a [`StateMachine`](crate::StateMachine), which has no schemas.
+    pub fn bytewise(name: &str, version: u32) -> Self {
+        Self { name: name.to_owned(), version, partitions: 0, schemas: None }
+    }
+
+    /// Describes a service. The error names a type that the encoding cannot carry.
+    pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
+        let schemas = Some(Schemas::clone(&*Schemas::of::<S>()?));
+        Ok(Self { partitions: S::PARTITION_COUNT, schemas, ..Self::bytewise(name, S::VERSION) })
+    }
+
+    /// This descriptor with another version.
+    #[must_use]
+    pub fn with_version(&self, version: u32) -> Self {
+        Self { version, ..self.clone() }
+    }
+
+    pub(in crate::service) fn with_partitions(self, partitions: usize) -> Self {
+        Self { partitions, ..self }
+    }
+
+    /// The name of the service.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The [version](crate::StateMachine::VERSION) of the service.
+    #[inline]
+    pub fn version(&self) -> u32 {
+        self.version
+    }
+
+    pub(in crate::service) fn partitions(&self) -> usize {
+        self.partitions
+    }
+
+    pub(in crate::service) fn schemas(&self) -> Option<&Schemas> {
+        self.schemas.as_ref()
+    }
+
+    /// Whether the descriptor has schemas, as that of a [`Service`] does.
+    pub fn is_typed(&self) -> bool {
+        self.schemas.is_some()
+    }
+
+    /// A hash of the whole descriptor.
+    pub fn fingerprint(&self) -> u64 {
+        mix_bytes(&self.emit())
+    }
+
+    /// The introduction of a client that was built with this version, and states the name.
+    pub fn introduction(&self) -> Introduction {
+        Introduction::new(self.schemas.as_ref().map(|schemas| schemas.messages.clone())).named(&self.name)
+    }
+
+    /// Encodes the descriptor with postcard. Equal descriptors give equal bytes.
+    pub fn emit(&self) -> Bytes {
+        encode(self)
+    }
+
+    /// Decodes a descriptor. Any bytes are safe.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        (bytes.len() <= DESCRIPTOR_LEN_MAX).then(|| decode(bytes).ok()).flatten()
+    }
+}
+
+/// Lists the name, the version and the types on several lines.
+impl fmt::Display for Descriptor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "service {}, version {}", self.name, self.version)?;
+        if self.partitions > 0 {
+            write!(f, ", {} partitions", self.partitions)?;
+        }
+        self.schemas.iter().flat_map(Schemas::all).try_for_each(|(role, schema)| write!(f, "\n{role}: {schema}"))
+    }
+}
+
+impl Schemas {
+    /// Traces the types of a service. The error names a type that the encoding cannot carry.
+    pub(in crate::service) fn of<S: Service>() -> Result<Arc<Self>, String> {
+        // The result depends only on the type. A simulation starts thousands of nodes, and an HTTP
+        // server opens a client for each session.
+        static TRACED: Mutex<BTreeMap<TypeId, Result<Arc<Schemas>, String>>> = Mutex::new(BTreeMap::new());
+        let mut traced = TRACED.lock().unwrap_or_else(PoisonError::into_inner);
+        traced.entry(TypeId::of::<S>()).or_insert_with(|| Self::trace::<S>().map(Arc::new)).clone()
+    }
+
+    fn trace<S: Service>() -> Result<Self, String> {
+        let of = |role: &str, traced: Result<Schema, String>| {
+            traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
+        };
+        let [requests, replies, events] = MESSAGES;
+        let messages = [
+            of(requests, Schema::of::<S::Request>())?,
+            of(replies, Schema::of::<S::Reply>())?,
+            of(events, Schema::of::<S::Event>())?,
+        ];
+        Ok(Self { messages, state: of("state", Schema::of::<S>())? })
+    }
+
+    pub(super) fn messages(&self) -> &[Schema; 3] {
+        &self.messages
+    }
+
+    pub(in crate::service) fn request(&self) -> &Schema {
+        &self.messages[0]
+    }
+
+    pub(in crate::service) fn reply(&self) -> &Schema {
+        &self.messages[1]
+    }
+
+    pub(in crate::service) fn state(&self) -> &Schema {
+        &self.state
+    }
+
+    /// Iterates over the messages and then the state, each with its name.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&'static str, &Schema)> {
+        MESSAGES.into_iter().zip(&self.messages).chain([("state", &self.state)])
+    }
+}

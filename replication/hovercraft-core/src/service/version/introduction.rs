@@ -1,0 +1,114 @@
+//! The service that a client expects: [`Introduction`].
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::descriptor::MESSAGES;
+use super::{DESCRIPTOR_LEN_MAX, Descriptor, Schemas};
+use crate::service::schema::{Rules, Schema, compare};
+use crate::service::{Service, decode, encode};
+use crate::session::mix_bytes;
+
+/// Maximum number of characters in the text of [`Fit::Foreign`]. The text repeats names that a
+/// client has chosen.
+const DIFFERENCE_LEN_MAX: usize = 300;
+
+/// The name of the service that a client expects, and the schemas of its requests, replies and
+/// events. A client may leave out either. The default states nothing, and fits every service.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Introduction {
+    name: Option<String>,
+    messages: Option<[Schema; 3]>,
+}
+
+/// The relation of a client to the version in force.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Fit {
+    /// The version knows every request, reply and event that the client knows.
+    Covered,
+    /// The client knows further variants at the end of an enum. All other values mean the same.
+    Ahead,
+    /// The same bytes may mean something else. The text states the first difference.
+    Foreign(String),
+}
+
+impl Introduction {
+    pub(super) fn new(messages: Option<[Schema; 3]>) -> Self {
+        Self { name: None, messages }
+    }
+
+    /// The introduction of a client that exchanges the values of `S`.
+    ///
+    /// # Errors
+    /// A sentence that names a type of `S` that the encoding cannot carry.
+    pub fn of<S: Service>() -> Result<Self, String> {
+        Ok(Self::new(Some(Schemas::of::<S>()?.messages().clone())))
+    }
+
+    /// This introduction, which also states the name of the service.
+    #[must_use]
+    pub fn named(self, name: &str) -> Self {
+        Self { name: Some(name.to_owned()), ..self }
+    }
+
+    /// Whether the client has stated schemas. Without them its fit is the same for all versions.
+    pub fn is_typed(&self) -> bool {
+        self.messages.is_some()
+    }
+
+    /// Compares the client with the version in force.
+    ///
+    /// A typed client fits a [`StateMachine`](crate::StateMachine) only if it states its name.
+    pub fn fit(&self, in_force: &Descriptor) -> Fit {
+        let foreign = |difference: String| Fit::Foreign(difference.chars().take(DIFFERENCE_LEN_MAX).collect());
+        if let Some(name) = self.name.as_ref().filter(|name| *name != in_force.name()) {
+            return foreign(format!("the client is one of the service `{name}`"));
+        }
+        let (ours, theirs) = match (&self.messages, in_force.schemas()) {
+            (Some(ours), Some(theirs)) => (ours, theirs.messages()),
+            (Some(_), None) if self.name.is_none() => {
+                return foreign("the client sends values, and the service has an encoding of its own".to_owned());
+            }
+            _ => return Fit::Covered,
+        };
+        let mut fit = Fit::Covered;
+        for (role, (ours, theirs)) in MESSAGES.into_iter().zip(ours.iter().zip(theirs)) {
+            match compare(ours, theirs, Rules::Message) {
+                Ok(mapping) if mapping.removed().is_some() => fit = Fit::Ahead,
+                Ok(_) => {}
+                Err(difference) => {
+                    // The advice behind the semicolon is for the author of the service.
+                    let difference = difference.split(';').next().unwrap_or_default();
+                    return foreign(format!("from the {role} of the client to those of the service, {difference}"));
+                }
+            }
+        }
+        fit
+    }
+
+    /// A hash of the name and the schemas.
+    pub fn fingerprint(&self) -> u64 {
+        mix_bytes(&self.emit())
+    }
+
+    /// Whether the client with this [fingerprint](Self::fingerprint) has exactly the requests, replies
+    /// and events of a version, with or without its name.
+    pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
+        let named = descriptor.introduction();
+        named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint
+    }
+
+    /// Encodes the introduction with postcard. One that states nothing has no bytes.
+    pub fn emit(&self) -> Bytes {
+        if *self == Self::default() { Bytes::new() } else { encode(self) }
+    }
+
+    /// Decodes an introduction. Any bytes are safe.
+    pub fn parse(bytes: &[u8]) -> Option<Self> {
+        match bytes.len() {
+            0 => Some(Self::default()),
+            1..=DESCRIPTOR_LEN_MAX => decode(bytes).ok(),
+            _ => None,
+        }
+    }
+}

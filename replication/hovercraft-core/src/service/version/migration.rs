@@ -1,0 +1,76 @@
+//! The way from the state of a previous service to that of a new one: [`Migration`].
+
+use std::fmt;
+
+use crate::service::idempotency::IdempotencyTable;
+use crate::service::{Class, IntoStateMachine, Machine, Parallel, ParallelService, Service, StateMachine, Typed};
+
+/// A previous version of a service, and a function from its state to that of `S`.
+/// [`Service::migration`] returns it.
+///
+/// The previous service executes the log for as long as its version is in force. Every replica runs
+/// the function at the entry that changes the version.
+pub struct Migration<S> {
+    version: u32,
+    classify: fn(u32, &[u8]) -> Class,
+    initial: Box<dyn Fn() -> Box<dyn Machine>>,
+    migrate: Migrate<S>,
+}
+
+/// Makes the new state out of the previous service, which hands over its idempotency keys.
+type Migrate<S> = Box<dyn Fn(Box<dyn Machine>) -> (S, IdempotencyTable)>;
+
+impl<S: Service> Migration<S> {
+    /// Creates a migration from the service `P`, whose `VERSION` must be lower than that of `S`.
+    ///
+    /// `initial` returns the initial state with which the previous program was started. `migrate`
+    /// must be deterministic, like [`Service::apply`]. Pending timers keep their ids and times.
+    pub fn new<P: Service>(initial: impl Fn() -> P + 'static, migrate: impl Fn(P) -> S + 'static) -> Self {
+        Self {
+            version: P::VERSION,
+            classify: Typed::<P>::classify_in,
+            initial: Box::new(move || initial().into_state_machine().into()),
+            migrate: Box::new(move |machine| {
+                let (previous, keys) = machine.into_inner::<Typed<P>>().into_parts();
+                (migrate(previous), keys)
+            }),
+        }
+    }
+
+    /// The version of the previous service.
+    pub(in crate::service) fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// Classifies a request as the previous service does while `version` is in force.
+    pub(in crate::service) fn classify(&self, version: u32, request: &[u8]) -> Class {
+        (self.classify)(version, request)
+    }
+
+    /// The previous service in its initial state.
+    pub(in crate::service) fn initial(&self) -> Box<dyn Machine> {
+        (self.initial)()
+    }
+
+    /// Runs the function on the previous service, which [`initial`](Self::initial) has created.
+    pub(in crate::service) fn run(&self, previous: Box<dyn Machine>) -> (S, IdempotencyTable) {
+        (self.migrate)(previous)
+    }
+}
+
+impl<S: ParallelService> Migration<Parallel<S>> {
+    /// Creates a migration that turns each partition of `P` into the partition of `S` with the same
+    /// number. `initial` creates the initial state of a partition from its number.
+    pub fn by_partition<P: ParallelService>(
+        initial: impl Fn(u64) -> P + 'static,
+        migrate: impl Fn(P) -> S + 'static,
+    ) -> Self {
+        Self::new(move || Parallel::new(&initial), move |previous: Parallel<P>| previous.map(&migrate))
+    }
+}
+
+impl<S> fmt::Debug for Migration<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Migration").field("version", &self.version).finish_non_exhaustive()
+    }
+}

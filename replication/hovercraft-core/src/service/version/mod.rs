@@ -1,0 +1,24 @@
+//! Versions of a service, and whether they fit together (protocol.md §7.11).
+//!
+//! | type | describes | is found in |
+//! |---|---|---|
+//! | [`Descriptor`] | one version of a service | the settings, and so the log and every snapshot |
+//! | [`Versions`] | the versions that a program can execute | the configuration of a node |
+//! | [`Introduction`] | the service that a client expects | the request that opens its session |
+//!
+//! [`Versions::check`] decides whether a program may execute a log, and [`Introduction::fit`] whether
+//! a client's requests are executed. The second decision is replicated state, so it depends only on
+//! bytes of the log and never on the program.
+
+mod descriptor;
+mod introduction;
+mod migration;
+#[cfg(test)]
+mod tests;
+mod versions;
+
+pub(super) use descriptor::Schemas;
+pub use descriptor::{DESCRIPTOR_LEN_MAX, Descriptor};
+pub use introduction::{Fit, Introduction};
+pub use migration::Migration;
+pub use versions::{Misfit, Versions};

@@ -1,0 +1,208 @@
+//! The versions that a program can execute: [`Versions`].
+
+use std::sync::Arc;
+
+use super::{DESCRIPTOR_LEN_MAX, Descriptor};
+use crate::service::Service;
+use crate::service::schema::{Rules, compare};
+
+/// The versions of a service that a program contains: its own, and the previous ones that it has for
+/// [migrations](super::Migration).
+///
+/// A version in force is executed by the oldest contained version that is at least as high.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Versions {
+    /// Oldest first, so the program's own version is the last one.
+    contained: Vec<Arc<Descriptor>>,
+}
+
+/// Reason why a program cannot execute the version that is in force in a log, a snapshot or a
+/// cluster.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum Misfit {
+    /// The names differ.
+    #[error(
+        "the cluster has the service `{theirs}`, but this program has `{ours}`. Start the program of that service, or \
+         give this one a cluster and a data directory of its own"
+    )]
+    OtherService {
+        /// Name of the service in this program.
+        ours: String,
+        /// Name of the service in force.
+        theirs: String,
+    },
+    /// The version in force is higher than that of the program.
+    #[error(
+        "the cluster executes version {needed} of the service, but this program has only version {has}. Start the same \
+         program as on the other nodes: an upgraded cluster never goes back to an earlier version"
+    )]
+    TooOld {
+        /// The version of this program.
+        has: u32,
+        /// The version in force.
+        needed: u32,
+    },
+    /// The program has extended a type, and has kept its version.
+    #[error(
+        "this program and the cluster both have version {version} of the service, but their {role} differ: \
+         {difference}. A changed schema needs a higher `VERSION`: raise it in the program that has the change"
+    )]
+    SameVersion {
+        /// The version of both.
+        version: u32,
+        /// The kind of values that differ.
+        role: &'static str,
+        /// The first difference.
+        difference: String,
+    },
+    /// The program would read values of the version in force with another meaning, or not at all.
+    #[error(
+        "this program does not fit the {role} of version {version} of the service, which the cluster has: {difference}. \
+         To keep the change, raise `VERSION` and give the service a `migration` from version {version}"
+    )]
+    Incompatible {
+        /// The version in force.
+        version: u32,
+        /// The kind of values that differ.
+        role: &'static str,
+        /// The first difference, with a remedy if there is a simple one.
+        difference: String,
+    },
+    /// The numbers of partitions differ.
+    #[error(
+        "the cluster has the service with {theirs} partitions, but this program has it with {ours} (0 stands for a \
+         service that is not parallel). That number cannot change during the life of a cluster; restore it"
+    )]
+    Partitions {
+        /// Number of partitions in this program.
+        ours: usize,
+        /// Number of partitions in force.
+        theirs: usize,
+    },
+    /// One is a `Service`, and the other a `StateMachine`.
+    #[error(
+        "version {version} of the service, which the cluster has, and this program are not of one kind: one is a \
+         `Service` and the other a `StateMachine`. Only a `StateMachine` with a higher `VERSION` can follow a `Service`"
+    )]
+    OtherKind {
+        /// The version in force.
+        version: u32,
+    },
+}
+
+impl Versions {
+    /// The single version of a [`StateMachine`](crate::StateMachine).
+    pub fn bytewise(name: &str, version: u32) -> Self {
+        Self::only(Descriptor::bytewise(name, version))
+    }
+
+    pub(in crate::service) fn only(own: Descriptor) -> Self {
+        Self { contained: vec![Arc::new(own)] }
+    }
+
+    /// The versions of a service and of the services before its migrations. The error says why no
+    /// node can run the service.
+    pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
+        let own = Descriptor::of::<S>(name)?;
+        let (version, len) = (own.version(), own.emit().len());
+        if len > DESCRIPTOR_LEN_MAX {
+            return Err(format!(
+                "the description of the service's types has {len} bytes, and at most {DESCRIPTOR_LEN_MAX} fit a log \
+                 entry; use fewer types, or implement `StateMachine`"
+            ));
+        }
+        let Some(migration) = S::migration() else { return Ok(Self::only(own)) };
+        if migration.version() >= version {
+            return Err(format!(
+                "the service has version {version}, and its migration begins at version {}; raise its `VERSION`",
+                migration.version()
+            ));
+        }
+        let mut versions = migration.initial().versions(name)?;
+        if versions.own().partitions() != own.partitions() {
+            return Err("a migration cannot change the number of partitions; restore it".to_owned());
+        }
+        versions.contained.push(Arc::new(own));
+        Ok(versions)
+    }
+
+    /// These versions, with another number for the program's own. Tests use it.
+    #[must_use]
+    pub fn with_version(&self, version: u32) -> Self {
+        let previous = self.contained.iter().rev().skip(1).rev().filter(|previous| previous.version() < version);
+        Self { contained: previous.cloned().chain([Arc::new(self.own().with_version(version))]).collect() }
+    }
+
+    /// The program's own version.
+    pub fn own(&self) -> &Arc<Descriptor> {
+        self.contained.last().expect("a program has its own version")
+    }
+
+    /// The number of the program's own version.
+    #[inline]
+    pub fn version(&self) -> u32 {
+        self.own().version()
+    }
+
+    /// Decides whether the program can execute entries and restore snapshots of a version. Every
+    /// program fits version 0, which stands for an empty log.
+    ///
+    /// # Errors
+    /// The first reason why it cannot.
+    pub fn check(&self, in_force: &Descriptor) -> Result<(), Misfit> {
+        let version = in_force.version();
+        if version == 0 {
+            return Ok(());
+        }
+        if in_force.name() != self.own().name() {
+            return Err(Misfit::OtherService {
+                ours: self.own().name().to_owned(),
+                theirs: in_force.name().to_owned(),
+            });
+        }
+        let ours = self.contained.iter().find(|ours| ours.version() >= version);
+        let ours = ours.ok_or(Misfit::TooOld { has: self.version(), needed: version })?;
+        if ours.partitions() != in_force.partitions() {
+            return Err(Misfit::Partitions { ours: ours.partitions(), theirs: in_force.partitions() });
+        }
+        let is_same_version = ours.version() == version;
+        let (old, new) = match (in_force.schemas(), ours.schemas()) {
+            (Some(old), Some(new)) => (old, new),
+            (None, None) => return Ok(()),
+            (Some(_), None) if !is_same_version => return Ok(()),
+            _ => return Err(Misfit::OtherKind { version }),
+        };
+        let mut extended = None;
+        for ((role, old), (_, new)) in old.all().zip(new.all()) {
+            let rules = if role == "state" { Rules::State } else { Rules::Message };
+            let incompatible = |difference| Misfit::Incompatible { version, role, difference };
+            let mapping = compare(old, new, rules).map_err(incompatible)?;
+            if let Some(removed) = mapping.removed() {
+                return Err(incompatible(format!("{removed} is gone; keep it")));
+            }
+            extended = extended.or(mapping.added().map(|added| (role, format!("{added} is new"))));
+        }
+        match extended.filter(|_| is_same_version) {
+            Some((role, difference)) => Err(Misfit::SameVersion { version, role: plural(role), difference }),
+            None => Ok(()),
+        }
+    }
+
+    /// Sentences about the parts of the service's types whose changes [`check`](Self::check) cannot
+    /// see. A node logs them when it starts.
+    pub fn warnings(&self) -> Vec<String> {
+        let schemas = self.own().schemas().into_iter().flat_map(|schemas| schemas.all());
+        let gaps = schemas.flat_map(|(role, schema)| schema.gaps().into_iter().map(move |gap| (role, gap)));
+        let warning = |(role, gap)| {
+            format!(
+                "a part of `{gap}` in the {role} of the service cannot be examined, so a change of it would go \
+                 unnoticed. If it follows a type that validates its input in a tuple, give the fields names"
+            )
+        };
+        gaps.map(warning).collect()
+    }
+}
+
+fn plural(role: &'static str) -> &'static str {
+    if role == "state" { "states" } else { role }
+}
