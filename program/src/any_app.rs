@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_core::service::Introduction;
 use hovercraft_core::{Class, NodeId, StateMachine};
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::{ClientOptions, Kind};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
 use rand::SeedableRng;
@@ -14,6 +15,7 @@ use subject::Subject;
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::{Recorded, Replica};
 use crate::checked::replay::Replay;
+use crate::output::Failure;
 use crate::runnable::Runnable;
 
 /// Draws a random request for the client with the given number.
@@ -91,6 +93,7 @@ pub struct AnyApp {
     /// Draws random requests. `up` suggests one if there is no `suggestion`.
     pub requests: Option<Draw>,
     show_request: fn(&[u8]) -> Option<String>,
+    introduction: fn() -> Result<Introduction, String>,
     pub(crate) start: Start,
     new_trial: NewTrial,
     /// Starts a node that records all writes, if `demo` needs such nodes.
@@ -125,6 +128,7 @@ impl AnyApp {
             },
             requests: None,
             show_request: S::show_request,
+            introduction: <S as Runnable<K>>::introduction,
             start: Box::new(move |config, node| {
                 node::start(config, node, &node_name, create(config).map_err(StartError::Service)?)
             }),
@@ -159,6 +163,17 @@ impl AnyApp {
             let replica = move || Replica::new(new().into_state_machine());
             Box::new(Replay::new(Arc::clone(&draw), replica, S::request_text))
         }));
+    }
+
+    /// Makes a client state the name and the types of this service, so that a cluster of another
+    /// service refuses its requests.
+    ///
+    /// # Errors
+    /// The encoding cannot carry a type of the service.
+    pub fn introduce(&self, options: &mut ClientOptions) -> Result<(), Failure> {
+        options.interface = (self.introduction)().map_err(Failure::new)?;
+        options.service = Some(self.name.clone());
+        Ok(())
     }
 
     /// Gives `demo` a load with a check of its own, for which the nodes record nothing.

@@ -34,11 +34,11 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let request = (app.codec.parse)(&request).map_err(|why| {
         Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
     })?;
-    let reply = args.client.connect()?.send((app.codec.kind)(&request), request)?;
+    let reply = args.client.connect_as(app)?.send((app.codec.kind)(&request), request)?;
     let reply = (app.codec.show_reply)(&reply).map_err(|why| {
-        Failure::new(format!("the reply is not one of {}: {why}", app.name))
-            .means("The request was executed. The cluster runs another service, or another version of this program.")
-            .todo("Compare the column `service` of `hovercraft status`.")
+        Failure::new(format!("this program cannot decode the reply of {}: {why}", app.name))
+            .means("The request was executed.")
+            .todo("Use a program with the version of the service that `hovercraft status` shows.")
     })?;
     say_value(&reply);
     Ok(ExitCode::SUCCESS)

@@ -12,6 +12,7 @@ use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
+use crate::any_app::AnyApp;
 pub use crate::logging::start as start_logging;
 pub use crate::output::{
     EXIT_FAILED, Failure, Table, from_hex, has_stdout_failed, read_stdin, say, say_bytes, say_value, tell, to_hex,
@@ -82,9 +83,24 @@ impl ClientArgs {
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
+        self.try_connect_with(|options| {
+            change(options);
+            Ok(())
+        })
+    }
+
+    /// Connects as a client of `app`, which a cluster of another service refuses.
+    pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
+        self.try_connect_with(|options| app.introduce(options))
+    }
+
+    fn try_connect_with(
+        &self,
+        change: impl FnOnce(&mut ClientOptions) -> Result<(), Failure>,
+    ) -> Result<Connection, Failure> {
         let (mut options, left) = within(self.timeout, || self.options())?;
         options.give_up = left;
-        change(&mut options);
+        change(&mut options)?;
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
         }

@@ -44,6 +44,15 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
+    /// Options of a client that names the service of the nodes, if they run this program.
+    pub fn client_options(&self) -> ClientOptions {
+        let service = match self.node {
+            NodeCommand::Own(name) | NodeCommand::Recording(name) => Some(name.to_owned()),
+            NodeCommand::Other(_) => None,
+        };
+        ClientOptions { service, ..self.config.client_options() }
+    }
+
     /// Starts all processes of `config`. `node` starts each node.
     pub fn start(
         mut config: ClusterConfig,

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hovercraft_core::Service;
-use hovercraft_core::service::{Bytewise, StateMachine, Valuewise, decode, encode, with_key};
+use hovercraft_core::service::{Bytewise, Introduction, StateMachine, Valuewise, decode, encode, with_key};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use subject::Subject;
@@ -41,6 +41,12 @@ pub trait Runnable<Kind>: Subject<Kind> {
     /// Adds an idempotency key to an encoded request. `None` if the service has no such keys.
     fn with_key(request: &[u8], key: &str) -> Option<Bytes>;
 
+    /// Returns the types that a client of the service exchanges; none for bytes.
+    ///
+    /// # Errors
+    /// A sentence that names a type which the encoding cannot carry.
+    fn introduction() -> Result<Introduction, String>;
+
     /// JSON schemas of requests, replies and events.
     fn schemas() -> [Value; 3];
 }
@@ -71,6 +77,10 @@ impl<S: Service> Runnable<Valuewise> for S {
         Some(with_key(request, key))
     }
 
+    fn introduction() -> Result<Introduction, String> {
+        Introduction::of::<S>()
+    }
+
     fn schemas() -> [Value; 3] {
         [schema::of::<S::Request>(), schema::of::<S::Reply>(), schema::of::<S::Event>()]
     }
@@ -97,6 +107,10 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
 
     fn with_key(_: &[u8], _: &str) -> Option<Bytes> {
         None
+    }
+
+    fn introduction() -> Result<Introduction, String> {
+        Ok(Introduction::default())
     }
 
     fn schemas() -> [Value; 3] {

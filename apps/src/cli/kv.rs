@@ -147,11 +147,15 @@ fn run_command(args: Args) -> Result<ExitCode, Failure> {
     let request = command.into_request(hex)?;
     Request::decode(&request.encode()).map_err(too_long)?;
     let format = OutputFormat { hex, json };
-    if let Request::Watch { .. } = request {
-        let connection = client.connect_with(|options| options.session_expiry = Some(WATCH_EXPIRY))?;
-        return Store { connection, format }.watch(&request);
+    let is_watch = matches!(request, Request::Watch { .. });
+    let connection = client.connect_with(|options| {
+        options.service = Some(super::KV.to_owned());
+        options.session_expiry = is_watch.then_some(WATCH_EXPIRY);
+    })?;
+    let mut store = Store { connection, format };
+    if is_watch {
+        return store.watch(&request);
     }
-    let mut store = Store { connection: client.connect()?, format };
     if let Request::Scan { start, end, limit } = request {
         return store.scan(start, end, limit);
     }

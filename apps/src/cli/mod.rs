@@ -25,9 +25,14 @@ Replicated, linearizable, fault-tolerant services over UDP
 Start with `hovercraft demo`: it runs three nodes on this machine, kills the leader under load, and checks that nothing \
 was lost.";
 
+// Names of the services that have a command of their own, whose clients state them.
+const KV: &str = "kv";
+const LOCKS: &str = "locks";
+const REDIS: &str = "redis";
+
 /// Runs the command that the arguments of this process name.
 pub fn main() -> ExitCode {
-    let kv = App::new("kv", Kv::default)
+    let kv = App::new(KV, Kv::default)
         .about("An ordered key-value store: get, set, del, cas, incr, scan, watch")
         .suggest("kv set greeting hello")
         .checked(hovercraft_kv::checked::Load::new)
@@ -53,12 +58,12 @@ pub fn main() -> ExitCode {
         .example("status", "")
         .app(kv)
         .app(
-            App::new("locks", Locks::default)
+            App::new(LOCKS, Locks::default)
                 .about("A lock service, for the command `lock`")
                 .suggest("lock backup -- echo locked"),
         )
         .app(
-            App::new("redis", Redis::default)
+            App::new(REDIS, Redis::default)
                 .about("Your own redis-server or valkey-server, for Redis clients")
                 .configure(hovercraft_redis::configure)
                 .prepare(Redis::start)

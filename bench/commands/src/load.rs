@@ -7,7 +7,6 @@ use hovercraft_program::catalog::missing_requests;
 use hovercraft_program::output::{Failure, counted};
 use hovercraft_program::processes::NodeCommand;
 use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::config::ClusterConfig;
 use measure::arrivals::Process;
 use measure::generator::{Options, Target};
 use measure::load::Pace;
@@ -78,9 +77,8 @@ impl LoadArgs {
         workload.prepare(&self.operations).or_else(wrong)
     }
 
-    /// Options of a client of this cluster.
-    pub(crate) fn client(&self, config: &ClusterConfig) -> ClientOptions {
-        let options = config.client_options();
+    /// Adapts the options of a client to this load.
+    pub(crate) fn client(&self, options: ClientOptions) -> ClientOptions {
         let direct_reads = self.direct_reads || options.direct_reads;
         ClientOptions { give_up: self.give_up, direct_reads, ..options }
     }

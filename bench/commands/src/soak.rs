@@ -192,7 +192,7 @@ impl Soak<'_> {
         let mut next_line = start + line;
         while clock.now() < start + self.args.minutes {
             let mut watch = Watch { events, clock, last: clock.now(), stopped: Duration::ZERO };
-            let client = ClientOptions { give_up: GIVE_UP, ..cluster.config.client_options() };
+            let client = ClientOptions { give_up: GIVE_UP, ..cluster.client_options() };
             let pace = Pace::Open { process: Process::Poisson, rate: self.args.rate };
             let seed = self.samples.len() as u64;
             let options =

@@ -97,7 +97,7 @@ impl System {
         events: &Events,
     ) -> Result<Option<Self>, Failure> {
         let Some(cluster) = start_cluster(group, node, placement, events)? else { return Ok(None) };
-        let options = ClientOptions { spin: placement.spin(), ..load.client(&cluster.config) };
+        let options = ClientOptions { spin: placement.spin(), ..load.client(cluster.client_options()) };
         let target = Target::Cluster(Box::new(options));
         Ok(Some(Self { name: name(&cluster.config), target, cluster: Some(cluster) }))
     }
@@ -106,7 +106,9 @@ impl System {
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_program::command::load_config(path)?;
         let name = format!("{}, N = {} (of {})", config.mode.name(), config.nodes.len(), path.display());
-        Ok(Self { name, target: Target::Cluster(Box::new(load.client(&config))), cluster: None })
+        let mut options = load.client(config.client_options());
+        load.workload()?.0.introduce(&mut options)?;
+        Ok(Self { name, target: Target::Cluster(Box::new(options)), cluster: None })
     }
 
     /// A server without sessions.

@@ -94,7 +94,8 @@ fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
     let access = args.access()?;
     let scheme = if access.tls.is_some() { "https" } else { "http" };
-    let (app, options) = (args.service.app()?, args.client.options()?);
+    let (app, mut options) = (args.service.app()?, args.client.options()?);
+    app.introduce(&mut options)?;
     let signals = StopSignals::listen()?;
     let server =
         Server::new(app, options, access).map_err(|error| Failure::new(format!("cannot start the server: {error}")))?;

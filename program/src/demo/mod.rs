@@ -173,7 +173,7 @@ impl<'a> Run<'a> {
         progress: &'a ProgressLog,
     ) -> Self {
         let clock = Clock::new();
-        let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.config.client_options());
+        let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.client_options());
         let may_submit =
             move |it: Progress| it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
         let mut clients = Clients::start(Plan {

@@ -87,7 +87,8 @@ impl<S: Interface> AsyncClient<S> {
     /// # Panics
     /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { driver: Arc::new(Driver::start(Connection::open(options)?)?), interface: PhantomData })
+        let connection = Connection::open(&options.with_interface::<S>()?)?;
+        Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
     }
 
     /// Sends a request that may change the service's state, and returns the outcome.

@@ -411,6 +411,10 @@ mutations! {
     FenceIgnored "fence-ignored" "§3.3"
         "A node executes late copies of requests below first-unacknowledged";
     ExpiredExecuted "expired-executed" "§3.3" "A node executes a request of an expired session";
+    IntroductionIgnored "introduction-ignored" "§3.3" "A node executes the requests of a client of another service";
+    RefusedReadForgotten "refused-read-forgotten" "§3.3" "A session does not keep the refusal of what looks like a read";
+    SessionsNotJudgedAgain "sessions-not-judged-again" "§3.3" "A session keeps its verdict when the version changes";
+    DirectReadTrusted "direct-read-trusted" "§3.3" "A node executes a direct read of a client of another service";
     DirectReadRefused "direct-read-refused" "§3.3" "A node refuses a direct read, although no session keeps that";
     ExpiryByLocalClock "expiry-by-local-clock" "§6.8" "Each node expires sessions by its own clock";
     // Keys of clients.
@@ -527,6 +531,10 @@ impl Mutation {
                 | Self::MigrationSkipped
                 | Self::SessionsOfOthersUsed
                 | Self::PlainHintIgnored
+                | Self::IntroductionIgnored
+                | Self::RefusedReadForgotten
+                | Self::SessionsNotJudgedAgain
+                | Self::DirectReadTrusted
                 | Self::DirectReadRefused
                 | Self::ReadersWrite
                 | Self::AnonymousSessionShown

@@ -350,6 +350,7 @@ impl Checkers {
         self.stated.applied(index, entry)?;
         self.fence.applied(index, entry, effect)?;
 
+        self.session_model.start_with(&applier.settings().service);
         self.session_model.applied(sessions.limits(), index, (entry, body), effect)?;
         self.session_model.counts(index, sessions.len())?;
         // Without a log, nodes do not remember sessionless requests.

@@ -2,12 +2,14 @@
 //! these rules. It reads the log, and predicts the effect of every entry.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::log::upkeep::Upkeep;
+use hovercraft_core::service::{Descriptor, Fit, Introduction};
 use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 
@@ -23,6 +25,8 @@ pub struct SessionModel {
     /// Log time.
     time: Instant,
     sessions: BTreeMap<u64, Session>,
+    /// The version of the service in force.
+    service: Arc<Descriptor>,
 }
 
 #[derive(Debug)]
@@ -35,10 +39,41 @@ struct Session {
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
+    /// What the client has said about itself; `None` if that was malformed.
+    client: Option<Introduction>,
+    fit: Fit,
 }
 
 impl SessionModel {
-    /// Checks the effect of an entry that a node has executed. `body` is that of an upkeep entry.
+    /// Takes the version in force from the settings of a node, unless an entry has set one. In mode
+    /// `unreplicated` none ever does.
+    pub fn start_with(&mut self, service: &Arc<Descriptor>) {
+        if self.service.version() == 0 && service.version() == 0 {
+            self.service = Arc::clone(service);
+        }
+    }
+
+    /// Judges the sessions of typed clients again, because the version `new` comes into force.
+    fn change_version(&mut self, new: Arc<Descriptor>) {
+        let former = std::mem::replace(&mut self.service, new);
+        let (new, former_client) = (&self.service, former.introduction());
+        if former_client == new.introduction() {
+            return;
+        }
+        self.sessions.retain(|_, session| {
+            let Some(client) = session.client.as_ref().filter(|client| client.is_typed()) else { return true };
+            let is_exact = Introduction::is_of(client.fingerprint(), new);
+            let can_be_judged = is_exact || session.fit == Fit::Covered && former.is_typed() && new.is_typed();
+            // The table has only a fingerprint. It must never trust a client that does not fit.
+            session.fit = match client.fit(new) {
+                Fit::Covered | Fit::Ahead if !is_exact => former_client.fit(new),
+                fit => fit,
+            };
+            can_be_judged
+        });
+    }
+
+    /// Checks the effect of an entry that a node has executed. `body` is that of the entry.
     /// Only the first execution at each index counts; [`super::at_most_once`] checks that other
     /// nodes reach the same effect.
     ///
@@ -66,7 +101,10 @@ impl SessionModel {
                 }
                 let own = r2p2::wire::SessionTerms::of(entry.request.session).expiry;
                 let expiry = if own.is_zero() { limits.session_expiry } else { own.max(OWN_EXPIRY_MIN) };
-                let new = Session { owner, used: (index, time), expiry, first_unacked: 0, written: BTreeSet::new() };
+                let client = Introduction::parse(body);
+                let fit = client.as_ref().map_or(Fit::Foreign(String::new()), |client| client.fit(&self.service));
+                let written = BTreeSet::new();
+                let new = Session { owner, used: (index, time), expiry, first_unacked: 0, written, client, fit };
                 self.sessions.insert(index, new);
                 Effect::SessionOpened
             }
@@ -88,6 +126,10 @@ impl SessionModel {
                             seq if seq < first => Effect::BelowWindow,
                             seq if seq - first >= limits.seq_window => Effect::AboveWindow,
                             seq if session.written.contains(&seq) => Effect::Duplicate,
+                            seq if matches!(session.fit, Fit::Foreign(_)) => {
+                                session.written.insert(seq);
+                                Effect::Refused
+                            }
                             seq => {
                                 if !entry.read_only {
                                     session.written.insert(seq);
@@ -103,9 +145,10 @@ impl SessionModel {
                     let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used.0).map(|(id, _)| *id);
                     self.sessions.remove(&oldest.unwrap_or_default());
                 }
-                let hovercraft_core::Settings { revoked, history, .. } =
+                let hovercraft_core::Settings { revoked, history, service, .. } =
                     hovercraft_core::Settings::parse(body).unwrap_or_default();
                 self.sessions.retain(|_, session| !revoked.contains(&session.owner) && !history.begins_at(index));
+                self.change_version(service);
                 return Ok(());
             }
             (EntryKind::Upkeep, _) => {

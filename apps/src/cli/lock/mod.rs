@@ -116,12 +116,13 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let limit = args.wait.filter(|wait| !wait.is_zero());
     let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
     let looked_up = clock.now().since(Instant::ZERO);
-    let (Some(name), false) = (args.name, args.list) else { return list(&config.client_options()) };
+    let options = ClientOptions { service: Some(super::LOCKS.to_owned()), ..config.client_options() };
+    let (Some(name), false) = (args.name, args.list) else { return list(&options) };
     let options = ClientOptions {
         session_expiry: Some(args.lease.min(SESSION_EXPIRY_MAX)),
         // A repeated request begins a later lease than an old one that is answered at last.
         give_up: args.lease / 3,
-        ..config.client_options()
+        ..options.with_interface::<Locks>()?
     };
     let may_wait = args.wait != Some(Duration::ZERO);
     let claim = Claim::new(name, owner(), args.lease, may_wait);

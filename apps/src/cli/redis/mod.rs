@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
 use hovercraft_redis::{FrontEnd, Options, configure, password};
+use hovercraft_runtime::client::ClientOptions;
 
 /// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
 ///
@@ -83,7 +84,7 @@ fn serve(args: Args) -> Result<(), Failure> {
     let signals = StopSignals::listen()?;
     let options = Options {
         listen: args.listen,
-        client: config.client_options(),
+        client: ClientOptions { service: Some(super::REDIS.to_owned()), ..config.client_options() },
         is_private: args.user.is_empty() && !args.any_user,
         users: args.user,
         delay_target: Duration::from_micros(delay_target.unwrap_or(50_000)),

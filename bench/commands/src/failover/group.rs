@@ -54,7 +54,7 @@ impl<'a> Group<'a> {
     ) -> Result<Self, Failure> {
         let started = system::start_cluster(group, node, placement, events)?;
         let cluster = started.ok_or_else(interrupted)?;
-        let options = ClientOptions { spin: placement.spin(), ..cluster.config.client_options() };
+        let options = ClientOptions { spin: placement.spin(), ..cluster.client_options() };
         let operator = Operator::connect(&ClientOptions { spin: Duration::ZERO, ..options.clone() })
             .map_err(|error| Failure::new(error.to_string()))?;
         Ok(Self { cluster, options, placement, events, clock, operator, won: BTreeMap::new() })

@@ -58,6 +58,12 @@ impl<'a> Answer<'a> {
         Self { index, status, body: &[] }
     }
 
+    /// The answer to the request that has opened the session `index`. `objection` is empty, or says
+    /// why the operations of that session will be refused.
+    pub(super) const fn of_opening(index: LogIndex, objection: &'a [u8]) -> Self {
+        Self { index: Some(index), status: None, body: objection }
+    }
+
     /// The answer with a reply that has passed [`finish_reply`].
     pub(super) fn of_reply(index: LogIndex, reply: &'a Reply) -> Self {
         Self { index: Some(index), status: status_of(reply), body: reply.as_bytes() }

@@ -71,6 +71,8 @@ r2p2::counters! {
     waits_for_full_window,
     /// Sessions opened.
     sessions_opened,
+    /// Sessions opened by clients of another service, or of a version that does not fit.
+    sessions_of_other_services,
     /// Sessions ended, for any reason.
     sessions_ended,
     /// Timers of the service that have fired.

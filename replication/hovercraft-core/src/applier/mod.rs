@@ -31,6 +31,7 @@ mod unacknowledged;
 mod work;
 
 use std::io::Read;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,7 +45,7 @@ use crate::log::settings::Settings;
 use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
 use crate::service::{Machine, QueryContext, Reply, SnapshotView, Timers};
-use crate::session::{Admission, Lookup, SessionTable};
+use crate::session::{Admission, Lookup, SessionTable, Standing};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
 pub use effect::{ApplierCounters, Effect};
@@ -229,7 +230,7 @@ impl Applier {
         self.replicated.call_back(turn, &mut self.counters)?;
         let effect = match entry.kind {
             EntryKind::Request => self.admit(turn, entry, body, started, send)?,
-            EntryKind::SessionOpen => self.open_session(turn, entry, send)?,
+            EntryKind::SessionOpen => self.open_session(turn, entry, body, send)?,
             EntryKind::Upkeep => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
             EntryKind::Membership => {
@@ -238,8 +239,10 @@ impl Applier {
             }
             EntryKind::Settings => {
                 let settings = Settings::parse(body).expect("the node core has parsed the settings");
+                let former = Arc::clone(&self.settings().service);
                 self.replicated.change_settings(index, settings)?;
                 self.answering.follow(self.replicated.settings());
+                self.replicated.judge_sessions(turn, &former)?;
                 self.replicated.close_sessions(turn, &mut self.counters)?;
                 Effect::Settings
             }
@@ -274,8 +277,11 @@ impl Applier {
         let effect = match admission {
             Admission::Execute if entry.is_forbidden() => {
                 self.counters.writes_forbidden += 1;
-                self.refuse(turn.index, entry, &refusal::of_reader(), send)
+                let standing = request.session.map(|session| self.sessions().standing(session.client));
+                let reason = refusal::of_reader(standing.unwrap_or_default(), &self.settings().service);
+                self.refuse(turn.index, entry, &reason, send)
             }
+            Admission::Refuse => self.refuse(turn.index, entry, &refusal::of_misfit(&self.settings().service), send),
             Admission::Execute => return self.execute_request(turn, entry, body, started, send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
@@ -309,7 +315,9 @@ impl Applier {
     fn refuse(&mut self, index: LogIndex, entry: &Entry, reason: &str, send: &mut Transmit<'_>) -> Effect {
         let reply = self.answering.new_reply();
         reply.refuse(reason);
-        self.replicated.record_reply(index, entry.request.session, reply);
+        if !(entry.read_only && mutated!(RefusedReadForgotten)) {
+            self.replicated.record_reply(index, entry.request.session, reply);
+        }
         if entry.replier == self.me {
             self.answering.send_reply(&entry.request, index, &mut self.counters, send);
         }
@@ -363,17 +371,30 @@ impl Applier {
         Ok(effect)
     }
 
-    /// Opens a session, and tells its id to the client and to the service.
-    fn open_session(&mut self, turn: Turn, entry: &Entry, send: &mut Transmit<'_>) -> Result<Effect, Panic> {
-        let client = self.replicated.open_session(turn.index, entry);
+    /// Opens a session, and tells its id to the client and to the service. A client that does not
+    /// fit gets a session too, because only a session can keep the refusals of its operations.
+    fn open_session(
+        &mut self,
+        turn: Turn,
+        entry: &Entry,
+        introduction: &[u8],
+        send: &mut Transmit<'_>,
+    ) -> Result<Effect, Panic> {
+        let (standing, difference) = Standing::of(introduction, &self.settings().service);
+        let client = self.replicated.open_session(turn.index, entry, standing);
+        self.counters.sessions_of_other_services += u64::from(!standing.fits());
         if entry.replier == self.me
             && let Some(nonce) = entry.request.session
         {
             let request = RequestHead { session: Some(Session { client, ..nonce }), ..entry.request };
-            self.answering.send(&request, &Answer::empty(Some(turn.index), None), &mut self.counters, send);
+            let Settings { ref service, reply_max, .. } = *self.settings();
+            let objection =
+                difference.map(|difference| refusal::of_introduction(introduction.len(), &difference, service));
+            let objection = objection.filter(|objection| objection.len() <= reply_max).unwrap_or_default();
+            self.answering.send(&request, &Answer::of_opening(client, objection.as_bytes()), &mut self.counters, send);
         }
         self.replicated.close_sessions(turn, &mut self.counters)?;
-        self.replicated.announce_session(turn)?;
+        self.replicated.announce_session(turn, client)?;
         Ok(Effect::SessionOpened)
     }
 

@@ -4,10 +4,49 @@
 //! A refusal is cached and hashed like a reply. So these texts depend only on replicated state,
 //! and changing one makes replicas with different programs diverge.
 
+use crate::service::Descriptor;
+use crate::session::Standing;
+
 /// Start of the reason with which a node refuses a write of a client whose key lacks that right.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
 
+/// Maximum length of the answer to an introduction in bytes.
+const OBJECTION_LEN_MAX: usize = 1024;
+
+/// Number of bytes by which the answer to an introduction may be longer than the introduction. The
+/// client need not have proved its address, so the answer must not amplify its request much.
+const OBJECTION_EXCESS_MAX: usize = 256;
+
 /// Reason for a request that is no read, from a client whose key permits only reads.
-pub(super) fn of_reader() -> String {
-    format!("{ONLY_READS}, and the service does not take this request for a read")
+pub(super) fn of_reader(standing: Standing, in_force: &Descriptor) -> String {
+    if !standing.is_ahead() {
+        return format!("{ONLY_READS}, and the service does not take this request for a read");
+    }
+    format!(
+        "{}, which does not know this request as a read; if it is a newer read, repeat it after the upgrade, and if \
+         it is a write, use a key that permits more than reads",
+        cluster_runs(in_force)
+    )
+}
+
+/// Reason for each request of a client that does not fit the version in force.
+pub(super) fn of_misfit(in_force: &Descriptor) -> String {
+    format!("{}; use a client that was built for that", cluster_runs(in_force))
+}
+
+/// The same reason with the `difference`, for the answer to an introduction of `len` bytes. The
+/// client reports it in place of [`of_misfit`].
+pub(super) fn of_introduction(len: usize, difference: &str, in_force: &Descriptor) -> String {
+    let mut reason = format!("{}. The difference: {difference}", of_misfit(in_force));
+    let len_max = (len + OBJECTION_EXCESS_MAX).min(OBJECTION_LEN_MAX);
+    reason.truncate((0..=len_max).rfind(|at| reason.is_char_boundary(*at)).unwrap_or(0));
+    reason
+}
+
+fn cluster_runs(in_force: &Descriptor) -> String {
+    match in_force.version() {
+        // Mode `unreplicated` has no log that states a version.
+        0 => format!("the node runs the service `{}`", in_force.name()),
+        version => format!("the cluster runs version {version} of the service `{}`", in_force.name()),
+    }
 }

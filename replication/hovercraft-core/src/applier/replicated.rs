@@ -20,7 +20,7 @@ use crate::service::{
     AgreedClock, Caller, Class, ClientId, Context, Descriptor, Effects, Machine, Partitions, QueryContext, Reply,
     SessionEnd, Timers, UnixTime,
 };
-use crate::session::{Admission, SessionTable, mix, mix_bytes};
+use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
 
 /// Number of messages after which one [`Work::Repeat`](super::Work::Repeat) begins with no further
 /// client.
@@ -226,17 +226,29 @@ impl Replicated {
 
     /// Opens the session that the entry at `index` requests, and returns its id. That may evict
     /// another session.
-    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry) -> u64 {
+    pub(super) fn open_session(&mut self, index: LogIndex, entry: &Entry, standing: Standing) -> u64 {
         let RequestHead { client, key, session, .. } = entry.request;
-        self.sessions.open_with_terms(index, entry.time, (client, key), SessionTerms::of(session))
+        let id = self.sessions.open_with_terms(index, entry.time, (client, key), SessionTerms::of(session));
+        self.sessions.set_standing(id, standing);
+        id
     }
 
-    /// Tells the service about the session that this entry has opened, unless it is anonymous.
-    pub(super) fn announce_session(&mut self, turn: Turn) -> Result<(), Panic> {
-        if self.sessions.is_anonymous(turn.index) {
+    /// Tells the service about the session `client`, unless that is hidden from it.
+    pub(super) fn announce_session(&mut self, turn: Turn, client: u64) -> Result<(), Panic> {
+        if self.sessions.is_hidden(client) {
             return Ok(());
         }
-        self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(turn.index), context))
+        self.run(turn, Cause::SessionStart, |service, context| service.session_opened(ClientId(client), context))
+    }
+
+    /// Judges the clients of all sessions again, if the present entry has replaced the version
+    /// `former`. Tells the service about the sessions that fit for the first time.
+    pub(super) fn judge_sessions(&mut self, turn: Turn, former: &Descriptor) -> Result<(), Panic> {
+        if *former == *self.settings.service || mutated!(SessionsNotJudgedAgain) {
+            return Ok(());
+        }
+        let fit_at_last = self.sessions.change_version(former, &self.settings.service);
+        fit_at_last.into_iter().try_for_each(|client| self.announce_session(turn, client))
     }
 
     /// Runs a timer or a session callback of the service, unless its entry is skipped.
@@ -356,13 +368,15 @@ impl Replicated {
         mut deliver: Option<&mut Deliver<'_>>,
     ) {
         for (ClientId(client), body) in std::mem::take(&mut self.effects.messages) {
-            // The end of an anonymous session is not reported, so its messages would stay for ever.
-            let Some(receiver) = self.sessions.owner(client).filter(|_| !self.sessions.is_anonymous(client)) else {
+            // The end of a hidden session is not reported, so its messages would stay for ever.
+            let Some(receiver) = self.sessions.owner(client).filter(|_| !self.sessions.is_hidden(client)) else {
                 counters.messages_without_session += 1;
                 continue;
             };
             let body = Some(body).filter(|body| body.len() <= self.settings.reply_max);
             counters.messages_too_long += u64::from(body.is_none());
+            // A client of an earlier version might misread the message, so it misses it instead.
+            let body = body.filter(|_| self.sessions.standing(client).fits());
             counters.messages_dropped += self.unacknowledged.push(client, index, body);
             if let Some(deliver) = &mut deliver
                 && let Some(message) = self.unacknowledged.newest(client)
@@ -513,8 +527,8 @@ mod tests {
     fn greeted() -> Replicated {
         let mut state = new();
         let turn = Turn { index: 1, time: state.begin_entry(1, Instant::ZERO), is_skipped: false };
-        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() });
-        state.announce_session(turn).unwrap();
+        state.open_session(1, &Entry { kind: EntryKind::SessionOpen, ..Entry::term_start() }, Standing::default());
+        state.announce_session(turn, 1).unwrap();
         assert!(state.check().is_err(), "the greeting is not posted yet");
         state.post(1, &mut ApplierCounters::default(), None);
         state.end_entry();

@@ -65,7 +65,8 @@ pub(super) struct Message {
     pub(super) number: u64,
     /// Index of the entry that caused the message.
     pub(super) index: LogIndex,
-    /// The contents; `None` if the client misses this message, because it was too long.
+    /// The contents; `None` if the client misses this message, because it was too long or the
+    /// client is outdated.
     pub(super) body: Option<Bytes>,
     hash: u64,
 }

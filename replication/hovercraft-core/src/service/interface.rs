@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::Introduction;
 use super::codec::{decode, encode};
 use super::typed::Service;
 
@@ -17,6 +18,15 @@ pub trait Interface: 'static {
     type Reply;
     /// Type of the messages that the service sends by itself.
     type Event;
+
+    /// Returns what a client with this interface tells the nodes, which refuse its requests if they
+    /// run another service. The default states nothing, and a [`Service`] states its types.
+    ///
+    /// # Errors
+    /// A sentence that names a type which the encoding cannot carry.
+    fn introduction() -> Result<Introduction, String> {
+        Ok(Introduction::default())
+    }
 
     /// Encodes a request.
     fn encode_request(request: &Self::Request) -> Bytes;
@@ -38,6 +48,10 @@ impl<S: Service> Interface for S {
     type Request = S::Request;
     type Reply = S::Reply;
     type Event = S::Event;
+
+    fn introduction() -> Result<Introduction, String> {
+        Introduction::of::<S>()
+    }
 
     fn encode_request(request: &S::Request) -> Bytes {
         encode(request)

@@ -11,6 +11,9 @@ pub enum Admission {
     /// Execute the request. A write counts as executed from now on, and
     /// [`record`](super::SessionTable::record) may add its reply.
     Execute,
+    /// The client does not fit the version in force. Refuse the request, also if it looks like a
+    /// read. It counts as an executed write from now on, and the refusal is its reply.
+    Refuse,
     /// The write was executed before. Do not execute it, and answer with the remembered result.
     Duplicate(Remembered),
     /// The client has received the reply or has given up. Neither execute nor answer the request.

@@ -12,6 +12,7 @@ mod own_expiries;
 mod owners;
 mod reply_body;
 mod snapshot_error;
+mod standing;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -25,7 +26,7 @@ use r2p2::{Address, Handle, Instant, OrderedSlab};
 
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
-use crate::service::{Caller, ClientId, SessionEnd};
+use crate::service::{Caller, ClientId, Descriptor, SessionEnd};
 pub use admission::{Admission, CachedReply, Lookup, Remembered};
 pub use cache::REPLY_COST;
 use cache::{ReplyCache, Written, cost};
@@ -33,6 +34,8 @@ pub(crate) use mixing::{mix, mix_bytes};
 use own_expiries::OwnExpiries;
 use owners::Owners;
 pub use snapshot_error::SnapshotError;
+use standing::Change;
+pub(crate) use standing::Standing;
 use window::{Place, Window};
 
 /// Limits of a [`SessionTable`]. They determine replicated state, so the log sets them
@@ -135,6 +138,9 @@ struct SessionState {
     replies: VecDeque<(u64, Handle)>,
     /// Hash of the fields above, except the executed seqs and the replies.
     hash: u64,
+    /// Whether the client fits the version in force. It has a hash of its own, so that requests do
+    /// not pay for it.
+    standing: Standing,
 }
 
 impl SessionTable {
@@ -243,6 +249,37 @@ impl SessionTable {
         client
     }
 
+    /// Sets whether the client of an open session fits the version in force.
+    pub(crate) fn set_standing(&mut self, client: u64, standing: Standing) {
+        let session = self.sessions.get_mut(self.by_client[&client]);
+        self.sum = self.sum.wrapping_sub(session.standing.hash(client)).wrapping_add(standing.hash(client));
+        session.standing = standing;
+    }
+
+    /// Whether the client of a session fits the version in force; the default if it is not open.
+    pub(crate) fn standing(&self, client: u64) -> Standing {
+        self.by_client.get(&client).map_or_else(Standing::default, |handle| self.sessions.get(*handle).standing)
+    }
+
+    /// Judges all sessions again, because the version `new` replaces `former`, and ends those that
+    /// cannot be judged. Returns the sessions that fit for the first time, the oldest first.
+    pub(crate) fn change_version(&mut self, former: &Descriptor, new: &Descriptor) -> Vec<u64> {
+        let (change, mut fit_at_last) = (Change::between(former, new), Vec::new());
+        // Many clients run the same program, and comparing a fingerprint takes time.
+        let mut judged = BTreeMap::new();
+        for (client, handle) in self.by_client.clone() {
+            let before = self.sessions.get(handle).standing;
+            match *judged.entry(before).or_insert_with(|| before.after(change, new)) {
+                Some(standing) => {
+                    self.set_standing(client, standing);
+                    fit_at_last.extend((before.is_hidden() && standing.fits()).then_some(client));
+                }
+                None => self.end(handle, SessionEnd::Evicted),
+            }
+        }
+        fit_at_last
+    }
+
     /// Sets the expiry time that the client of an open session has chosen.
     fn set_own_expiry(&mut self, client: u64, own_expiry: Duration) {
         let session = self.sessions.get_mut(self.by_client[&client]);
@@ -309,11 +346,13 @@ impl SessionTable {
                 Admission::Duplicate(self.remembered(handle, request.seq))
             }
             Place::Inside => {
-                if !read_only || mutated!(ReadChangesState) {
+                // The bytes of a client that does not fit may be a write in its own version.
+                let fits = session.standing.fits();
+                if !read_only || !fits && !mutated!(RefusedReadForgotten) || mutated!(ReadChangesState) {
                     session.window.insert(request.seq);
                     self.sum = self.sum.wrapping_add(executed_hash(request.client, request.seq));
                 }
-                Admission::Execute
+                if fits { Admission::Execute } else { Admission::Refuse }
             }
         }
     }
@@ -458,9 +497,9 @@ impl SessionTable {
     /// Whether [`admit`](Self::admit) would certainly let the request be executed now.
     pub(crate) fn would_admit(&self, request: Session, owner: u32) -> bool {
         self.find(request.client, owner).is_some_and(|handle| {
-            let window = &self.sessions.get(handle).window;
+            let SessionState { window, standing, .. } = self.sessions.get(handle);
             let is_inside = request.seq >= request.first_unacked && window.place(request.seq) == Place::Inside;
-            is_inside && !window.contains(request.seq)
+            is_inside && !window.contains(request.seq) && standing.fits()
         })
     }
 
@@ -475,13 +514,20 @@ impl SessionTable {
     /// is checked here: the service may grant access by client id, and only the session shows that
     /// the bytes are meant for this service.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
-        request.session.is_none_or(|session| self.find(session.client, request.key).is_some())
+        let fits = |handle| self.sessions.get(handle).standing.fits() || mutated!(DirectReadTrusted);
+        request.session.is_none_or(|session| self.find(session.client, request.key).is_some_and(fits))
     }
 
-    /// Whether this session is open, and hidden from the service.
+    /// Whether this session is open, and its client has asked to hide it from the service.
     #[inline]
     pub(crate) fn is_anonymous(&self, client: u64) -> bool {
         self.anonymous.contains(&client) && !mutated!(AnonymousSessionShown)
+    }
+
+    /// Whether the service knows nothing of this open session: it is anonymous, or its client has
+    /// never fitted the version in force.
+    pub(crate) fn is_hidden(&self, client: u64) -> bool {
+        self.is_anonymous(client) || self.standing(client).is_hidden()
     }
 
     /// Hash of everything that determines later decisions, equal on all replicas at equal indices.
@@ -594,12 +640,12 @@ impl SessionTable {
         let session = self.sessions.remove(handle);
         if self.anonymous.remove(&session.client) {
             self.sum = self.sum.wrapping_sub(anonymous_hash(session.client));
-        } else {
+        } else if !session.standing.is_hidden() {
             self.ended.push_back((session.client, reason));
         }
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
-        self.sum = self.sum.wrapping_sub(session.hash);
+        self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.standing.hash(session.client));
         for seq in session.window.iter() {
             self.sum = self.sum.wrapping_sub(executed_hash(session.client, seq));
         }
@@ -616,8 +662,8 @@ impl SessionTable {
     /// 1. Head: format version u16, log time.
     /// 2. Sessions: their number; each session, least recently used first: client id, key of its
     ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
-    ///    last index, last time, its [`SessionTerms`], first unacknowledged seq, number of executed
-    ///    seqs, the executed seqs.
+    ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the fingerprint
+    ///    of that client, first unacknowledged seq, number of executed seqs, the executed seqs.
     /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
     ///    of the body, the body.
     /// 4. Tail: [`SessionTable::hash`].
@@ -636,6 +682,7 @@ impl SessionTable {
             to.put_u64(session.used_time.as_nanos());
             let is_anonymous = self.anonymous.contains(&session.client);
             to.put_u64(SessionTerms { expiry: session.own_expiry, is_anonymous }.to_word());
+            session.standing.emit(&mut to);
             to.put_u64(session.window.first());
             to.put_u64(session.window.len());
             session.window.iter().for_each(|seq| to.put_u64(seq));
@@ -691,6 +738,7 @@ impl SessionTable {
         let opened = Instant::from_nanos(from.try_get_u64()?);
         let used = (from.try_get_u64()?, Instant::from_nanos(from.try_get_u64()?));
         let SessionTerms { expiry: own_expiry, is_anonymous } = SessionTerms::from_word(from.try_get_u64()?);
+        let standing = Standing::parse(from)?;
         if opened > used.1 {
             return Err(SnapshotError::Damaged("a session was used before it was opened"));
         }
@@ -711,7 +759,7 @@ impl SessionTable {
             window.insert(seq);
             above = Some(seq);
         }
-        let session = SessionState::new((client, owner), used, address, opened, window);
+        let session = SessionState { standing, ..SessionState::new((client, owner), used, address, opened, window) };
         if self.by_client.insert(client, self.sessions.push_back(session)).is_some() {
             return Err(SnapshotError::Damaged("a session occurs twice"));
         }
@@ -770,7 +818,7 @@ impl SessionTable {
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
             let executed = session.window.iter().map(|seq| executed_hash(session.client, seq));
-            executed.fold(session.hash_now(), u64::wrapping_add)
+            executed.chain([session.standing.hash(session.client)]).fold(session.hash_now(), u64::wrapping_add)
         });
         let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
         sessions.chain(anonymous).fold(0, u64::wrapping_add)
@@ -786,9 +834,9 @@ impl SessionState {
         opened: Instant,
         window: Window,
     ) -> Self {
-        let (own_expiry, replies, hash) = (Duration::ZERO, VecDeque::new(), 0);
+        let (own_expiry, replies, hash, standing) = (Duration::ZERO, VecDeque::new(), 0, Standing::default());
         let mut session =
-            Self { client, used_index, used_time, owner, address, opened, own_expiry, window, replies, hash };
+            Self { client, used_index, used_time, owner, address, opened, own_expiry, window, replies, hash, standing };
         session.hash = session.hash_now();
         session
     }

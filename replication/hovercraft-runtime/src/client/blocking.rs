@@ -24,7 +24,7 @@ impl<S: Interface> Client<S> {
     /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
     ///
     /// # Errors
-    /// Why no socket can send to the group, and what to do about it.
+    /// Why no socket can send to the group, or which type of `S` the encoding cannot carry.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         PipelinedClient::connect(options).map(|pipelined| Self { pipelined })
     }

@@ -54,7 +54,7 @@ pub use status::{StatusError, role_status, status};
 use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receivers};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::Interface;
+use hovercraft_core::service::{Interface, Introduction};
 
 use crate::keys::{KeyError, KeySource};
 use crate::network::{Names, host};
@@ -63,6 +63,14 @@ use crate::network::{Names, host};
 /// configuration.
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
+    /// Name of the service for which the requests are meant. A cluster whose service has another
+    /// name refuses them. With `None` it only compares the types of a typed client.
+    ///
+    /// Behind a router there are no sessions, so nothing is compared.
+    pub service: Option<String>,
+    /// The types that the client exchanges. A client of a [`Service`](hovercraft_core::Service)
+    /// sets them itself. One that encodes such values as bytes uses [`with_interface`](Self::with_interface).
+    pub interface: Introduction,
     /// Nodes and the addresses at which each receives requests for itself alone. One running node
     /// is enough: the client learns the other members from it, and later changes too.
     pub nodes: Vec<(NodeId, Address)>,
@@ -131,6 +139,18 @@ pub enum Frontend {
 }
 
 impl ClientOptions {
+    /// Returns these options for a client that exchanges the values of `S`.
+    ///
+    /// # Errors
+    /// [`ConnectError::Types`] if the encoding cannot carry them.
+    pub fn with_interface<S: Interface>(&self) -> Result<Self, ConnectError> {
+        let own = S::introduction().map_err(ConnectError::Types)?;
+        Ok(Self {
+            interface: if own == Introduction::default() { self.interface.clone() } else { own },
+            ..self.clone()
+        })
+    }
+
     /// Returns a client core like the one in [`PipelinedClient`], for programs with sockets of
     /// their own, such as a load generator.
     pub fn endpoint(&self, seed: u64) -> Endpoint {
@@ -197,6 +217,10 @@ impl ClientOptions {
             give_up: self.give_up,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,
+            introduction: match &self.service {
+                Some(name) => self.interface.clone().named(name).emit(),
+                None => self.interface.emit(),
+            },
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
             request_max: self.request_max,
@@ -264,6 +288,9 @@ pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
 /// Reason why a client cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
+    /// The encoding cannot carry a type of the service. Contains which one, and why.
+    #[error("{0}")]
+    Types(String),
     /// The key file cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),

@@ -50,9 +50,9 @@ impl<S: Interface> PipelinedClient<S> {
     /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
     ///
     /// # Errors
-    /// Why no socket can send to the group, and what to do about it.
+    /// Why no socket can send to the group, or which type of `S` the encoding cannot carry.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { connection: Connection::open(options)?, interface: PhantomData })
+        Ok(Self { connection: Connection::open(&options.with_interface::<S>()?)?, interface: PhantomData })
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.

@@ -798,6 +798,8 @@ impl ClusterConfig {
     /// Options with which a client connects to this group.
     pub fn client_options(&self) -> ClientOptions {
         ClientOptions {
+            service: None,
+            interface: hovercraft_core::service::Introduction::default(),
             nodes: self.nodes.iter().map(|entry| (entry.node(), entry.requests)).collect(),
             group: match self.frontend() {
                 Some(frontend) => Group::Unicast { members: vec![frontend] },

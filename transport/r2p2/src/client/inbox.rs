@@ -24,7 +24,8 @@ pub enum Event<M = Bytes> {
         body: M,
     },
     /// The servers no longer had the next messages, because the client has acknowledged none for
-    /// too long, or because they were too long.
+    /// too long, or because they were too long. Or the service has changed its types, so that this
+    /// client would misread them.
     Missed {
         /// Number of missed messages.
         count: u64,

@@ -2,6 +2,7 @@ mod answers;
 mod callbacks;
 mod execution;
 mod histories;
+mod introductions;
 mod pipeline;
 mod retransmissions;
 mod snapshots;

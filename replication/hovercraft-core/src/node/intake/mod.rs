@@ -25,7 +25,7 @@ use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
-use crate::service::Class;
+use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 
 /// The endpoint for clients.
 pub(super) struct Intake {
@@ -434,7 +434,7 @@ impl Intake {
 fn server_config(config: &NodeConfig) -> ServerConfig {
     let mut server = ServerConfig::default();
     server.reassembly.message_max = config.limits.request_max;
-    server.reassembly.opening_max = 48 << 10;
+    server.reassembly.opening_max = DESCRIPTOR_LEN_MAX;
     // Clients compute the digests of long requests with the published key. Only nodes know the key
     // of the identities.
     server.digest_key = r2p2::DigestKey::default();
