@@ -95,6 +95,14 @@ impl<S: Service> Typed<S> {
                 let new = Schemas::of::<S>().expect(FITS);
                 let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
                 let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
+                if let Some(field) = state.unproven() {
+                    tracing::warn!(
+                        field,
+                        "this new field of the state follows one that validates its input, so it is not known whether \
+                         it has a default. Without one, the cluster stops executing when the version changes; make \
+                         sure that it has `#[serde(default)]`, or move it to the front of its struct"
+                    );
+                }
                 InForce::Older(Arc::new(Older { requests, state }))
             }
         };

@@ -35,6 +35,8 @@ pub(in crate::service) struct Mapping {
     added: Option<String>,
     /// The first variant that only the old schema has.
     removed: Option<String>,
+    /// The first new field of which the schema does not know whether it has a default.
+    unproven: Option<String>,
 }
 
 /// A shape of the new schema, seen from the old one.
@@ -71,6 +73,11 @@ impl Mapping {
     /// Names the first variant that only the old schema has.
     pub(in crate::service) fn removed(&self) -> Option<&str> {
         self.removed.as_deref()
+    }
+
+    /// Names the first new field that was accepted although it may lack a default.
+    pub(in crate::service) fn unproven(&self) -> Option<&str> {
+        self.unproven.as_deref()
     }
 
     pub(super) fn root(&self) -> Cursor<'_> {
@@ -228,6 +235,9 @@ impl<'a> Walk<'a> {
                 }
                 if *has_default == Some(false) {
                     return Err(format!("the new field `{name}::{names}` has no default; add `#[serde(default)]`"));
+                }
+                if has_default.is_none() && !matches!(self.new.shape(*shape), Shape::Option(_)) {
+                    self.mapping.unproven.get_or_insert_with(|| format!("{name}::{names}"));
                 }
                 self.mapping.added.get_or_insert_with(|| format!("the field `{name}::{names}`"));
             }

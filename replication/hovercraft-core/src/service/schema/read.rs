@@ -21,8 +21,17 @@ use super::compare::Cursor;
 /// # Errors
 /// A sentence that says what is wrong with the bytes.
 pub(in crate::service) fn decode_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> Result<T, String> {
+    decode_seed(bytes, mapping, PhantomData)
+}
+
+/// Like [`decode_older`], for a type that is known only at run time.
+pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
+    bytes: &'de [u8],
+    mapping: &Mapping,
+    seed: T,
+) -> Result<T::Value, String> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut from, mapping.root(), PhantomData).map_err(|error| error.to_string())?;
+    let value = read(&mut from, mapping.root(), seed).map_err(|error| error.to_string())?;
     match from.finalize().map_err(|error| error.to_string())? {
         [] => Ok(value),
         rest => Err(format!("{} bytes are left over", rest.len())),

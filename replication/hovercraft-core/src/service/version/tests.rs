@@ -1,1 +1,248 @@
+//! Programs of several versions of one service, without a cluster.
 
+use std::time::Duration;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use serde::{Deserialize, Serialize};
+
+use super::*;
+use crate::service::{
+    Class, Context, Effects, IntoStateMachine, Machine, Parallel, ParallelService, QueryContext, Reply, Service,
+    decode, encode, with_key,
+};
+
+/// Declares a version of a counter. Its first request reads, and each other one adds its number.
+macro_rules! counter {
+    ($name:ident $version:literal { $($fields:tt)* } $request:ident { $($write:ident),* } $reply:ty, $($more:item)*) => {
+        #[derive(Default, Serialize, Deserialize)]
+        struct $name { $($fields)* }
+
+        #[derive(Serialize, Deserialize)]
+        enum $request { Get, $($write(u8)),* }
+
+        impl Service for $name {
+            type Request = $request;
+            type Reply = $reply;
+            type Event = ();
+
+            const VERSION: u32 = $version;
+
+            fn classify(request: &$request) -> Class {
+                if matches!(request, $request::Get) { Class::Read } else { Class::Write }
+            }
+
+            fn apply(&mut self, request: $request, _: &mut Context<'_>) -> $reply {
+                if let $($request::$write(amount))|* = request {
+                    self.add(amount);
+                }
+                self.get()
+            }
+
+            fn query(&self, _: $request, _: &QueryContext) -> $reply {
+                self.get()
+            }
+
+            $($more)*
+        }
+
+        impl ParallelService for $name {
+            const PARTITIONS: usize = 2;
+
+            fn cost(_: &$request) -> Duration {
+                Duration::ZERO
+            }
+        }
+    };
+}
+
+trait Counter<R> {
+    fn add(&mut self, amount: u8);
+    fn get(&self) -> R;
+}
+
+counter!(V1 1 { sum: u32 } Request1 { Add } u32,);
+counter!(V2 2 { sum: u32, #[serde(default)] writes: u32 } Request2 { Add, Bump } u32,);
+counter!(Forgetful 1 { sum: u32 } RequestF { Add, Bump } u32,);
+counter!(V3 3 { text: String } Request3 { Append, Add } String,
+    fn migration() -> Option<Migration<Self>> {
+        Some(Migration::new(V2::default, |old| Self { text: format!("{} in {}", old.sum, old.writes) }))
+    }
+);
+counter!(V4 4 { text: String } Request4 { Append, Add } String,);
+
+impl Counter<u32> for V1 {
+    fn add(&mut self, amount: u8) {
+        self.sum += u32::from(amount);
+    }
+    fn get(&self) -> u32 {
+        self.sum
+    }
+}
+
+impl Counter<u32> for Forgetful {
+    fn add(&mut self, _: u8) {}
+    fn get(&self) -> u32 {
+        self.sum
+    }
+}
+
+impl Counter<u32> for V2 {
+    fn add(&mut self, amount: u8) {
+        (self.sum, self.writes) = (self.sum + u32::from(amount), self.writes + 1);
+    }
+    fn get(&self) -> u32 {
+        self.sum
+    }
+}
+
+impl Counter<String> for V3 {
+    fn add(&mut self, amount: u8) {
+        self.text.push(amount.into());
+    }
+    fn get(&self) -> String {
+        self.text.clone()
+    }
+}
+
+impl Counter<String> for V4 {
+    fn add(&mut self, _: u8) {}
+    fn get(&self) -> String {
+        self.text.clone()
+    }
+}
+
+fn machine<S: Service + Default>() -> Box<dyn Machine> {
+    S::default().into_state_machine().into()
+}
+
+fn versions<S: Service + Default>() -> Versions {
+    machine::<S>().versions("counter").unwrap()
+}
+
+fn descriptor<S: Service + Default>() -> Descriptor {
+    Descriptor::clone(versions::<S>().own())
+}
+
+/// A program of `S` in its initial state, while `InForce` is in force.
+fn running<S: Service + Default, InForce: Service + Default>() -> Box<dyn Machine> {
+    let mut machine = machine::<S>();
+    assert_eq!(versions::<S>().check(&descriptor::<InForce>()), Ok(()));
+    machine.follow(&descriptor::<InForce>());
+    machine
+}
+
+fn apply(machine: &mut Box<dyn Machine>, request: Bytes) -> Reply {
+    let mut reply = Reply::new(1000);
+    machine.apply(&mut Context::new(QueryContext::at(1), &mut Effects::default()), &request, &mut reply);
+    reply
+}
+
+fn snapshot(machine: &dyn Machine) -> Vec<u8> {
+    let mut to = Vec::new();
+    machine.view().write(&mut to).unwrap();
+    to
+}
+
+#[test]
+fn a_program_fits_the_versions_that_it_extends_or_contains() {
+    let fits = |program: Versions, in_force: Descriptor| program.check(&in_force).map_err(|why| why.to_string());
+    for in_force in [descriptor::<V1>(), descriptor::<V2>(), descriptor::<V3>(), Descriptor::default()] {
+        assert_eq!(fits(versions::<V3>(), in_force), Ok(()));
+    }
+    assert_eq!(fits(versions::<V4>(), descriptor::<V3>()), Ok(()));
+    for (refused, expected) in [
+        (fits(versions::<V1>(), descriptor::<V2>()), "has only version 1"),
+        (fits(versions::<V4>(), descriptor::<V2>()), "`Request4::Add` was variant 1 and is now variant 2"),
+        (fits(versions::<Forgetful>(), descriptor::<V1>()), "`RequestF::Bump` is new. A changed schema needs a higher"),
+        (fits(versions::<V1>().with_version(2), descriptor::<Forgetful>()), "`Request1::Bump` is gone"),
+        (fits(versions::<V1>(), Descriptor::bytewise("queue", 1)), "has the service `queue`"),
+        (fits(versions::<V2>(), Descriptor::bytewise("counter", 1)), "not of one kind"),
+        (fits(versions::<Parallel<V2>>(), descriptor::<V1>()), "with 0 partitions"),
+    ] {
+        assert!(refused.as_ref().is_err_and(|why| why.contains(expected)), "{refused:?}");
+    }
+}
+
+#[test]
+fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() {
+    let mut all = [running::<V1, V1>(), running::<V2, V1>(), running::<V3, V1>()];
+    let requests = [encode(&Request2::Add(5)), encode(&Request2::Bump(1)), with_key(&encode(&Request1::Add(1)), "k")];
+    for (request, is_refused) in requests.into_iter().zip([false, true, false]) {
+        let replies = all.each_mut().map(|machine| apply(machine, request.clone()));
+        assert!(replies.iter().all(|reply| (reply.as_bytes(), reply.refused()) == (replies[0].as_bytes(), is_refused)));
+    }
+    let written = snapshot(&*all[0]);
+    for machine in &mut all {
+        assert_eq!(snapshot(&**machine), written);
+        machine.restore_from(&mut &written[..]).unwrap();
+        assert_eq!(decode(apply(machine, encode(&Request1::Add(1))).as_bytes()), Ok(7u32));
+    }
+}
+
+#[test]
+fn new_fields_have_their_defaults_after_the_change_wherever_a_replica_began() {
+    let (mut early, mut late) = (running::<V2, V1>(), running::<V2, V1>());
+    apply(&mut early, encode(&Request1::Add(5)));
+    late.restore_from(&mut &snapshot(&*early)[..]).unwrap();
+    for machine in [&mut early, &mut late] {
+        machine.upgrade(&descriptor::<V2>()).unwrap();
+        assert!(!apply(machine, encode(&Request2::Bump(1))).refused());
+        assert_eq!(snapshot(&**machine), [0, 6, 1]);
+    }
+}
+
+#[test]
+fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys() {
+    let (mut machine, keyed) = (running::<V3, V1>(), with_key(&encode(&Request1::Add(b'!')), "k"));
+    apply(&mut machine, keyed.clone());
+    assert_eq!((machine.classifier())(1, &[0]), Class::Read);
+    machine.upgrade(&descriptor::<V3>()).unwrap();
+    // The same bytes are `Append` now.
+    let repeated = apply(&mut machine, keyed);
+    assert!(repeated.failed() && repeated.as_bytes().starts_with(b"executed before an upgrade"));
+
+    let mut next = running::<V4, V3>();
+    next.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
+    assert_eq!(decode(apply(&mut next, encode(&Request4::Add(0))).as_bytes()), Ok("33 in 0".to_owned()));
+}
+
+#[test]
+fn workers_get_no_request_that_the_version_in_force_does_not_know() {
+    let (mut machine, bump) = (running::<Parallel<V2>, Parallel<V1>>(), encode(&Request2::Bump(1)));
+    assert!(versions::<Parallel<V2>>().warnings().is_empty());
+    machine.restore_from(&mut &snapshot(&*machine)[..]).unwrap();
+    let partitions = machine.partitions().unwrap();
+    assert!(partitions.of_request(&bump).is_none() && partitions.of_request(&encode(&Request2::Add(1))).is_some());
+    machine.upgrade(&descriptor::<Parallel<V2>>()).unwrap();
+    assert!(machine.partitions().unwrap().of_request(&bump).is_some());
+}
+
+#[test]
+fn a_client_fits_by_its_types_and_the_name_that_it_states() {
+    let [old, new] = [Introduction::of::<V1>(), Introduction::of::<V2>()].map(Result::unwrap);
+    let (v1, v2, raw) = (descriptor::<V1>(), descriptor::<V2>(), Descriptor::bytewise("counter", 1));
+    assert_eq!([old.fit(&v2), new.fit(&v1), new.fit(&v2)], [Fit::Covered, Fit::Ahead, Fit::Covered]);
+    assert_eq!(
+        [Introduction::default().fit(&v1), old.clone().named("counter").fit(&raw)],
+        [Fit::Covered, Fit::Covered]
+    );
+    for foreign in [old.fit(&descriptor::<V3>()), old.clone().named("queue").fit(&v1), old.fit(&raw)] {
+        assert!(matches!(foreign, Fit::Foreign(_)));
+    }
+    for client in [new.clone(), new.named("counter")] {
+        assert!(Introduction::is_of(client.fingerprint(), &v2) && !Introduction::is_of(client.fingerprint(), &v1));
+    }
+}
+
+proptest! {
+    #[test]
+    fn damaged_descriptors_and_introductions_are_safe(at: prop::sample::Index, byte in 0..12u8) {
+        let descriptor = descriptor::<V2>();
+        let [mut of_service, mut of_client] = [descriptor.emit(), descriptor.introduction().emit()].map(Vec::from);
+        prop_assert_eq!(Descriptor::parse(&of_service), Some(descriptor.clone()));
+        (*at.get_mut(&mut of_service), *at.get_mut(&mut of_client)) = (byte, byte);
+        let _ = Descriptor::parse(&of_service).map(|damaged| (versions::<V2>().check(&damaged), damaged.to_string()));
+        let _ = Introduction::parse(&of_client).map(|damaged| damaged.fit(&descriptor));
+    }
+}

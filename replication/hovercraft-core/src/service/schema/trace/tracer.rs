@@ -421,8 +421,13 @@ impl Tracer {
         Schema { shapes }
     }
 
+    /// A struct that takes no map cannot be given some of its fields.
+    fn has_default(&self, id: CompoundId, position: usize) -> Option<bool> {
+        if self.takes_names(id) { self.compounds[id].has_default[position] } else { Some(false) }
+    }
+
     fn shape(&self, id: CompoundId, number: &mut dyn FnMut(Content) -> ShapeId) -> Shape {
-        let Compound { layout, slots, has_default, .. } = &self.compounds[id];
+        let Compound { layout, slots, .. } = &self.compounds[id];
         let content = |position: usize| self.slots[slots.start + position].content;
         let names = self.names(id).into_iter();
         let names = names.map(|names| Names(names.iter().take(NAMES_MAX).map(|name| (*name).to_owned()).collect()));
@@ -433,7 +438,8 @@ impl Tracer {
             Layout::Tuple(len) => Shape::Tuple((0..len).map(content).map(number).collect()),
             Layout::Newtype(name) => Shape::Newtype(name.to_owned(), number(content(0))),
             Layout::Struct(..) => {
-                let field = |(at, names)| Field { names, shape: number(content(at)), has_default: has_default[at] };
+                let field =
+                    |(at, names)| Field { names, shape: number(content(at)), has_default: self.has_default(id, at) };
                 Shape::Struct(self.name(id), names.enumerate().map(field).collect())
             }
             Layout::Enum(..) => {
