@@ -48,6 +48,12 @@ pub(crate) struct Args {
     /// is needed. A node joins the running cluster instead, if there is one.
     #[arg(long, conflicts_with = "join")]
     new: bool,
+    /// Continue although the replay of the log gives other replies than before, as after a
+    /// deliberate fix. INDEX is the entry that the node named when it stopped; a difference at other
+    /// entries still stops it. The node takes a snapshot, so later starts need no option, and the
+    /// previous program no longer restores the previous state.
+    #[arg(long, value_name = "INDEX")]
+    accept_changed_replies: Option<u64>,
     /// Remember all writes, for `demo`.
     #[arg(long, hide = true)]
     record: bool,
@@ -78,6 +84,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
         entry.new = args.new;
+        entry.accept_changed_replies = args.accept_changed_replies;
     }
     if args.new && config.durability != Durability::Memory {
         return Err(Failure::usage(format!(

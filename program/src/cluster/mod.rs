@@ -1,6 +1,7 @@
 //! `hovercraft cluster`: shows and changes the members and settings of a cluster. One file per
 //! subcommand; their shared parts are in [`contact`].
 
+mod accept_state;
 mod accept_time;
 mod add;
 mod backup;
@@ -57,6 +58,7 @@ enum Command {
     Revoke(revoke::Args),
     Skip(skip::Args),
     AcceptTime(accept_time::Args),
+    AcceptState(accept_state::Args),
     Snapshot(snapshot::Args),
     Backup(backup::Args),
     Restore(restore::Args),
@@ -76,6 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Revoke(args) => revoke::run(args),
         Command::Skip(args) => skip::run(args),
         Command::AcceptTime(args) => accept_time::run(args),
+        Command::AcceptState(args) => accept_state::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),

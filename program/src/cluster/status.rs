@@ -75,6 +75,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
                     "{name} differs from another replica at entry {index}, and no majority agrees; its log says more"
                 ));
             }
+            if let Some(difference) = &status.difference
+                && status.diverged_at.or(status.disputed_at).is_some()
+            {
+                say(difference);
+            }
             if let Some(index) = status.halted {
                 say(format_args!(
                     "{name} executes nothing, because the service has panicked on entry {index}; its log says more, \
@@ -146,6 +151,8 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
         json["diverged_at"] = status.diverged_at.into();
         json["disputed_at"] = status.disputed_at.into();
         json["confirmed"] = status.confirmed.into();
+        json["affected_from"] = status.difference.as_ref().map(|difference| difference.affected_from).into();
+        json["build"] = format!("{:016x}", status.build).into();
     }
     json
 }

@@ -101,8 +101,15 @@ fn diverged(node: &Activity) -> Option<Finding> {
         (.., 0) => return None,
         (.., times) => (Warning, format!("the state of n{id} has diverged {} since its start", counted(times, "time"))),
     };
-    let todo = "Compare the programs on the nodes, and find what is not deterministic with `hovercraft sim`.";
-    Some(severity.of("ReplicaDiverged", what).todo(todo))
+    let Some(difference) = &node.now.difference else {
+        return Some(severity.of("ReplicaDiverged", what).todo("Read the log of the node."));
+    };
+    let choice = match node.now.disputed_at {
+        Some(_) => " If all nodes run, choose the right state with `hovercraft cluster accept-state NODE`.",
+        None => "",
+    };
+    let what = format!("{what}. {}", difference.summary());
+    Some(severity.of("ReplicaDiverged", what).todo(format!("{}.{choice}", difference.remedy())))
 }
 
 fn halted(node: &Activity) -> Option<Finding> {

@@ -1,12 +1,13 @@
 //! Configuration of a node core: [`NodeConfig`] with its timings and limits.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::{Address, DigestKey};
 use serde::{Deserialize, Serialize};
 
-use crate::id::{GroupId, MemberId, NodeId};
+use crate::id::{GroupId, LogIndex, MemberId, NodeId};
 use crate::log::Retention;
 use crate::log::pending_appends::PendingAppendLimits;
 use crate::log::settings::Settings;
@@ -24,6 +25,21 @@ pub struct OldCopy {
     pub by: NodeId,
     /// Number of the last batch that the node had stored.
     pub stored: u64,
+}
+
+/// The program that a node runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Program {
+    /// Version of its service.
+    pub version: u32,
+    /// See [`NodeConfig::build`].
+    pub build: u64,
+}
+
+impl fmt::Display for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "version {} (build {:016x})", self.version, self.build)
+    }
 }
 
 /// How requests are replicated (protocol.md §2).
@@ -101,6 +117,12 @@ pub struct NodeConfig {
     /// The proof that the storage is an old copy, if an earlier process has received it
     /// ([`Node::old_copy`](crate::Node::old_copy)).
     pub old_copy: Option<OldCopy>,
+    /// Number that tells this executable from others with the same version of the service. It
+    /// decides whether a difference between replicas is blamed on an upgrade (protocol.md §7.13).
+    pub build: u64,
+    /// The index of a [`ChangedReplies`](crate::node::ChangedReplies) that an operator accepts. It
+    /// has no effect on a difference at other entries.
+    pub accept_changed_replies: Option<LogIndex>,
     /// Seed for random choices, such as election timeouts and the peer asked first.
     pub seed: u64,
     /// Key of the request identities. It must be the same on all nodes and clients of a group.
@@ -335,6 +357,8 @@ impl NodeConfig {
             cluster_seed: me.raft(),
             durable: false,
             old_copy: None,
+            build: 0,
+            accept_changed_replies: None,
             seed: me.raft(),
             digest_key: DigestKey::default(),
             aggregator: None,
@@ -346,5 +370,10 @@ impl NodeConfig {
             registers: false,
             feedback_epoch: me.raft(),
         }
+    }
+
+    /// The program that this node runs.
+    pub(crate) fn program(&self) -> Program {
+        Program { version: self.service.version(), build: self.build }
     }
 }

@@ -431,7 +431,9 @@ mutations! {
     RepliesNotCompared "replies-not-compared" "§7.13"
         "The hash does not cover replies that have left the cache";
     HashesOfAnyVersion "hashes-of-any-version" "§7.13"
-        "Replicas compare hashes of different versions of the service";
+        "Replicas compare the state hashes of different versions of the service";
+    OtherVersionsIgnored "other-versions-ignored" "§7.13"
+        "Programs of different versions do not compare their replies";
     MinorityConvicts "minority-convicts" "§7.13"
         "One other hash suffices to quarantine a replica";
     DivergedAnswers "diverged-answers" "§7.13"
@@ -442,6 +444,20 @@ mutations! {
         "A diverged replica gives its snapshots to others";
     DivergedStays "diverged-stays" "§7.13"
         "A diverged replica fetches no fresh state";
+    ReplayUnchecked "replay-unchecked" "§7.13"
+        "A restarted node does not compare its replay with the stored hashes";
+    UnverifiedAnswers "unverified-answers" "§7.13"
+        "A node answers from its cache before its replay has passed the stored hashes";
+    UnverifiedSnapshot "unverified-snapshot" "§7.13"
+        "A node takes a snapshot before its replay has passed the stored hashes";
+    UnverifiedUpgrades "unverified-upgrades" "§7.13"
+        "A node agrees to a new version before its replay has passed the stored hashes";
+    AnyChangeAccepted "any-change-accepted" "§7.13"
+        "The acceptance of one difference also hides later ones";
+    AcceptanceForgotten "acceptance-forgotten" "§7.13"
+        "A node takes no snapshot after an operator has accepted a difference";
+    DisputeEndless "dispute-endless" "§7.13"
+        "Replicas keep their own states although an operator has decided for that of the leader";
     // Settings and service versions.
     ExecutedSkipped "executed-skipped" "§7.9" "The leader skips entries that nodes have executed";
     SettingsOfConfig "settings-of-config" "§7.12"

@@ -92,6 +92,7 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         boot_ids: Vec::new(),
         peers: Vec::new(),
         starts: Default::default(),
+        hashes: Default::default(),
         compacted: None,
         first: 1,
         records: vec![record; per_batch as usize],

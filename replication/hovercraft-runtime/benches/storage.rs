@@ -50,6 +50,7 @@ fn measure(directory: &Path, entries: u64) {
         boot_ids: Vec::new(),
         peers: Vec::new(),
         starts: Default::default(),
+        hashes: Default::default(),
         compacted: None,
         first: 1,
         records: vec![record; entries as usize],

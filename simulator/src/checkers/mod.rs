@@ -106,6 +106,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
+use hovercraft_core::node::StopReason;
 use hovercraft_core::{
     Class, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Term,
 };
@@ -220,6 +221,15 @@ impl Checkers {
     /// Records that the state of a node may differ from that of the others.
     pub fn excuse_state(&mut self, node: NodeId) {
         self.same_state.excused.insert(node);
+    }
+
+    /// Checks a node that stops by itself.
+    ///
+    /// # Errors
+    /// See [`same_state`].
+    pub fn stopped(&self, node: NodeId, reason: &StopReason) -> Result {
+        let StopReason::ChangedReplies(changed) = reason else { return Ok(()) };
+        self.same_state.distrusts(node, changed.index())
     }
 
     /// Records that the group admits an empty node as this member.
@@ -445,6 +455,7 @@ impl Checkers {
         }
         let (me, consensus) = (node.me(), node.consensus());
         let id = me.node();
+        node.diverged_at().map_or(Ok(()), |index| self.same_state.distrusts(id, index))?;
         let summary = summary(node);
         if self.seen.entry(id).or_default().summary.replace(summary) == Some(summary) {
             return Ok(());

@@ -28,6 +28,14 @@ impl SameState {
         bound(&mut self.hashes);
         if known == hash { Ok(()) } else { Err(Violation::StatesDiffer { node, index, found: hash, known }) }
     }
+
+    /// Checks a node that takes its own state at `index` for wrong (protocol.md §7.13).
+    ///
+    /// # Errors
+    /// No scenario has damaged a state.
+    pub fn distrusts(&self, node: NodeId, index: LogIndex) -> Result {
+        if self.excused.is_empty() { Err(Violation::StateDistrusted { node, index }) } else { Ok(()) }
+    }
 }
 
 #[cfg(test)]
@@ -41,6 +49,14 @@ mod tests {
         for (node, index, hash) in [(N1, 1, 10), (N1, 2, 20), (N2, 1, 10), (N2, 2, 20)] {
             assert_eq!(checker.applied(node, index, hash), Ok(()));
         }
+    }
+
+    #[test]
+    fn a_node_may_distrust_its_state_only_if_a_scenario_has_damaged_one() {
+        let mut checker = SameState::default();
+        assert_eq!(checker.distrusts(N1, 5), Err(Violation::StateDistrusted { node: N1, index: 5 }));
+        checker.excused.insert(N2);
+        assert_eq!(checker.distrusts(N1, 5), Ok(()));
     }
 
     #[test]

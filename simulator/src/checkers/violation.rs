@@ -359,6 +359,12 @@ pub enum Violation {
          {found:016x}, and that of another node is {known:016x}"
     )]
     StatesDiffer { node: NodeId, index: LogIndex, found: u64, known: u64 },
+    /// See [`super::same_state`].
+    #[error(
+        "equal logs lead to equal replies (protocol.md §7.13): at index {index} the hashes of {node} differ from those \
+         of the majority, or from those that it has stored before its restart"
+    )]
+    StateDistrusted { node: NodeId, index: LogIndex },
     /// See [`super::persisted`].
     #[error(
         "a vote is persisted before it is sent (protocol.md §6.1): {node} votes for {vote:?} in term {term}, but a \

@@ -185,7 +185,7 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
         Message::Locate(_) => "asks whether the member has moved here".to_owned(),
         Message::Located(located) => format!("has moved to {}", located.addresses.peers),
         Message::StateHash(state) if state.index == 0 => "has stored more".to_owned(),
-        Message::StateHash(state) => format!("state after entry {}: hash {:016x}", state.index, state.hash),
+        Message::StateHash(state) => format!("state after entry {}: hash {:016x}", state.index, state.replies),
         Message::Welcome(_) => "accepts the process".to_owned(),
         Message::MembersQuery(_) => "asks for the membership".to_owned(),
         Message::Members(membership) => {

@@ -9,6 +9,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, StoredRecord};
 use hovercraft_core::{LogIndex, MemberId, Term};
@@ -62,6 +63,7 @@ enum Part {
     BootIds(Vec<(MemberId, u64)>),
     Peers(Vec<PeerStorage>),
     Starts(Starts),
+    Hashes(ConfirmedHashes),
     Compacted((LogIndex, Term)),
     Record(LogIndex, StoredRecord),
     /// The batch of this number is complete.
@@ -156,6 +158,7 @@ impl Disk {
                 Part::BootIds(boot_ids) => self.synced.boot_ids.extend(boot_ids),
                 Part::Peers(peers) => PeerStorage::update(&mut self.synced.peers, &peers),
                 Part::Starts(starts) => self.synced.starts = starts,
+                Part::Hashes(hashes) => self.synced.hashes.update(&hashes),
                 Part::End(number) => self.synced.number = number,
                 Part::Compacted(compacted) => self.synced.put_compacted(compacted),
                 Part::Record(index, record) => self.synced.put_record(index, record),
@@ -178,11 +181,12 @@ impl Storage for Disk {
         let boot_ids = (!batch.boot_ids.is_empty()).then(|| Part::BootIds(batch.boot_ids.clone())).into_iter();
         let peers = (!batch.peers.is_empty()).then(|| Part::Peers(batch.peers.clone()));
         let starts = (!batch.starts.is_empty()).then(|| Part::Starts(batch.starts.clone()));
+        let hashes = (!batch.hashes.is_empty()).then(|| Part::Hashes(batch.hashes.clone()));
         let compacted = batch.compacted.map(Part::Compacted);
         let records = batch.records.iter().zip(batch.first..).map(|(record, at)| Part::Record(at, record.clone()));
         let works = self.works();
         let parts = if works.is_ok() { usize::MAX } else { 1 };
-        let all = hard_state.chain(boot_ids).chain(peers).chain(starts).chain(compacted).chain(records);
+        let all = hard_state.chain(boot_ids).chain(peers).chain(starts).chain(hashes).chain(compacted).chain(records);
         self.written.extend(all.chain([Part::End(batch.number)]).take(parts));
         works
     }
@@ -216,6 +220,7 @@ mod tests {
             boot_ids: Vec::new(),
             peers: Vec::new(),
             starts: Default::default(),
+            hashes: Default::default(),
             compacted: None,
             first,
             records: terms.iter().map(|term| record(*term)).collect(),

@@ -12,7 +12,8 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
-    Addresses, Class, ClusterId, Destination, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
+    Addresses, Class, ClusterId, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term,
+    UnixTime,
 };
 use r2p2::{Address, Instant};
 use rand::Rng;
@@ -106,6 +107,10 @@ pub struct HostSettings {
     /// [`StateMachine::VERSION`](hovercraft_core::StateMachine::VERSION). A node with an older
     /// version behaves as the core does for such a program.
     pub service_version: u32,
+    /// Build of the program, which the node reads at its next start.
+    pub build: u64,
+    /// The changed replies that the node accepts at its next start.
+    pub accept_changed_replies: Option<LogIndex>,
     /// Limits of sessions, which the node reads at its next start. `None` for those of the world.
     pub sessions: Option<SessionLimits>,
     /// Processing time for each datagram. `None` for that of the
@@ -367,6 +372,8 @@ impl Host {
             addresses: Some(self.addresses()),
             seed,
             service: Arc::new(versions),
+            build: self.settings.build,
+            accept_changed_replies: self.settings.accept_changed_replies,
             feedback_epoch: drawn,
             cluster_seed: scramble(drawn),
             ..world.node.clone()

@@ -620,6 +620,16 @@ impl World {
         self.call_node(id, Node::resign).unwrap_or(false)
     }
 
+    /// Lets a node prepare its stop; see [`Node::store_last_hash`].
+    pub fn store_last_hash(&mut self, id: u16) -> bool {
+        self.call_node(id, |node, _| node.store_last_hash()).unwrap_or(true)
+    }
+
+    /// Lets a node defer to its leader in a dispute, as `hovercraft cluster accept-state` does.
+    pub fn accept_state_of_leader(&mut self, id: u16) {
+        self.call_node(id, |node, _| node.accept_state_of_leader());
+    }
+
     /// Makes a node take a snapshot; see [`Node::take_snapshot`].
     pub fn take_snapshot(&mut self, id: u16) -> bool {
         self.call_node(id, |node, _| node.take_snapshot()).unwrap_or(false)
@@ -782,6 +792,7 @@ impl World {
             End::Crashed => self.kill(id),
             End::Stopped(reason) => {
                 self.observer.record_with(now, EventKind::Stopped(id), || reason.to_string());
+                self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
                 self.end_process(id, Some(reason));
             }
             End::Waits(timeout) => {

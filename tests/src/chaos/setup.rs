@@ -179,6 +179,7 @@ impl Setup {
             join: self.is_spare(id),
             learner: false,
             new: false,
+            accept_changed_replies: None,
             requests: at(PORT),
             group_requests: Some(at(PORT + 1)),
             peers: at(PORT + 2),

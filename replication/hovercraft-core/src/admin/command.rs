@@ -68,6 +68,12 @@ pub enum AdminCommand {
     /// Confirm that the clock of the receiving node is right, although it has jumped. For a short
     /// time that node, as a leader, lets the agreed time of day follow the clocks in any direction.
     AcceptTime,
+    /// If the replicas differ and no majority agrees, let the receiving node replace its state by
+    /// that of its leader (protocol.md §7.13).
+    AcceptState {
+        /// The node whose state is right. The command is refused unless that node leads.
+        node: NodeId,
+    },
     /// List the node's snapshots. The answer is a [`SnapshotsReport`](super::SnapshotsReport).
     Snapshots,
     /// Read a chunk of a snapshot. The answer is a [`ChunkReport`](super::ChunkReport), or a
@@ -99,6 +105,7 @@ impl AdminCommand {
             Self::Revoke { .. } => "revoke",
             Self::Snapshot => "snapshot",
             Self::AcceptTime => "accept-time",
+            Self::AcceptState { .. } => "accept-state",
             Self::Snapshots => "snapshots",
             Self::Chunk { .. } => "chunk",
             Self::Recover { .. } => "recover",
@@ -125,6 +132,7 @@ impl AdminCommand {
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot => Arguments::Snapshot(NoArguments {}),
             Self::AcceptTime => Arguments::AcceptTime(NoArguments {}),
+            Self::AcceptState { node } => Arguments::AcceptState(NodeMessage { node: node.0.into() }),
             Self::Chunk { id, number } => Arguments::Chunk(ChunkMessage { id, number }),
             Self::Recover { node } => Arguments::Recover(NodeMessage { node: node.0.into() }),
         };
@@ -171,6 +179,7 @@ impl AdminCommand {
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
             Arguments::AcceptTime(NoArguments {}) => Self::AcceptTime,
+            Arguments::AcceptState(node) => Self::AcceptState { node: node_id(node.node)? },
             Arguments::Chunk(ChunkMessage { id, number }) => Self::Chunk { id, number },
             Arguments::Recover(node) => Self::Recover { node: node_id(node.node)? },
         })
@@ -240,7 +249,7 @@ struct CommandMessage {
     /// Allows a node that does not know the command to name it in its refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20, 30")]
     arguments: Option<Arguments>,
 }
 
@@ -266,6 +275,8 @@ enum Arguments {
     Revoke(RevokeMessage),
     #[prost(message, tag = "20")]
     AcceptTime(NoArguments),
+    #[prost(message, tag = "30")]
+    AcceptState(NodeMessage),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -363,6 +374,7 @@ mod tests {
             AdminCommand::Transfer { to: None },
             AdminCommand::Snapshot,
             AdminCommand::AcceptTime,
+            AdminCommand::AcceptState { node: NodeId(2) },
             AdminCommand::Recover { node: NodeId(4) },
             AdminCommand::Snapshots,
             AdminCommand::Chunk { id: u64::MAX, number: 7 },

@@ -6,27 +6,46 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::config::Program;
 use crate::id::{LogIndex, MemberId};
 use crate::membership::Membership;
+use crate::message::StateHash;
 
 /// Number of hashes kept of each member. A replica that is further behind is compared when it has
 /// caught up.
 const KEPT_MAX: usize = 16;
 
-/// Hash of the replicated state after a log entry.
+/// Hashes of the replicated state after a log entry, as the applier computes them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
     /// Index of the entry.
     pub index: LogIndex,
-    /// The hash.
-    pub hash: u64,
+    /// Version of the service that is in force after the entry.
+    pub version: u32,
+    /// Hash of all replies to writes and all messages since the first entry, and of the sessions,
+    /// timers and settings. It is equal in all programs that can execute `version`.
+    pub replies: u64,
+    /// The service's [`state_hash`](crate::StateMachine::state_hash).
+    pub state: Option<u64>,
 }
 
-/// Result of comparing the hash of one replica with those of the others.
+impl Checkpoint {
+    /// Returns the hashes that other programs can compare, if `program` has computed these.
+    ///
+    /// A program of a later version may hash an equal state differently. Its new fields may also
+    /// differ between replicas until that version is in force.
+    pub(crate) fn comparable(self, program: Program) -> StateHash {
+        let state = self.state.filter(|_| self.version == program.version || mutated!(HashesOfAnyVersion));
+        StateHash { index: self.index, replies: self.replies, state, program }
+    }
+}
+
+/// Result of comparing the hashes of one replica with those of the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
-    /// A quorum has the hash of this replica.
-    Confirmed,
+    /// A quorum has these hashes of this replica. The hash of the state is missing if too few
+    /// programs can compute it.
+    Confirmed(StateHash),
     /// A quorum agrees on another hash.
     Diverged,
     /// Hashes differ, and none of them has a quorum so far.
@@ -35,18 +54,18 @@ pub(crate) enum Verdict {
 
 /// The recent hashes of all members, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints(BTreeMap<MemberId, VecDeque<Checkpoint>>);
+pub(crate) struct Checkpoints(BTreeMap<MemberId, VecDeque<StateHash>>);
 
 impl Checkpoints {
     /// Records a hash. It replaces those from its index on: a restarted member executes entries
     /// again.
-    pub(crate) fn add(&mut self, member: MemberId, checkpoint: Checkpoint) {
+    pub(crate) fn add(&mut self, member: MemberId, hash: StateHash) {
         let kept = self.0.entry(member).or_default();
-        kept.retain(|earlier| earlier.index < checkpoint.index);
+        kept.retain(|earlier| earlier.index < hash.index);
         if kept.len() == KEPT_MAX {
             kept.pop_front();
         }
-        kept.push_back(checkpoint);
+        kept.push_back(hash);
     }
 
     /// Keeps only the hashes of the members that `keeps` accepts.
@@ -54,8 +73,12 @@ impl Checkpoints {
         self.0.retain(|member, _| keeps(*member));
     }
 
-    pub(crate) fn newest(&self, member: MemberId) -> Option<Checkpoint> {
+    pub(crate) fn newest(&self, member: MemberId) -> Option<StateHash> {
         self.0.get(&member)?.back().copied()
+    }
+
+    fn at(&self, member: MemberId, index: LogIndex) -> Option<&StateHash> {
+        self.0.get(&member)?.iter().find(|hash| hash.index == index)
     }
 
     /// Judges the replica `me` at the newest index on which a quorum agrees, from `from` on.
@@ -63,20 +86,70 @@ impl Checkpoints {
     pub(crate) fn judge(&self, me: MemberId, from: LogIndex, members: &Membership) -> Option<(LogIndex, Verdict)> {
         let mut dispute = None;
         for own in self.0.get(&me)?.iter().rev().take_while(|own| own.index >= from) {
-            let hash_of = |member| Some(self.0.get(&member)?.iter().find(|of| of.index == own.index)?.hash);
-            let has_quorum = |hash| members.is_quorum(|member| hash_of(member) == Some(hash));
-            if has_quorum(own.hash) {
-                return Some((own.index, Verdict::Confirmed));
-            }
-            for other in members.voters().filter_map(hash_of).filter(|hash| *hash != own.hash) {
-                if has_quorum(other) || mutated!(MinorityConvicts) {
-                    return Some((own.index, Verdict::Diverged));
+            let vote = |part| self.vote(own, part, members);
+            let verdict = match (vote(|hash| Some(hash.replies)), vote(|hash| hash.state)) {
+                (Vote::Lost, _) | (_, Vote::Lost) => Verdict::Diverged,
+                (Vote::Won, Vote::Won) => Verdict::Confirmed(*own),
+                (Vote::Won, Vote::Open) => Verdict::Confirmed(StateHash { state: None, ..*own }),
+                (Vote::Split, _) | (_, Vote::Split) => {
+                    dispute = Some((own.index, Verdict::Disputed));
+                    continue;
                 }
-                dispute = Some((own.index, Verdict::Disputed));
-            }
+                (Vote::Open, _) => continue,
+            };
+            return Some((own.index, verdict));
         }
         dispute
     }
+
+    /// Counts the voters that agree with one `part` of `own`. Voters without that part abstain.
+    fn vote(&self, own: &StateHash, part: fn(&StateHash) -> Option<u64>, members: &Membership) -> Vote {
+        let Some(mine) = part(own) else { return Vote::Open };
+        let part_of = |member| self.at(member, own.index).and_then(part);
+        let has_quorum = |hash| members.is_quorum(|member| part_of(member) == Some(hash));
+        if has_quorum(mine) {
+            return Vote::Won;
+        }
+        let mut others = members.voters().filter_map(part_of).filter(|hash| *hash != mine).peekable();
+        if others.peek().is_none() {
+            Vote::Open
+        } else if others.any(has_quorum) || mutated!(MinorityConvicts) {
+            Vote::Lost
+        } else {
+            Vote::Split
+        }
+    }
+
+    /// Returns a member that contradicts `me` at `index`, with its program, if an upgrade explains
+    /// the difference. It does not if a member with the program of `me` contradicts too.
+    pub(crate) fn other_program(&self, me: MemberId, index: LogIndex) -> Option<(MemberId, Program)> {
+        let own = self.at(me, index)?;
+        let rival =
+            |member: &MemberId| Some((*member, self.at(*member, index).filter(|of| of.contradicts(own))?.program));
+        let mut rivals = self.0.keys().filter_map(rival);
+        let is_explained = rivals.clone().all(|(_, program)| program != own.program);
+        rivals.next().filter(|_| is_explained)
+    }
+
+    /// Returns the newest index at which both members have a hash, if they differ there.
+    pub(crate) fn newest_difference(&self, one: MemberId, two: MemberId) -> Option<LogIndex> {
+        let (first, second) =
+            self.0.get(&one)?.iter().rev().find_map(|hash| Some((hash, self.at(two, hash.index)?)))?;
+        first.contradicts(second).then_some(first.index)
+    }
+}
+
+/// Result of counting the voters that have one hash of this replica.
+#[derive(Clone, Copy)]
+enum Vote {
+    /// A quorum has it.
+    Won,
+    /// A quorum agrees on another one.
+    Lost,
+    /// No hash has a quorum, and a voter has another one.
+    Split,
+    /// Too few voters have reported a hash, and none of them has another one.
+    Open,
 }
 
 #[cfg(test)]
@@ -87,11 +160,19 @@ mod tests {
     #[test]
     fn only_the_newest_hashes_are_kept_and_a_restart_replaces_them() {
         let (member, mut all) = (MemberId::new(NodeId(1), Incarnation(1)), Checkpoints::default());
+        let hash = |index, replies| StateHash { index, replies, ..StateHash::default() };
         for index in 0..=KEPT_MAX as u64 {
-            all.add(member, Checkpoint { index, hash: 1 });
+            all.add(member, hash(index, 1));
         }
         assert_eq!(all.0[&member].len(), KEPT_MAX);
-        all.add(member, Checkpoint { index: 2, hash: 7 });
-        assert_eq!(all.0[&member], [Checkpoint { index: 1, hash: 1 }, Checkpoint { index: 2, hash: 7 }]);
+        all.add(member, hash(2, 7));
+        assert_eq!(all.0[&member], [hash(1, 1), hash(2, 7)]);
+    }
+
+    #[test]
+    fn only_a_program_of_the_version_in_force_reports_a_hash_of_the_state() {
+        let checkpoint = Checkpoint { index: 5, version: 1, replies: 6, state: Some(7) };
+        let states = [1, 2].map(|version| checkpoint.comparable(Program { version, build: 0 }).state);
+        assert_eq!(states, [Some(7), None]);
     }
 }

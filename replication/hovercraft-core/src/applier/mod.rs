@@ -143,7 +143,7 @@ impl Applier {
                 Effect::Repeated
             }
             Work::Checkpoint => {
-                self.checkpoint = Some(Checkpoint { index: self.applied(), hash: self.replicated.checkpoint_hash() });
+                self.checkpoint = Some(self.replicated.checkpoint());
                 Effect::Hashed
             }
             Work::Reset => self.reset(),

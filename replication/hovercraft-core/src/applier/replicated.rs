@@ -9,6 +9,7 @@ use r2p2::{Address, Instant};
 
 use super::ApplierCounters;
 use super::answering::status_of;
+use super::checkpoints::Checkpoint;
 use super::failure::{Cause, Panic, RestoreError, catch};
 use super::frozen::{self, Frozen, Head, Tables};
 use super::unacknowledged::{Outgoing, Unacknowledged};
@@ -50,8 +51,8 @@ pub(super) struct Replicated {
     unacknowledged: Unacknowledged,
     /// The agreed time of day.
     clock: AgreedClock,
-    /// Sum of the hashes of all replies to writes since the first entry. It shows differences
-    /// between replicas whose service has no state hash.
+    /// Sum of the hashes of all replies to writes and all messages since the first entry. It shows
+    /// differences between replicas whose service has no state hash.
     replies_hash: u64,
     /// The service's state and the settings before the first entry. The state is `None` if the
     /// service could not write it; only a restart of the node then returns to it.
@@ -378,6 +379,8 @@ impl Replicated {
             // A client of an earlier version might misread the message, so it misses it instead.
             let body = body.filter(|_| self.sessions.standing(client).fits());
             counters.messages_dropped += self.unacknowledged.push(client, index, body);
+            // The client may acknowledge the message before the next checkpoint.
+            self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
             if let Some(deliver) = &mut deliver
                 && let Some(message) = self.unacknowledged.newest(client)
             {
@@ -406,20 +409,25 @@ impl Replicated {
 
     /// Hash of the whole state; `None` if the service has no state hash.
     pub(super) fn state_hash(&self) -> Option<u64> {
-        self.service.state_hash().map(|service| self.hash_with(service))
+        self.service.state_hash().map(|service| mix(&[service, self.hash_without_service()]))
     }
 
-    /// The hash that replicas compare. If the service has no state hash, it still covers the
-    /// sessions, the timers, the messages and all replies to writes.
-    pub(super) fn checkpoint_hash(&self) -> u64 {
-        self.hash_with(self.service.state_hash().unwrap_or(0))
+    /// The hashes that replicas compare.
+    pub(super) fn checkpoint(&self) -> Checkpoint {
+        let version = self.context(self.applied, Instant::ZERO, Caller::NONE).version;
+        Checkpoint {
+            index: self.applied,
+            version,
+            replies: self.hash_without_service(),
+            state: self.service.state_hash(),
+        }
     }
 
-    fn hash_with(&self, service: u64) -> u64 {
+    fn hash_without_service(&self) -> u64 {
         let clock = [self.clock.zero, self.clock.floor].map(UnixTime::as_nanos);
         let pending = mix(&[self.effects.timers.hash(), self.unacknowledged.hash(), clock[0], clock[1]]);
         let replies = if mutated!(RepliesNotCompared) { 0 } else { self.replies_hash };
-        mix(&[service, self.sessions.hash(), self.applied, self.settings_hash, pending, replies])
+        mix(&[self.sessions.hash(), self.applied, self.settings_hash, pending, replies])
     }
 
     /// Returns a copy of the whole state, which another thread can write as a snapshot.
@@ -542,10 +550,10 @@ mod tests {
         Box::new(original.freeze()).write(&mut bytes).unwrap();
         let from = &mut &bytes[..];
         restored.restore(Head::read(from, 0, original.service()).unwrap(), from).unwrap();
-        assert_eq!((restored.checkpoint_hash(), restored.agenda()), (original.checkpoint_hash(), original.agenda()));
+        assert_eq!((restored.checkpoint(), restored.agenda()), (original.checkpoint(), original.agenda()));
         assert!(restored.agenda().has_messages && restored.agenda().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();
-        assert_eq!((restored.checkpoint_hash(), restored.agenda()), (new().checkpoint_hash(), Agenda::default()));
+        assert_eq!((restored.checkpoint(), restored.agenda()), (new().checkpoint(), Agenda::default()));
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub use network_roles::message::{
 };
 pub use snapshot::{Behind, CHUNKS_MAX, Installed, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
+use crate::config::Program;
 use crate::id::{LogIndex, Term};
 use crate::membership::Membership;
 use crate::storage::starts::{STARTS_MAX, Start, Starts};
@@ -197,16 +198,26 @@ pub struct Welcome {
     pub process: u32,
 }
 
-/// Hash of the replicated state after an entry (§7.13). The sender has no hash yet if the index
+/// Hashes of the replicated state after an entry (§7.13). The sender has no hash yet if the index
 /// is 0. Its envelope then still tells the others how much the sender has stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StateHash {
     /// Index of the entry.
     pub index: LogIndex,
-    /// The hash.
-    pub hash: u64,
-    /// Version of the program that has computed it. Other versions may compute other hashes.
-    pub program: u32,
+    /// See [`Checkpoint::replies`](crate::applier::Checkpoint::replies).
+    pub replies: u64,
+    /// The service's hash of its state. `None` if it has none, or if another version than that of
+    /// `program` is in force.
+    pub state: Option<u64>,
+    /// The program that has computed the hashes.
+    pub program: Program,
+}
+
+impl StateHash {
+    /// Whether two replicas differ that have computed these hashes at the same index.
+    pub(crate) fn contradicts(&self, other: &Self) -> bool {
+        self.replies != other.replies || self.state.zip(other.state).is_some_and(|(one, two)| one != two)
+    }
 }
 
 /// Refusal of a process's messages.
@@ -353,8 +364,11 @@ impl Message {
             Self::Behind(Behind { min: index }) | Self::Receiving(Receiving { index }) => to.u64(*index),
             Self::StateHash(state) => {
                 to.u64(state.index);
-                to.u64(state.hash);
-                to.u32(state.program);
+                to.u64(state.replies);
+                to.u32(state.program.version);
+                to.u64(state.program.build);
+                to.u8(state.state.is_some().into());
+                to.u64(state.state.unwrap_or(0));
             }
             Self::SnapshotFetch(fetch) => fetch.emit(&mut to),
             Self::SnapshotChunk(chunk) => chunk.emit(&mut to),
@@ -464,7 +478,10 @@ impl Message {
             }),
             kind::BEHIND => Self::Behind(Behind { min: from.number()? }),
             kind::STATE_HASH => {
-                Self::StateHash(StateHash { index: from.number()?, hash: from.u64()?, program: from.u32()? })
+                let (index, replies) = (from.number()?, from.u64()?);
+                let program = Program { version: from.u32()?, build: from.u64()? };
+                let (has_state, state) = (from.u8()? != 0, from.u64()?);
+                Self::StateHash(StateHash { index, replies, state: has_state.then_some(state), program })
             }
             kind::SNAPSHOT_FETCH => Self::SnapshotFetch(SnapshotFetch::parse(&mut from)?),
             kind::SNAPSHOT_CHUNK => Self::SnapshotChunk(SnapshotChunk::parse(bytes, &mut from)?),

@@ -253,11 +253,9 @@ fn any_message() -> impl Strategy<Value = Message> {
             Message::MembersQuery(MembersQuery { starts })
         }),
         any::<(u64, u32)>().prop_map(|(boot_id, process)| Message::Welcome(Welcome { boot_id, process })),
-        (number(), any::<u64>(), any::<u32>()).prop_map(|(index, hash, program)| Message::StateHash(StateHash {
-            index,
-            hash,
-            program
-        })),
+        (number(), any::<(u64, Option<u64>, u32, u64)>()).prop_map(|(index, (replies, state, version, build))| {
+            Message::StateHash(StateHash { index, replies, state, program: Program { version, build } })
+        }),
         snapshot_messages(),
         prop::collection::vec(any::<u128>(), 0..5)
             .prop_map(|ids| Message::Hint(Hint { identities: ids.into_iter().map(Digest).collect() })),

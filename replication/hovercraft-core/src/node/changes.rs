@@ -106,6 +106,8 @@ pub(super) enum Change {
     Recover(LogRecord),
     /// The node follows the clocks although they have jumped.
     AcceptTime,
+    /// The node lets the state of its leader end a dispute between the replicas.
+    AcceptState,
     /// The node takes a snapshot, unless the last one has everything.
     Snapshot,
 }
@@ -150,6 +152,10 @@ impl Changes<'_> {
             AdminCommand::Set { ref name, value } => self.set(name, value),
             AdminCommand::Revoke { key, undo } => self.revoke(key, undo),
             AdminCommand::AcceptTime => Ok(Change::AcceptTime),
+            AdminCommand::AcceptState { node } if raft.leader().map(MemberId::node) != Some(node) => {
+                return refused(RefusalReason::Busy, "the chosen node does not lead at present; try again");
+            }
+            AdminCommand::AcceptState { .. } => Ok(Change::AcceptState),
             AdminCommand::Skip { index } => self.skip(index),
             AdminCommand::Recover { node } if node == self.config.me.node() => {
                 let has_recovered = raft.is_leader() && raft.membership().members.len() == 1;
@@ -352,6 +358,7 @@ impl Changes<'_> {
         let leader = self.leader.filter(|leader| !is_current && self.may_propose_settings(leader))?;
         let current = self.raft().settings();
         let (version, ours) = (current.service_version(), self.config.service.version());
+        let ours = if version == 0 { ours } else { self.execution.version_offered(self.raft()) };
         let next_version = if version == 0 || mutated!(VersionBeforeAllCan) {
             ours
         } else {

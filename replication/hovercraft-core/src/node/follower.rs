@@ -497,7 +497,7 @@ impl Follower {
             epoch: 0,
             tag: 0,
             clock: time.stated_clock(now),
-            version: self.config.service.version(),
+            version: execution.version_offered(raft),
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             reject: None,

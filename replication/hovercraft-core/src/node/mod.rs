@@ -141,9 +141,9 @@ pub use changes::CommandError;
 pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
 pub use network_roles::CounterValue;
-pub use output::{AdminRequest, Counters, Destination, Output, StopReason};
+pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{cluster_of_snapshot, for_new_group};
-pub use status::{ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+pub use status::{Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
 
 /// One member of a group. The [module](self) describes how to drive it.
 pub struct Node {
@@ -179,7 +179,8 @@ impl Node {
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
     /// is to install that ([`Work::Install`]). Then the applier executes the entries of the log
-    /// again, as soon as the node learns that they are committed.
+    /// again, as soon as the node learns that they are committed. The node answers no client before
+    /// that has given the stored hashes, and otherwise stops with [`StopReason::ChangedReplies`].
     ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if the snapshot is
@@ -216,6 +217,7 @@ impl Node {
             replica,
             out,
         };
+        node.execution.expect_hashes(stored.hashes, node.replica.raft().log(), &mut node.out);
         if let Some(info) = snapshot {
             node.execution.resume(info, node.replica.raft().log(), &mut node.out);
         }
@@ -263,7 +265,9 @@ impl Node {
         }
         let raft = self.replica.raft();
         self.execution.dispatch(raft, self.snapshots.kept(), &mut self.bodies, &mut self.out);
-        self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out);
+        if self.execution.is_verified() || mutated!(UnverifiedAnswers) {
+            self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out);
+        }
         self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
         self.replica.persist(&mut self.snapshots, &mut self.out);
     }
@@ -322,10 +326,9 @@ impl Node {
         } else {
             self.follower.send_hint(now, self.replica.raft(), &self.bodies, &mut self.out);
         }
-        let is_silent = |member| self.leader.as_ref().is_some_and(|leader| leader.misses(now, member));
-        self.peers.tick(now, is_silent, &mut self.replica, &mut self.out);
+        self.peers.tick(now, Leader::silence(self.leader.as_ref(), now), &mut self.replica, &mut self.out);
         self.execution.repeat_state_hash(now, self.peers.members(), self.replica.raft(), &mut self.out);
-        if self.diverged_at().is_some() {
+        if self.diverged_at().is_some() && !self.out.is_stopped() {
             self.repair_state(now);
         }
         self.snapshots.tick(now, &self.execution, &mut self.out);
@@ -636,7 +639,7 @@ impl Node {
             }
             (Message::StateHash(state), _) => {
                 if self.execution.note_state_hash(from, state) {
-                    self.execution.judge_state(now, self.snapshots.newest_begun(), raft, out);
+                    self.judge_state(now);
                 }
             }
             // The message is for the leader of another term, or only an aggregator may send it.
@@ -977,6 +980,19 @@ impl Node {
         self.is_unsettled = true;
     }
 
+    /// Lets a quorum confirm the hash of all entries so far, and stores it. The next start then
+    /// notices changed behaviour in the last requests too (protocol.md §7.13).
+    ///
+    /// Returns whether that is done, or impossible. A driver that stops this node repeats the call
+    /// for a short time, and drains the outputs after each. Then it calls [`Self::resign`].
+    pub fn store_last_hash(&mut self) -> bool {
+        if !self.config.durable || !self.takes_input() {
+            return true;
+        }
+        self.replica.hurry_hashes();
+        self.execution.confirm_before_stop(self.replica.raft(), &mut self.out)
+    }
+
     /// Prepares this node for being stopped. A leader hands leadership to the follower with the
     /// longest log, so that clients wait for a round trip and not for an election timeout.
     ///
@@ -1093,10 +1109,23 @@ impl Node {
 
     /// Handles a result of [`Applier::take_checkpoint`](crate::applier::Applier::take_checkpoint).
     pub fn handle_checkpoint(&mut self, now: Instant, checkpoint: Checkpoint) {
+        if !self.takes_input() {
+            return;
+        }
         let (raft, out) = (self.replica.raft(), &mut self.out);
-        if !out.is_stopped() && self.execution.share_checkpoint(now, checkpoint, self.peers.members(), raft, out) {
-            self.execution.judge_state(now, self.snapshots.newest_begun(), raft, out);
-            self.is_unsettled = true;
+        if let Some(index) = self.execution.check_replay(now, checkpoint, self.snapshots.newest_begun(), out) {
+            self.snapshots.want(index);
+        }
+        if self.execution.share_checkpoint(now, checkpoint, self.peers.members(), raft, out) {
+            self.judge_state(now);
+        }
+    }
+
+    /// Compares the hashes of all members, and stores one that a quorum has confirmed.
+    fn judge_state(&mut self, now: Instant) {
+        let newest = self.snapshots.newest_begun();
+        if let Some(hash) = self.execution.judge_state(now, newest, self.replica.raft(), &mut self.out) {
+            self.replica.store_hash(hash);
         }
     }
 
@@ -1104,7 +1133,8 @@ impl Node {
     fn repair_state(&mut self, now: Instant) {
         self.hand_over(now, self.leader.as_ref().and_then(|leader| leader.abdicate(now, self.replica.raft())));
         if let Some(min) = self.execution.repair_state(now, self.replica.raft(), self.snapshots.kept(), &mut self.out) {
-            self.transfer.fetch(now, min, self.peers.sources(), self.replica.raft());
+            let followers = if self.execution.divergence().defers() { &[] } else { self.peers.sources() };
+            self.transfer.fetch(now, min, followers, self.replica.raft());
         }
     }
 
@@ -1276,6 +1306,12 @@ impl Node {
         self.is_unsettled = true;
     }
 
+    /// Lets the state of the leader end a dispute between the replicas. It has no effect unless this
+    /// node reports one ([`StatusReport::disputed_at`]).
+    pub fn accept_state_of_leader(&mut self) {
+        self.execution.defer_to_leader();
+    }
+
     /// Takes a snapshot as soon as possible. Returns false if it would contain nothing new.
     pub fn take_snapshot(&mut self) -> bool {
         let is_new = !self.is_unreplicated() && self.snapshots.want(self.execution.dispatched());
@@ -1322,6 +1358,7 @@ impl Node {
             }
             Change::Recover(record) => self.continue_alone(now, record),
             Change::AcceptTime => self.accept_time(now),
+            Change::AcceptState => self.accept_state_of_leader(),
             Change::Snapshot => _ = self.take_snapshot(),
         }
         Ok(None)
@@ -1337,7 +1374,10 @@ impl Node {
         }
         self.out.counters_mut().recoveries += 1;
         self.peers.continue_alone(&mut self.replica, &mut self.out);
-        self.execution.accept_state(&mut self.out);
+        if self.execution.accept_state(&mut self.out) {
+            // A replay of the log would not give this state again.
+            self.snapshots.want(self.replica.raft().log().last());
+        }
         self.advance(now);
         self.campaign(now);
     }

@@ -59,6 +59,8 @@ impl Report<'_> {
             diverged_at: divergence.diverged_at(),
             disputed_at: divergence.disputed_at(),
             confirmed: divergence.confirmed(),
+            difference: divergence.difference().cloned(),
+            build: self.config.build,
             clock_jump_s: self.time.refused_own_s(),
             median_jump_s: self.time.refused_median_s(),
             agreed_ahead_s: self.time.agreed_ahead_s(now, self.leader),
@@ -104,7 +106,7 @@ impl Report<'_> {
     /// Whether the node knows no leader, has never heard a member, or as the leader no longer hears
     /// one.
     pub(super) fn misses_a_member(&self, now: Instant) -> bool {
-        let is_silent = |member| self.leader.is_some_and(|leader| leader.misses(now, member));
+        let is_silent = Leader::silence(self.leader, now);
         let is_missed =
             |member| self.raft.leader().is_none() || self.peers.boot_id(member).is_none() || is_silent(member);
         self.peers.members().iter().copied().any(is_missed)

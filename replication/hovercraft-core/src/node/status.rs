@@ -4,12 +4,14 @@
 //! has no [`Obstacle`], and has executed everything that was committed at most [`LAG_MAX`] ago.
 //! Every command, probe and notification that says "ready" takes it from here.
 
+use std::fmt;
 use std::time::Duration;
 
 use network_roles::CounterValue;
 
 use super::histogram::Histogram;
-use crate::id::{LogIndex, MemberId};
+use crate::config::Program;
+use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::{MemberRole, Membership};
 
 /// Longest time by which the execution of a ready node is behind. Heartbeats come every few
@@ -117,6 +119,12 @@ pub struct StatusReport {
     /// The last index at which a majority had the same state as this replica.
     #[prost(uint64, tag = "72")]
     pub confirmed: u64,
+    /// The last difference to other replicas since the start, also if it was repaired.
+    #[prost(message, optional, tag = "73")]
+    pub difference: Option<Difference>,
+    /// See [`NodeConfig::build`](crate::NodeConfig::build).
+    #[prost(fixed64, tag = "74")]
+    pub build: u64,
     /// Microseconds since the last time for which this node has executed everything that was
     /// committed then; absent if there is none since its start.
     #[prost(uint64, optional, tag = "40")]
@@ -165,6 +173,63 @@ impl StatusReport {
             }
             (_, Some(_)) => None,
         }
+    }
+}
+
+/// The extent and the cause of a difference between replicas. Its text adds what to do.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Difference {
+    /// The first entry whose answer may be wrong.
+    #[prost(uint64, tag = "1")]
+    pub affected_from: u64,
+    /// A sentence that names the programs and their fault, if the replicas that differ run different
+    /// ones.
+    #[prost(string, optional, tag = "2")]
+    pub upgrade: Option<String>,
+}
+
+impl Difference {
+    /// A difference between replicas with the same program.
+    pub(super) fn unexplained(affected_from: LogIndex) -> Self {
+        Self { affected_from, upgrade: None }
+    }
+
+    /// A difference between two nodes with different programs.
+    pub(super) fn by_upgrade(affected_from: LogIndex, one: (NodeId, Program), two: (NodeId, Program)) -> Self {
+        let fault = if one.1.version == two.1.version {
+            "without a higher `VERSION`"
+        } else {
+            "before the new version is in force"
+        };
+        let upgrade = format!(
+            "{} runs {} and {} runs {}: the upgrade changes the behaviour of the service {fault}",
+            one.0, one.1, two.0, two.1
+        );
+        Self { affected_from, upgrade: Some(upgrade) }
+    }
+
+    /// What the operator should do.
+    pub fn remedy(&self) -> &'static str {
+        if self.upgrade.is_some() {
+            "Stop the upgrade, and start the previous program on all nodes. The new program needs a higher `VERSION`, \
+             and must keep the old behaviour while `Context::version` is the old version"
+        } else {
+            "Test with `sim swarm` whether the service is deterministic, and check the memory of the machine"
+        }
+    }
+
+    /// The cause, if it is known, and the entries that are affected.
+    pub fn summary(&self) -> String {
+        match (&self.upgrade, self.affected_from) {
+            (Some(upgrade), from) => format!("{upgrade}. Answers from entry {from} on may be affected"),
+            (None, from) => format!("Answers from entry {from} on may be affected"),
+        }
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}. {}", self.summary(), self.remedy())
     }
 }
 

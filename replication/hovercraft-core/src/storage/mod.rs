@@ -19,10 +19,12 @@
 //! The core waits for nothing else.
 //!
 //! After a crash [`Storage::load`] returns everything up to the last sync. Of the batches written
-//! later it may return any *prefix*, in the order: hard state, starts, compaction, the records one
-//! by one, and then the number. A store that cannot keep this order must make its batches atomic.
+//! later it may return any *prefix*, in the order: hard state, starts, hashes, compaction, the
+//! records one by one, and then the number. A store that cannot keep this order must make its
+//! batches atomic.
 
 pub(crate) mod error;
+pub mod hashes;
 pub mod starts;
 
 use bytes::Bytes;
@@ -31,6 +33,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::ENTRY_LEN;
 use crate::snapshot::SnapshotInfo;
 pub use crate::storage::error::{StorageError, io_error};
+use crate::storage::hashes::ConfirmedHashes;
 use crate::storage::starts::Starts;
 
 /// Term and vote, which Raft must never forget. They always change together.
@@ -90,6 +93,9 @@ pub struct Persist {
     /// The starts of this node, which replace the stored ones. They are empty except in the first
     /// batch of a process.
     pub starts: Starts,
+    /// Hashes that a quorum has confirmed since the last batch (§7.13). A hash is removed with its
+    /// entry.
+    pub hashes: ConfirmedHashes,
     /// Index and term of the last entry of a snapshot that is safe. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
@@ -112,6 +118,8 @@ pub struct Stored {
     pub peers: Vec<PeerStorage>,
     /// The latest starts of this node.
     pub starts: Starts,
+    /// The hashes that a quorum has confirmed.
+    pub hashes: ConfirmedHashes,
     /// Index and term of the last entry before the first record, up to which a snapshot contains
     /// the state. (0, 0) if nothing was removed.
     pub base: (LogIndex, Term),
@@ -133,6 +141,7 @@ impl Stored {
     /// Removes the log up to the entry with this index and term. If the stored entry at this index
     /// has another term, the whole log is removed. An index that was already removed has no effect.
     pub fn put_compacted(&mut self, (index, term): (LogIndex, Term)) {
+        self.hashes.remove_up_to(index);
         if index <= self.base.0 {
             return;
         }
@@ -158,6 +167,7 @@ impl Stored {
         let at = at.filter(|at| *at <= self.records.len());
         let last = self.base.0 + self.records.len() as u64;
         let at = at.unwrap_or_else(|| panic!("record {index} must follow the records {} to {last}", self.base.0));
+        self.hashes.remove_from(index);
         self.records.truncate(at);
         self.records.push(record);
     }

@@ -746,6 +746,7 @@ impl ClusterConfig {
             group: GroupId(self.group),
             boot_id,
             addresses: self.entry(me.node()).map(NodeEntry::addresses),
+            accept_changed_replies: self.entry(me.node()).and_then(|entry| entry.accept_changed_replies),
             forwarders: self.forwarders(),
             registers: self.router.is_some(),
             mode: self.mode,

@@ -1,6 +1,6 @@
 //! One node in the configuration.
 
-use hovercraft_core::id::{Incarnation, MemberId, NodeId};
+use hovercraft_core::id::{Incarnation, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Addresses;
 use r2p2::Address;
 use serde::{Deserialize, Deserializer, Serialize, de};
@@ -26,6 +26,11 @@ pub struct NodeEntry {
     /// whether they still have the state (protocol.md §7.5). An operator decides this for one start
     /// (`hovercraft node --new`), so the configuration file has no such field.
     pub new: bool,
+    /// The index with which the node has stopped because the replay of its log gave other results
+    /// ([`ChangedReplies`](hovercraft_core::node::ChangedReplies)). The node then continues with
+    /// those results. An operator decides this for one difference (`hovercraft node
+    /// --accept-changed-replies`), so the configuration file has no such field.
+    pub accept_changed_replies: Option<LogIndex>,
     /// Address at which the node opens the socket for `requests`, if others reach it at another
     /// one. The other ports keep their distance to it. With port 0, all ports are those that others
     /// use. `0.0.0.0` means all IPv4 addresses of the machine, and `::` all of both families.
@@ -73,7 +78,7 @@ section! {
 
 impl From<NodeEntry> for NodeSection {
     fn from(entry: NodeEntry) -> Self {
-        let NodeEntry { id, join, learner, new: _, listen, requests, group_requests, peers, metrics } = entry;
+        let NodeEntry { id, join, learner, listen, requests, group_requests, peers, metrics, .. } = entry;
         let (id, requests, peers) = (Some(id), Some(requests), Some(peers));
         Self { id, advertise: None, listen, metrics, join, learner, requests, group_requests, peers }
     }
@@ -93,7 +98,18 @@ impl TryFrom<NodeSection> for NodeEntry {
         let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
         let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
         let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
-        Ok(Self { id, join, learner, new: false, listen, requests, group_requests, peers, metrics })
+        Ok(Self {
+            id,
+            join,
+            learner,
+            new: false,
+            accept_changed_replies: None,
+            listen,
+            requests,
+            group_requests,
+            peers,
+            metrics,
+        })
     }
 }
 

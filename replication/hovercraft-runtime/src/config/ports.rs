@@ -107,6 +107,7 @@ impl LocalPorts {
             join: false,
             learner: false,
             new: false,
+            accept_changed_replies: None,
             listen: None,
             requests,
             group_requests: Some(group_requests),

@@ -14,25 +14,35 @@ use super::running::Stopper;
 /// Time without a turn after which datagrams count as delayed.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 
+/// Longest time that a stopping node waits for a quorum to confirm the hash of its last replies.
+const CONFIRMATION_PATIENCE: Duration = Duration::from_millis(100);
+
 /// Takes turns: reads the sockets of the process, lets the group react, and waits.
 pub(super) struct Driver {
     /// Declared first, so that other members learn of a stop before the group frees its memory.
     process: Process,
     group: Group,
     stopper: Stopper,
-    /// End of the time that a stopping leader waits for a successor; far in the future until the
-    /// node is asked to stop.
-    resigned_until: Instant,
+    phase: Phase,
     /// Latest time at which the next turn begins, unless the system does not run this thread.
     awake_at: Instant,
     /// Whether datagrams of clients may have waited in their sockets, which are not empty yet.
     is_delayed: bool,
 }
 
+/// How far the node has come in stopping. Each wait ends at the given time at the latest.
+#[derive(Clone, Copy)]
+enum Phase {
+    Running,
+    /// The node waits for a quorum to confirm the hash of its last replies.
+    Confirming(Instant),
+    /// A leader waits for a successor.
+    Resigning(Instant),
+}
+
 impl Driver {
     pub(super) fn new(process: Process, group: Group, stopper: Stopper) -> Self {
-        let (resigned_until, awake_at) = (Instant::FAR_FUTURE, Instant::FAR_FUTURE);
-        Self { process, group, stopper, resigned_until, awake_at, is_delayed: false }
+        Self { process, group, stopper, phase: Phase::Running, awake_at: Instant::FAR_FUTURE, is_delayed: false }
     }
 
     /// Runs until the node is asked to stop or fails.
@@ -47,7 +57,7 @@ impl Driver {
     }
 
     fn turns(&mut self) -> Result<(), NodeError> {
-        while !self.may_stop() {
+        while !self.may_stop()? {
             let (process, group) = (&mut self.process, &mut self.group);
             // Poll process exits before reading the sockets, but deliver them after the packets.
             // This way, everything that a process sent is handled before its exit.
@@ -72,7 +82,10 @@ impl Driver {
             group.end_turn(now, process)?;
 
             let sleeps = !unread.from_clients && !unread.from_peers && group.may_sleep();
-            let deadline = sleeps.then(|| group.deadline().min(self.resigned_until));
+            let deadline = sleeps.then(|| match self.phase {
+                Phase::Running => group.deadline(),
+                Phase::Confirming(until) | Phase::Resigning(until) => group.deadline().min(until),
+            });
             self.awake_at = deadline.map_or(now, |deadline| now.max(deadline));
             let waited = process.wait(deadline, group.can_bodies_wait(now));
             group.resume();
@@ -81,16 +94,24 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether the node was asked to stop and has either transferred its leadership or waited long
-    /// enough for that.
-    fn may_stop(&mut self) -> bool {
+    /// Whether the node was asked to stop, has stored its last hash and has transferred its
+    /// leadership, or has waited long enough for that.
+    fn may_stop(&mut self) -> Result<bool, NodeError> {
         if !self.stopper.is_requested() {
-            return false;
+            return Ok(false);
         }
         let now = self.process.now();
-        if self.resigned_until == Instant::FAR_FUTURE {
-            self.resigned_until = self.group.resign(now, &mut self.process);
+        loop {
+            self.phase = match self.phase {
+                Phase::Running => Phase::Confirming(now + CONFIRMATION_PATIENCE),
+                Phase::Confirming(until) => {
+                    if !self.group.store_last_hash(now, &mut self.process)? && now < until {
+                        return Ok(false);
+                    }
+                    Phase::Resigning(self.group.resign(now, &mut self.process))
+                }
+                Phase::Resigning(until) => return Ok(!self.group.is_leader() || now >= until),
+            };
         }
-        !self.group.is_leader() || now >= self.resigned_until
     }
 }

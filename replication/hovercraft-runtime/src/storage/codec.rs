@@ -2,13 +2,14 @@
 //!
 //! | bytes | contents |
 //! |---|---|
-//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts |
+//! | 2 | flags: 1 = has a hard state, 2 = has a compaction, 4 = has starts, 8 = has hashes |
 //! | 8 | number of the batch, which the node core has given it |
 //! | 4, 4, 4 | number of boot ids, of peers and of records |
 //! | 8 | index of the first record |
 //! | 16 | term and vote (0 for none), if there is a hard state |
 //! | 16 | index and term of the last compacted entry, if there is a compaction |
 //! | 1, 12 each | number of starts, and process and loaded batch of each, if there are starts |
+//! | 2, 37 each | number of hashes, and of each: index, replies, version, build, has a state, state |
 //! | 16 each | boot ids: member, boot id |
 //! | 20 each | peers: member, process, number of its last batch |
 //! | 8, 80, 4, n each | records: term, entry, length of the body, body |
@@ -16,8 +17,11 @@
 use std::hash::Hasher;
 
 use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::config::Program;
 use hovercraft_core::id::MemberId;
 use hovercraft_core::log::entry::ENTRY_LEN;
+use hovercraft_core::message::StateHash;
+use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, StoredRecord};
 use siphasher::sip::SipHasher13;
@@ -25,7 +29,8 @@ use siphasher::sip::SipHasher13;
 const FLAG_HARD_STATE: u16 = 1;
 const FLAG_COMPACTED: u16 = 2;
 const FLAG_STARTS: u16 = 4;
-/// Maximum length of a batch without starts, boot ids, peers and records.
+const FLAG_HASHES: u16 = 8;
+/// Maximum length of a batch without starts, hashes, boot ids, peers and records.
 const HEAD_LEN: usize = 62;
 /// Length of a record without its body.
 const RECORD_LEN: usize = 8 + ENTRY_LEN + 4;
@@ -45,7 +50,8 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
     to.put_u16(
         flag(batch.hard_state.is_some(), FLAG_HARD_STATE)
             | flag(batch.compacted.is_some(), FLAG_COMPACTED)
-            | flag(!batch.starts.is_empty(), FLAG_STARTS),
+            | flag(!batch.starts.is_empty(), FLAG_STARTS)
+            | flag(!batch.hashes.is_empty(), FLAG_HASHES),
     );
     to.put_u64(batch.number);
     to.put_u32(batch.boot_ids.len() as u32);
@@ -65,6 +71,17 @@ pub(super) fn put(batch: &Persist, to: &mut Vec<u8>) {
         for Start { process, loaded } in batch.starts.iter() {
             to.put_u32(process);
             to.put_u64(loaded);
+        }
+    }
+    if !batch.hashes.is_empty() {
+        to.put_u16(batch.hashes.iter().len() as u16);
+        for StateHash { index, replies, state, program } in batch.hashes.iter() {
+            to.put_u64(index);
+            to.put_u64(replies);
+            to.put_u32(program.version);
+            to.put_u64(program.build);
+            to.put_u8(state.is_some().into());
+            to.put_u64(state.unwrap_or(0));
         }
     }
     for (member, boot_id) in &batch.boot_ids {
@@ -117,6 +134,16 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
                 .push(Start { process: from.try_get_u32().map_err(read)?, loaded: from.try_get_u64().map_err(read)? });
         }
     }
+    let mut hashes = ConfirmedHashes::default();
+    if flags & FLAG_HASHES != 0 {
+        for _ in 0..from.try_get_u16().map_err(read)? {
+            let (index, replies) = (from.try_get_u64().map_err(read)?, from.try_get_u64().map_err(read)?);
+            let program =
+                Program { version: from.try_get_u32().map_err(read)?, build: from.try_get_u64().map_err(read)? };
+            let (has_state, state) = (from.try_get_u8().map_err(read)? != 0, from.try_get_u64().map_err(read)?);
+            hashes.push(StateHash { index, replies, state: has_state.then_some(state), program });
+        }
+    }
     let (mut boot_ids, mut peers, mut records) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..boot_ids_len {
         let member = MemberId::from_raft(from.try_get_u64().map_err(read)?);
@@ -135,10 +162,10 @@ pub(super) fn parse(number: u64, mut from: Bytes) -> Result<(Persist, Bytes), St
         let body = take(&mut from, len as usize).ok_or_else(damaged)?;
         records.push(StoredRecord { term, entry, body });
     }
-    if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED | FLAG_STARTS) != 0 || first == 0 {
+    if flags & !(FLAG_HARD_STATE | FLAG_COMPACTED | FLAG_STARTS | FLAG_HASHES) != 0 || first == 0 {
         return Err(damaged());
     }
-    Ok((Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records }, from))
+    Ok((Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records }, from))
 }
 
 fn take(from: &mut Bytes, len: usize) -> Option<Bytes> {
@@ -168,13 +195,18 @@ pub(super) mod tests {
         let compacted = proptest::option::of((1..99u64, 1..9u64));
         let start = any::<(u32, u64)>().prop_map(|(process, loaded)| Start { process, loaded });
         let starts = proptest::collection::vec(start, 0..3).prop_map(Starts::from_iter);
-        (1..99u64, hard_state, boot_ids, peers, starts, compacted, 1..99u64, records).prop_map(
-            |(number, hard_state, boot_ids, peers, starts, compacted, first, records)| Persist {
+        let hash = any::<(u64, u64, Option<u64>, u32, u64)>().prop_map(|(index, replies, state, version, build)| {
+            StateHash { index, replies, state, program: Program { version, build } }
+        });
+        let hashes = proptest::collection::vec(hash, 0..3).prop_map(ConfirmedHashes::from_iter);
+        (1..99u64, hard_state, boot_ids, peers, starts, hashes, compacted, 1..99u64, records).prop_map(
+            |(number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records)| Persist {
                 number,
                 hard_state,
                 boot_ids,
                 peers,
                 starts,
+                hashes,
                 compacted,
                 first,
                 records,

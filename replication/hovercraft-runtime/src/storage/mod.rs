@@ -13,7 +13,7 @@
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
 //! segment begins with a batch that repeats everything except the records: term and vote, boot ids,
-//! starts, and the last compacted entry. So a segment can be removed once a safe batch has
+//! starts, hashes, and the last compacted entry. So a segment can be removed once a safe batch has
 //! compacted all entries in it and all earlier segments are gone.
 //!
 //! A new segment is synced before the registers include it. A segment is removed from the registers
@@ -61,6 +61,7 @@ pub(crate) use directory::{
 use directory::{lock, names_in, registers_path, remove_segment, segment_path, segments_in, spare_path};
 use hovercraft_core::id::{GroupId, LogIndex, MemberId, NodeId};
 use hovercraft_core::membership::Membership;
+use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, Storage, StorageError, Stored, io_error};
 pub use identity::Identity;
@@ -113,6 +114,7 @@ pub struct DiskStorage {
     boot_ids: Vec<(MemberId, u64)>,
     peers: Vec<PeerStorage>,
     starts: Starts,
+    hashes: ConfirmedHashes,
     log: Terms,
     steps: Steps,
     /// Lock on the directory. It is the last field, so it is released after sled has closed its
@@ -292,6 +294,7 @@ impl DiskStorage {
         self.hard_state = stored.hard_state;
         self.boot_ids.clone_from(&stored.boot_ids);
         self.starts.clone_from(&stored.starts);
+        self.hashes.clone_from(&stored.hashes);
         (self.batch, self.peers) = (stored.number, stored.peers.clone());
         self.log = Terms::after(stored.base);
         self.log.put(stored.base.0 + 1, stored.records.iter().map(|record| record.term));
@@ -345,6 +348,7 @@ impl DiskStorage {
             boot_ids: Vec::new(),
             peers: Vec::new(),
             starts: Starts::default(),
+            hashes: ConfirmedHashes::default(),
             log: Terms::default(),
             steps: Steps::default(),
             _lock: lock,
@@ -398,6 +402,7 @@ impl DiskStorage {
             boot_ids: self.boot_ids.iter().chain(batch.iter().flat_map(|batch| &batch.boot_ids)).copied().collect(),
             peers: self.peers.clone(),
             starts: self.starts.clone(),
+            hashes: self.hashes.clone(),
             compacted: Some(compacted).filter(|(index, _)| *index > 0),
             first: last + 1,
             records: Vec::new(),
@@ -513,16 +518,19 @@ impl DiskStorage {
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         PeerStorage::update(&mut self.peers, &batch.peers);
         self.starts.update(&batch.starts);
+        self.hashes.update(&batch.hashes);
         for boot_id in &batch.boot_ids {
             if !self.boot_ids.contains(boot_id) {
                 self.boot_ids.push(*boot_id);
             }
         }
         if let Some(compacted) = batch.compacted {
+            self.hashes.remove_up_to(compacted.0);
             self.log.compact(compacted);
         }
         self.log.put(batch.first, batch.records.iter().map(|record| record.term));
         if !batch.records.is_empty() {
+            self.hashes.remove_from(batch.first);
             self.highest = self.highest.max(self.log.last());
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use hovercraft_core::id::{LogIndex, MemberId, Term};
+use hovercraft_core::storage::hashes::ConfirmedHashes;
 use hovercraft_core::storage::starts::Starts;
 use hovercraft_core::storage::{HardState, PeerStorage, Persist, StorageError, Stored, StoredRecord};
 
@@ -19,6 +20,7 @@ pub(super) struct Replay {
     boot_ids: Vec<(MemberId, u64)>,
     peers: Vec<PeerStorage>,
     starts: Starts,
+    hashes: ConfirmedHashes,
     base: (LogIndex, Term),
     /// Log index of the first record.
     first: LogIndex,
@@ -37,10 +39,11 @@ impl Replay {
 
     /// Applies the next batch. Returns the highest log index in it, or 0 without records.
     pub(super) fn apply(&mut self, batch: Persist) -> Result<LogIndex, StorageError> {
-        let Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records } = batch;
+        let Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records } = batch;
         self.number = self.number.max(number);
         PeerStorage::update(&mut self.peers, &peers);
         self.starts.update(&starts);
+        self.hashes.update(&hashes);
         self.hard_state = hard_state.unwrap_or(self.hard_state);
         for boot_id in boot_ids {
             if !self.boot_ids.contains(&boot_id) {
@@ -48,7 +51,11 @@ impl Replay {
             }
         }
         if let Some(compacted) = compacted {
+            self.hashes.remove_up_to(compacted.0);
             self.compact(compacted);
+        }
+        if !records.is_empty() {
+            self.hashes.remove_from(first);
         }
         let highest = if records.is_empty() { 0 } else { first + records.len() as u64 - 1 };
         for (record, index) in records.into_iter().zip(first..) {
@@ -59,11 +66,21 @@ impl Replay {
 
     /// Returns the contents after the last batch.
     pub(super) fn finish(self) -> Result<Stored, StorageError> {
-        let Self { number, hard_state, boot_ids, peers, starts, base, first, records, .. } = self;
+        let Self { number, hard_state, boot_ids, peers, starts, hashes, base, first, records, .. } = self;
         if !records.is_empty() && first != base.0 + 1 {
             return Err(StorageError::Damaged(format!("entries {} to {} are missing", base.0 + 1, first - 1)));
         }
-        Ok(Stored { number, hard_state, boot_ids, peers, starts, base, records: records.into(), snapshot: None })
+        Ok(Stored {
+            number,
+            hard_state,
+            boot_ids,
+            peers,
+            starts,
+            hashes,
+            base,
+            records: records.into(),
+            snapshot: None,
+        })
     }
 
     fn compact(&mut self, (index, term): (LogIndex, Term)) {

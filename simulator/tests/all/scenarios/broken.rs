@@ -7,8 +7,8 @@ use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
     aggregator, bodies, callers, changes, client_keys, clients, clusters, divergence, elections, forgetful, leaders,
-    leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, routers,
-    timers_and_messages,
+    leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, replay,
+    routers, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
@@ -40,12 +40,20 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::SettingsOfConfig, clusters::replicas_with_different_configurations_stay_equal),
     (Mutation::HashesIgnored, divergence::a_diverged_follower_fetches_a_fresh_state),
     (Mutation::RepliesNotCompared, divergence::a_wrong_reply_is_found_without_a_state_hash),
-    (Mutation::HashesOfAnyVersion, divergence::other_versions_of_the_service_are_not_compared),
+    (Mutation::HashesOfAnyVersion, divergence::the_states_of_other_versions_of_the_service_are_not_compared),
+    (Mutation::OtherVersionsIgnored, replay::a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second),
     (Mutation::MinorityConvicts, divergence::without_a_majority_replicas_only_report),
     (Mutation::DivergedAnswers, divergence::a_diverged_replica_answers_nothing),
     (Mutation::DivergedLeads, divergence::a_diverged_leader_transfers_leadership),
     (Mutation::DivergedServes, divergence::a_diverged_replica_serves_no_snapshot),
     (Mutation::DivergedStays, divergence::a_diverged_follower_fetches_a_fresh_state),
+    (Mutation::ReplayUnchecked, replay::nodes_that_all_get_a_changed_program_stop_and_can_go_back),
+    (Mutation::UnverifiedAnswers, replay::an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version),
+    (Mutation::UnverifiedSnapshot, replay::an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version),
+    (Mutation::UnverifiedUpgrades, replay::an_unverified_state_causes_no_answer_no_snapshot_and_no_new_version),
+    (Mutation::AnyChangeAccepted, replay::an_accepted_change_is_not_asked_again_and_hides_no_later_one),
+    (Mutation::AcceptanceForgotten, replay::an_accepted_change_is_not_asked_again_and_hides_no_later_one),
+    (Mutation::DisputeEndless, replay::replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader),
     (Mutation::ExecutedSkipped, clusters::an_executed_entry_cannot_be_skipped),
     (Mutation::PlainCopyOrdered, clients::a_reused_rid_names_a_new_request),
     (Mutation::NoticeBeyondVerified, messages::a_commit_notice_commits_nothing_in_a_divergent_log),

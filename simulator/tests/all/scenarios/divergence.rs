@@ -138,7 +138,24 @@ pub(super) fn without_a_majority_replicas_only_report() {
 }
 
 #[test]
-pub(super) fn other_versions_of_the_service_are_not_compared() {
+fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
+    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let all @ [leader, one, two] = s.cast::<3>();
+    damage(&mut s, &all);
+    s.run_for(3 * SECOND);
+    // After the first repair, a majority convicts the other follower.
+    s.accept_state_of_leader(one);
+    s.run_for(2 * SECOND);
+    for id in all {
+        let status = s.node(id).unwrap().status(s.now());
+        assert_eq!((status.disputed_at, status.diverged_at), (None, None));
+        assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), u64::from(leader));
+    }
+    assert_eq!([leader, one, two].map(|id| s.counters(id).states_repaired), [0, 1, 1]);
+}
+
+#[test]
+pub(super) fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
     let mut s = setup.of(Buggy::default);
     let [_, upgraded, _] = s.cast();
@@ -148,6 +165,7 @@ pub(super) fn other_versions_of_the_service_are_not_compared() {
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);
     assert_eq!(s.counters(upgraded).states_diverged, 0);
+    assert_eq!(s.node(upgraded).unwrap().status(s.now()).confirmed, s.last(upgraded));
 }
 
 /// Executes a write that damages the state of each of these replicas in another way.

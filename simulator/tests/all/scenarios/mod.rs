@@ -156,6 +156,7 @@
 //! - §7.7, heartbeats without acknowledgements prevent the election of a leader with a quorum:
 //!   `leaders::a_leader_that_receives_no_acknowledgements_is_replaced`
 //! - §7.13, a bug of the service damages the state of one replica, or of all: `divergence`
+//! - §7.13, nodes restart with a program that executes the log differently: `replay`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
 
@@ -187,6 +188,7 @@ mod paths;
 mod plain;
 mod reads;
 mod recordings;
+mod replay;
 mod routers;
 mod strangers;
 mod time;

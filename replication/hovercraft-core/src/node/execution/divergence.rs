@@ -6,6 +6,9 @@
 //! A node whose hash differs from that of a quorum has *diverged*. No byte of its state leaves it
 //! from then on: no answer, no message to a client, no snapshot. Its log is still right, so it
 //! votes and acknowledges as before. The snapshot of another member ends this.
+//!
+//! If no hash has a quorum, only an operator can decide. A replica then *defers* to its leader: it
+//! counts as diverged if the leader has another hash.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +16,13 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::applier::Work;
-use crate::applier::checkpoints::{Checkpoint, Checkpoints, Verdict};
+use crate::applier::checkpoints::{Checkpoints, Verdict};
 use crate::config::NodeConfig;
+use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::membership::Membership;
 use crate::message::{Message, StateHash};
-use crate::node::output::Outbox;
+use crate::node::output::{ChangedReplies, Outbox, StopReason};
+use crate::node::status::Difference;
 
 /// Log time between two hashes. It is no setting, because it must be equal on all nodes.
 const PERIOD: Duration = Duration::from_millis(250);
@@ -51,6 +55,14 @@ pub(crate) struct Divergence {
     dispute: Option<(Instant, LogIndex)>,
     /// The index of a dispute that has lasted for [`DISPUTE_PATIENCE`].
     disputed_at: Option<LogIndex>,
+    /// Whether the leader's state counts as right in a dispute, until a quorum agrees again.
+    defers: bool,
+    /// The last difference to other replicas, also after its repair.
+    difference: Option<Difference>,
+    /// The index of the snapshot from which the applier has continued last.
+    installed: LogIndex,
+    /// The difference that the replay has found, and when to stop if no member has a state to fetch.
+    changed: Option<(ChangedReplies, Instant)>,
     /// Snapshots below this index may contain a diverged state.
     trusted_from: LogIndex,
     /// Earliest start of the next repair.
@@ -73,6 +85,16 @@ impl Divergence {
         self.confirmed
     }
 
+    /// The last difference to other replicas since the start, also if it was repaired.
+    pub(crate) fn difference(&self) -> Option<&Difference> {
+        self.difference.as_ref()
+    }
+
+    /// Whether only the leader's state may replace that of this replica.
+    pub(crate) fn defers(&self) -> bool {
+        self.defers
+    }
+
     /// The lowest index of a snapshot that cannot contain a diverged state.
     pub(crate) fn trusted_from(&self) -> LogIndex {
         self.trusted_from
@@ -91,6 +113,10 @@ impl Divergence {
             diverged_at: None,
             dispute: None,
             disputed_at: None,
+            defers: false,
+            difference: None,
+            installed: 0,
+            changed: None,
             trusted_from: 0,
             repair_at: Instant::ZERO,
         }
@@ -112,23 +138,31 @@ impl Divergence {
         out.apply(Work::Checkpoint);
     }
 
+    /// Asks the applier for a hash after the entries up to `dispatched`, unless it was asked for one
+    /// from `index` on.
+    pub(super) fn request_checkpoint_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
+        if self.requested < index && index <= dispatched {
+            self.request_checkpoint(dispatched, out);
+        }
+    }
+
     /// Notes a hash of this replica. Returns false if a snapshot has replaced the state since.
-    pub(super) fn add_own(&mut self, checkpoint: Checkpoint) -> bool {
-        let is_open = checkpoint.index >= self.open_from;
+    pub(super) fn add_own(&mut self, hash: StateHash) -> bool {
+        let is_open = hash.index >= self.open_from;
         if is_open {
-            self.checkpoints.add(self.config.me, checkpoint);
+            self.checkpoints.add(self.config.me, hash);
         }
         is_open
     }
 
-    /// Notes the hash of another member. Returns false if it cannot be compared: other versions of
-    /// the service may hash equal states differently.
-    pub(super) fn add_other(&mut self, from: MemberId, StateHash { index, hash, program }: StateHash) -> bool {
-        let is_comparable = index > 0 && (program == self.config.service.version() || mutated!(HashesOfAnyVersion));
-        if is_comparable {
-            self.checkpoints.add(from, Checkpoint { index, hash });
+    /// Notes the hash of another member. Returns false if the member has none yet.
+    pub(super) fn add_other(&mut self, from: MemberId, hash: StateHash) -> bool {
+        let is_ignored = mutated!(OtherVersionsIgnored) && hash.program.version != self.config.program().version;
+        let counts = hash.index > 0 && !is_ignored;
+        if counts {
+            self.checkpoints.add(from, hash);
         }
-        is_comparable
+        counts
     }
 
     /// Sends the newest hash to the other `members` again, if a period has passed.
@@ -140,6 +174,11 @@ impl Divergence {
         term: Term,
         out: &mut Outbox,
     ) {
+        // A member that stops waits for this hash.
+        let is_awaited = |member: &MemberId| self.checkpoints.newest(*member).is_some_and(|of| of.index == dispatched);
+        if dispatched > self.requested && members.iter().any(is_awaited) {
+            self.request_checkpoint(dispatched, out);
+        }
         let (due, dispatched_then) = self.round;
         if now < due {
             return;
@@ -162,47 +201,128 @@ impl Divergence {
         out: &mut Outbox,
     ) {
         self.round = (now + PERIOD, dispatched);
-        let Some(Checkpoint { index, hash }) = self.checkpoints.newest(self.config.me) else { return };
-        let message = Message::StateHash(StateHash { index, hash, program: self.config.service.version() });
+        let Some(message) = self.checkpoints.newest(self.config.me).map(Message::StateHash) else { return };
         for peer in members {
             out.send(peer.node(), term, &message);
         }
     }
 
     /// Compares the hashes, and stops all use of the state if it differs from that of a quorum.
-    /// Snapshots are trusted again from the index `untouched` on.
-    pub(super) fn judge(&mut self, now: Instant, membership: &Membership, untouched: LogIndex, out: &mut Outbox) {
+    /// Snapshots are trusted again from the index `untouched` on. Returns the hash that a quorum has
+    /// newly confirmed.
+    pub(super) fn judge(
+        &mut self,
+        now: Instant,
+        raft: &Consensus,
+        untouched: LogIndex,
+        out: &mut Outbox,
+    ) -> Option<StateHash> {
         if self.diverged_at.is_some() || mutated!(HashesIgnored) {
-            return;
+            return None;
         }
-        let me = self.config.me;
-        match self.checkpoints.judge(me, self.open_from, membership) {
-            None => {}
-            Some((index, Verdict::Confirmed)) => {
+        let node = self.config.me.node();
+        match self.checkpoints.judge(self.config.me, self.open_from, raft.membership())? {
+            (index, Verdict::Confirmed(hash)) => {
                 (self.confirmed, self.open_from) = (index, index + 1);
-                (self.dispute, self.disputed_at) = (None, None);
+                (self.dispute, self.disputed_at, self.defers) = (None, None, false);
+                return Some(hash);
             }
-            Some((index, Verdict::Diverged)) => self.quarantine(index, untouched, out),
-            Some((index, Verdict::Disputed)) => {
-                let (since, index) = *self.dispute.get_or_insert((now, index));
-                if now.since(since) >= DISPUTE_PATIENCE && self.disputed_at.replace(index).is_none() {
-                    tracing::error!(
-                        node = %me.node(), index, equal_at = self.confirmed,
-                        "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
-                         answers; start missing nodes, and test with `sim swarm` whether the service is deterministic"
-                    );
+            (index, Verdict::Diverged) => {
+                let difference = self.explain(index);
+                tracing::error!(
+                    %node, index, equal_at = self.confirmed,
+                    "the state of this replica differs from that of the majority; it answers no client until it has \
+                     fetched a fresh state. {difference}"
+                );
+                self.difference = Some(difference);
+                self.quarantine(index, untouched, out);
+            }
+            (newest, Verdict::Disputed) => {
+                let (since, index) = *self.dispute.get_or_insert((now, newest));
+                if now.since(since) < DISPUTE_PATIENCE {
+                    return None;
                 }
+                if self.disputed_at.replace(index).is_none() {
+                    let difference = self.explain(newest);
+                    tracing::error!(
+                        %node, index, equal_at = self.confirmed,
+                        "the states of the replicas differ, and no majority agrees, so clients may get contradictory \
+                         answers; start missing nodes, or choose a state with `cluster accept-state NODE`. {difference}"
+                    );
+                    self.difference = Some(difference);
+                }
+                self.follow_leader(raft, untouched, out);
             }
+        }
+        None
+    }
+
+    /// Describes the difference to the other replicas at `index`.
+    fn explain(&self, index: LogIndex) -> Difference {
+        let (me, own) = (self.config.me, self.config.program());
+        match self.checkpoints.other_program(me, index) {
+            // This program has executed no entry before its snapshot.
+            Some((other, program)) => {
+                let equal_at = self.confirmed.max(self.installed);
+                Difference::by_upgrade(equal_at + 1, (me.node(), own), (other.node(), program))
+            }
+            None => Difference::unexplained(self.confirmed + 1),
         }
     }
 
-    /// Stops all use of the state, which differs from that of a quorum at `index`.
+    /// Lets the leader's state count as right in a dispute, because an operator has decided so.
+    pub(super) fn defer(&mut self) {
+        self.defers = !mutated!(DisputeEndless);
+    }
+
+    /// Gives up the state of this replica, if it defers to the leader and differs from it.
+    fn follow_leader(&mut self, raft: &Consensus, untouched: LogIndex, out: &mut Outbox) {
+        let Some(leader) = raft.other_leader().filter(|_| self.defers) else { return };
+        // A leader that has given up its own state has no hash from its term. So two replicas never
+        // wait for each other's state.
+        let is_current = |index: &LogIndex| raft.log().term_at(*index) == Some(raft.term());
+        if let Some(index) = self.checkpoints.newest_difference(self.config.me, leader).filter(is_current) {
+            tracing::warn!(
+                node = %self.config.me.node(), leader = %leader.node(), index,
+                "this replica fetches the state of the leader, as commanded"
+            );
+            // Only a hash at a new index ends the dispute, also in an idle group.
+            self.quarantine(index, untouched.max(self.requested + 1), out);
+        }
+    }
+
+    /// Notes that the replay has given a hash that a quorum confirmed before the restart.
+    pub(super) fn note_replayed(&mut self, index: LogIndex) {
+        self.confirmed = self.confirmed.max(index);
+    }
+
+    /// Stops all use of a state that the same program has computed differently before the restart.
+    pub(super) fn note_changed(
+        &mut self,
+        now: Instant,
+        changed: ChangedReplies,
+        untouched: LogIndex,
+        out: &mut Outbox,
+    ) {
+        tracing::error!(node = %self.config.me.node(), "this replica tries to fetch a fresh state, because {changed}");
+        self.changed = Some((changed, now + DISPUTE_PATIENCE));
+        self.difference = Some(Difference::unexplained(changed.equal_at() + 1));
+        self.quarantine(changed.index(), untouched, out);
+    }
+
+    /// Stops the node if its replay has differed and none of the other `members` has a state to
+    /// fetch. Only a member with a verified state sends hashes.
+    pub(super) fn stop_without_source(&self, now: Instant, members: &[MemberId], out: &mut Outbox) {
+        if let Some((changed, at)) = self.changed
+            && (now >= at || members.is_empty())
+            && members.iter().all(|member| self.checkpoints.newest(*member).is_none())
+        {
+            out.stop(StopReason::ChangedReplies(changed));
+        }
+    }
+
+    /// Stops all use of the state, which is wrong at `index`.
     fn quarantine(&mut self, index: LogIndex, untouched: LogIndex, out: &mut Outbox) {
-        tracing::error!(
-            node = %self.config.me.node(), index, equal_at = self.confirmed,
-            "the state of this replica differs from that of the majority; it answers no client until it has fetched a \
-             fresh state. Test with `sim swarm` whether the service is deterministic, and check this machine's memory"
-        );
         out.counters_mut().states_diverged += 1;
         (self.diverged_at, self.dispute, self.disputed_at) = (Some(index), None, None);
         self.trusted_from = untouched;
@@ -224,7 +344,7 @@ impl Divergence {
         let me = self.config.me;
         self.checkpoints.retain(|member| member != me);
         self.open_from = self.open_from.max(self.requested + 1);
-        (self.dispute, self.disputed_at) = (None, None);
+        (self.dispute, self.disputed_at, self.changed, self.installed) = (None, None, None, index);
         if self.diverged_at.take().is_some() {
             tracing::warn!(node = %me.node(), index, "this replica continues from the state of another member");
             out.counters_mut().states_repaired += 1;
@@ -246,34 +366,55 @@ impl Divergence {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Program;
     use crate::node::fixture::*;
 
-    /// Judges this replica, whose hash at entry 5 is 1. Members 2 and 3 have sent these hashes,
-    /// which this version of the service has computed.
-    fn judged(hashes: [u64; 2], program: u32) -> (Parts, Divergence) {
-        let mut parts = Parts::new(|_| {});
+    /// The hashes of entry 5 from the build with this number.
+    fn hash((replies, state, build): (u64, Option<u64>, u64)) -> StateHash {
+        StateHash { index: 5, replies, state, program: Program { version: 1, build } }
+    }
+
+    /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have sent
+    /// the `others`. Member 2 leads.
+    fn judged(others: [(u64, Option<u64>, u64); 2]) -> (Parts, Divergence, Option<StateHash>) {
+        let mut parts = Parts::following(|_| {});
+        parts.extend(blanks(5));
         let mut divergence = Divergence::new(&parts.config);
-        divergence.add_own(Checkpoint { index: 5, hash: 1 });
-        for (from, hash) in (2..).zip(hashes) {
-            divergence.add_other(member(from), StateHash { index: 5, hash, program });
+        divergence.add_own(hash((1, Some(1), 0)));
+        for (from, other) in (2..).zip(others) {
+            divergence.add_other(member(from), hash(other));
         }
-        divergence.judge(START, &group(), 6, &mut parts.out);
-        (parts, divergence)
+        let confirmed = divergence.judge(START, parts.replica.raft(), 6, &mut parts.out);
+        (parts, divergence, confirmed)
     }
 
     #[test]
-    fn only_a_quorum_with_the_same_version_of_the_service_convicts_a_replica() {
-        for (hashes, program, confirmed, diverged_at) in
-            [([1, 2], 1, 5, None), ([2, 2], 1, 0, Some(5)), ([2, 2], 2, 0, None)]
-        {
-            let (_, divergence) = judged(hashes, program);
-            assert_eq!((divergence.confirmed(), divergence.diverged_at()), (confirmed, diverged_at));
+    fn a_quorum_confirms_or_convicts_by_replies_and_by_states_as_far_as_it_has_them() {
+        for (others, confirmed, is_diverged) in [
+            ([(1, Some(1), 0), (2, Some(2), 0)], Some(Some(1)), false),
+            ([(1, None, 7), (1, None, 7)], Some(None), false),
+            ([(1, Some(2), 0), (1, None, 7)], None, false),
+            ([(1, Some(2), 0), (1, Some(2), 0)], None, true),
+            ([(2, None, 7), (2, Some(1), 0)], None, true),
+        ] {
+            let (_, divergence, hash) = judged(others);
+            assert_eq!(hash.map(|hash| hash.state), confirmed, "{others:?}");
+            assert_eq!(divergence.diverged_at(), is_diverged.then_some(5), "{others:?}");
+        }
+    }
+
+    #[test]
+    fn the_upgrade_is_blamed_only_if_all_replicas_that_differ_run_another_program() {
+        for (builds, is_blamed) in [([0, 0], false), ([0, 7], false), ([7, 7], true)] {
+            let text = judged(builds.map(|build| (2, None, build))).1.difference().unwrap().to_string();
+            assert_eq!(text.contains("n2 runs version 1 (build 0000000000000007)"), is_blamed, "{text}");
+            assert!(text.contains("from entry 1 on"), "{text}");
         }
     }
 
     #[test]
     fn a_diverged_applier_gets_no_work_until_a_snapshot_replaces_its_state() {
-        let (mut parts, mut divergence) = judged([2, 2], 1);
+        let (mut parts, mut divergence, _) = judged([(2, None, 0); 2]);
         parts.out.apply(Work::Answer { request: request(1).0 });
         assert_eq!((parts.work().len(), divergence.trusted_from()), (0, 6));
         divergence.note_state_replaced(6, &mut parts.out);
@@ -282,11 +423,14 @@ mod tests {
     }
 
     #[test]
-    fn a_dispute_without_a_quorum_is_reported_after_a_while_and_convicts_no_replica() {
-        let (mut parts, mut divergence) = judged([2, 3], 1);
+    fn a_dispute_is_reported_after_a_while_and_convicts_only_a_replica_that_defers() {
+        let (mut parts, mut divergence, _) = judged([(2, None, 0), (3, None, 0)]);
         for (millis, disputed_at) in [(1999, None), (2000, Some(5))] {
-            divergence.judge(at(millis), &group(), 6, &mut parts.out);
+            divergence.judge(at(millis), parts.replica.raft(), 6, &mut parts.out);
             assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (disputed_at, None));
         }
+        divergence.defer();
+        divergence.judge(at(2001), parts.replica.raft(), 6, &mut parts.out);
+        assert_eq!((divergence.disputed_at(), divergence.diverged_at()), (None, Some(5)));
     }
 }

@@ -3,9 +3,12 @@
 //! This part also decides when the applier gets nothing: after its service has panicked (§7.9), and
 //! while its state differs from that of the majority (§7.13). Both end with a snapshot, so several
 //! methods take `kept`, the snapshots in the archive by index.
+//!
+//! After a restart the state is unverified until the replay has given the stored hashes (§7.13).
 
 mod divergence;
 mod lag;
+mod replay;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,6 +18,7 @@ use r2p2::Instant;
 
 use self::divergence::Divergence;
 use self::lag::Lag;
+use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use super::output::{Outbox, StopReason};
 use super::status::Queue;
@@ -28,6 +32,7 @@ use crate::log::entry::{Entry, EntryKind};
 use crate::message::StateHash;
 use crate::service::Descriptor;
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
+use crate::storage::hashes::ConfirmedHashes;
 
 /// How far this node has executed its log.
 pub(super) struct Execution {
@@ -58,6 +63,9 @@ pub(super) struct Execution {
     owed: VecDeque<LogIndex>,
     lag: Lag,
     divergence: Divergence,
+    replay: Replay,
+    /// The end of the log when the node was asked to stop.
+    stops_at: Option<LogIndex>,
 }
 
 /// Progress of the applier.
@@ -78,6 +86,8 @@ impl Execution {
             owed: VecDeque::new(),
             lag: Lag::default(),
             divergence: Divergence::new(config),
+            replay: Replay::new(config),
+            stops_at: None,
         }
     }
 
@@ -115,6 +125,23 @@ impl Execution {
     /// The comparison of this replica's state with those of the other members.
     pub(super) fn divergence(&self) -> &Divergence {
         &self.divergence
+    }
+
+    /// Whether the replay after a restart has passed all stored hashes. Until then, nothing that
+    /// depends on the state may leave the node.
+    pub(super) fn is_verified(&self) -> bool {
+        self.replay.next().is_none()
+    }
+
+    /// The highest version of the service that this node agrees to put in force. An unverified
+    /// program agrees to no new one, so that the operator can still go back to the previous program.
+    pub(super) fn version_offered(&self, raft: &Consensus) -> u32 {
+        let own = self.config.program().version;
+        if self.is_verified() || mutated!(UnverifiedUpgrades) {
+            own
+        } else {
+            own.min(raft.settings().service_version())
+        }
     }
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of them this
@@ -161,14 +188,15 @@ impl Execution {
 
     /// The last time for which this node has executed everything that was committed then.
     pub(super) fn up_to_date_at(&self) -> Option<Instant> {
-        self.lag.reached(self.applied)
+        self.lag.reached(self.applied).filter(|_| self.is_verified())
     }
 
     /// Notes that another leader's entries replace the log from `first` on. They are new on this
     /// node, so their replier answers them.
-    pub(super) fn replace_from(&mut self, first: LogIndex) {
+    pub(super) fn replace_from(&mut self, first: LogIndex, out: &mut Outbox) {
         assert!(first > self.dispatched, "a committed entry is never replaced");
         self.restored = self.restored.min(first - 1);
+        self.replay.replace_from(first, out);
     }
 
     /// Lets the applier execute the entries up to `last` without answers or messages to clients.
@@ -214,7 +242,8 @@ impl Execution {
             return;
         }
         let ahead_max = self.config.limits.window_entries_max as u64;
-        let applicable = raft.applicable().min(self.applied + ahead_max);
+        let compared = self.replay.next().unwrap_or(LogIndex::MAX);
+        let applicable = raft.applicable().min(self.applied + ahead_max).min(compared);
         while self.dispatched < applicable {
             let index = self.dispatched + 1;
             let log = raft.log();
@@ -250,7 +279,7 @@ impl Execution {
             let begins_period = self.divergence.begins_period(committed.entry.time);
             out.apply(Work::Apply(committed));
             // The other members have long forgotten their hashes of replayed entries.
-            if begins_period && !replayed {
+            if begins_period && !replayed || index == compared {
                 self.divergence.request_checkpoint(index, out);
             }
         }
@@ -314,6 +343,7 @@ impl Execution {
     /// Lets the applier continue from a snapshot.
     pub(super) fn install(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
         self.divergence.note_state_replaced(info.index, out);
+        self.replay.pass(info.index, out);
         self.dispatched = info.index;
         self.installing = Some(info.index);
         out.apply(Work::Install(info));
@@ -349,6 +379,52 @@ impl Execution {
         kept.filter(move |info| info.index >= trusted_from)
     }
 
+    /// Begins to compare the replay of `log` with the `stored` hashes.
+    pub(super) fn expect_hashes(&mut self, mut stored: ConfirmedHashes, log: &Log, out: &mut Outbox) {
+        stored.remove_from(log.last() + 1);
+        self.replay.expect(stored, out);
+    }
+
+    /// Compares a hash of this replica with the stored one, if the state is unverified.
+    ///
+    /// If an operator accepts a difference, this returns the index from which on a snapshot must
+    /// replace the stored hashes. Otherwise the next start would find the difference again.
+    pub(super) fn check_replay(
+        &mut self,
+        now: Instant,
+        checkpoint: Checkpoint,
+        newest_snapshot: LogIndex,
+        out: &mut Outbox,
+    ) -> Option<LogIndex> {
+        match self.replay.compare(checkpoint.comparable(self.config.program()), out) {
+            Comparison::None => {}
+            Comparison::Equal => self.divergence.note_replayed(checkpoint.index),
+            Comparison::Accepted(last) => {
+                // The nodes replay from different snapshots, so all their states may differ now.
+                self.divergence.defer();
+                return Some(last).filter(|_| !mutated!(AcceptanceForgotten));
+            }
+            // A fresh state would only hide that this program executes requests differently.
+            Comparison::Changed(changed) if changed.is_by_upgrade() => out.stop(StopReason::ChangedReplies(changed)),
+            Comparison::Changed(changed) => {
+                self.divergence.note_changed(now, changed, self.untouched(newest_snapshot), out);
+            }
+        }
+        None
+    }
+
+    /// Asks for a hash of the whole log, because the node stops. Returns whether there is nothing
+    /// left to wait for: a quorum has confirmed that hash, or this replica cannot compute it.
+    pub(super) fn confirm_before_stop(&mut self, raft: &Consensus, out: &mut Outbox) -> bool {
+        let last = *self.stops_at.get_or_insert(raft.log().last());
+        let is_sound = self.is_verified() && self.halted.is_none() && self.divergence.diverged_at().is_none();
+        if !is_sound || self.dispatched == 0 || self.divergence.confirmed() >= last {
+            return true;
+        }
+        self.divergence.request_checkpoint_from(last, self.dispatched, out);
+        false
+    }
+
     /// Sends a hash of this replica to the other members. Returns whether it counts, so that
     /// [`Self::judge_state`] is due.
     pub(super) fn share_checkpoint(
@@ -359,7 +435,7 @@ impl Execution {
         raft: &Consensus,
         out: &mut Outbox,
     ) -> bool {
-        let counts = self.divergence.add_own(checkpoint);
+        let counts = self.is_verified() && self.divergence.add_own(checkpoint.comparable(self.config.program()));
         if counts {
             self.divergence.send_hash(now, self.dispatched, members, raft.term(), out);
         }
@@ -373,17 +449,38 @@ impl Execution {
     }
 
     /// Compares the state hashes of all members, and stops the use of a diverged state.
-    /// `newest_snapshot` is the index of the newest snapshot that this node has begun.
-    pub(super) fn judge_state(&mut self, now: Instant, newest_snapshot: LogIndex, raft: &Consensus, out: &mut Outbox) {
-        // A restart loads the newest snapshot, so a fresh snapshot must be newer than all that this
-        // node has taken.
-        let untouched = self.dispatched.max(self.applied).max(newest_snapshot + 1);
-        self.divergence.judge(now, raft.membership(), untouched, out);
+    /// `newest_snapshot` is the index of the newest snapshot that this node has begun. Returns the
+    /// hash that a quorum has newly confirmed.
+    pub(super) fn judge_state(
+        &mut self,
+        now: Instant,
+        newest_snapshot: LogIndex,
+        raft: &Consensus,
+        out: &mut Outbox,
+    ) -> Option<StateHash> {
+        self.divergence.judge(now, raft, self.untouched(newest_snapshot), out)
+    }
+
+    /// The lowest index of a snapshot that can replace the present state. A restart loads the newest
+    /// snapshot, so a fresh one must be newer than all that this node has taken.
+    fn untouched(&self, newest_snapshot: LogIndex) -> LogIndex {
+        self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }
 
     /// Sends the newest hash again, if that is due. The node calls this at every tick.
     pub(super) fn repeat_state_hash(&mut self, now: Instant, members: &[MemberId], raft: &Consensus, out: &mut Outbox) {
-        self.divergence.repeat_hash(now, self.dispatched, members, raft.term(), out);
+        if self.is_verified() {
+            self.divergence.repeat_hash(now, self.dispatched, members, raft.term(), out);
+        } else {
+            self.divergence.stop_without_source(now, members, out);
+        }
+    }
+
+    /// Lets the leader's state end a dispute, because an operator has chosen it.
+    pub(super) fn defer_to_leader(&mut self) {
+        if self.divergence.disputed_at().is_some() {
+            self.divergence.defer();
+        }
     }
 
     /// Replaces a diverged state by a trusted snapshot. If there is none, returns the lowest index
@@ -407,9 +504,12 @@ impl Execution {
         None
     }
 
-    /// Uses a diverged state again, because an operator lets this node continue alone.
-    pub(super) fn accept_state(&mut self, out: &mut Outbox) {
+    /// Uses a diverged state again, because an operator lets this node continue alone. Returns
+    /// whether the state had diverged.
+    pub(super) fn accept_state(&mut self, out: &mut Outbox) -> bool {
+        let diverged_at = self.divergence.diverged_at();
         self.divergence.accept(out);
+        diverged_at.inspect(|index| self.replay.accept(*index, out)).is_some()
     }
 }
 
@@ -490,6 +590,23 @@ mod tests {
         parts.log_request(2, 1);
         assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
         assert_eq!(parts.execution.handle_applied(2), 1, "the number of answers");
+    }
+
+    #[test]
+    fn a_replay_pauses_at_each_stored_hash_until_the_applier_has_given_the_same() {
+        for (replies, rest) in [(7, vec![(3, true)]), (8, vec![])] {
+            let mut parts = Parts::following(|config| config.build = 2);
+            parts.extend(blanks(3));
+            let log = parts.replica.raft().log();
+            parts.execution = Execution::new(&parts.config, log);
+            let stored = StateHash { index: 2, replies: 7, ..StateHash::default() };
+            parts.execution.expect_hashes([stored].into_iter().collect(), log, &mut parts.out);
+            assert!(matches!(parts.commit()[..], [Work::Apply(_), Work::Apply(_), Work::Checkpoint]));
+            assert!(parts.commit().is_empty() && !parts.execution.is_verified());
+            let checkpoint = Checkpoint { index: 2, version: 1, replies, state: None };
+            parts.execution.check_replay(START, checkpoint, 0, &mut parts.out);
+            assert_eq!((parts.out.is_stopped(), entries(parts.commit())), (rest.is_empty(), rest));
+        }
     }
 
     #[test]

@@ -118,9 +118,14 @@ impl Leader {
         self.replicator.heard_quorum(now, two_heartbeats, raft)
     }
 
-    /// Whether a follower has acknowledged nothing for an election timeout.
-    pub(super) fn misses(&self, now: Instant, member: MemberId) -> bool {
-        self.replicator.acknowledging(now, self.config.timing.election_min()).all(|id| id != member)
+    /// Returns the test whether a follower has acknowledged nothing for an election timeout. A node
+    /// that is no `leader` finds no member silent.
+    pub(super) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
+        move |member| {
+            leader.is_some_and(|leader| {
+                leader.replicator.acknowledging(now, leader.config.timing.election_min()).all(|id| id != member)
+            })
+        }
     }
 
     /// Whether the leader may propose anything: it has a quorum, and its term is persisted.

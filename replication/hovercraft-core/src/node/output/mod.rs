@@ -1,5 +1,6 @@
 //! Outputs of the node core: the work that it gives to its driver.
 
+mod changed_replies;
 mod counters;
 mod outbox;
 
@@ -7,6 +8,7 @@ use bytes::Bytes;
 use r2p2::wire::ClientKey;
 use r2p2::{Address, Instant};
 
+pub use self::changed_replies::ChangedReplies;
 pub use self::counters::Counters;
 pub(super) use self::outbox::Outbox;
 use crate::applier::Work;
@@ -168,6 +170,9 @@ pub enum StopReason {
         /// Index of the entry.
         index: LogIndex,
     },
+    /// The replay of the log gives other results than before the restart.
+    #[error(transparent)]
+    ChangedReplies(ChangedReplies),
     /// The storage has failed, so the node could break promises that it has made.
     #[error(transparent)]
     Storage(#[from] StorageError),

@@ -46,6 +46,8 @@ pub(crate) struct Outbox {
     rid: u16,
     /// Whether work for the applier is dropped.
     withholds_work: bool,
+    /// Whether work is dropped that answers clients without a log entry.
+    withholds_answers: bool,
 }
 
 impl Outbox {
@@ -68,6 +70,7 @@ impl Outbox {
             digest_key: config.has_keys().then_some(config.digest_key),
             rid: 0,
             withholds_work: false,
+            withholds_answers: false,
         }
     }
 
@@ -145,7 +148,8 @@ impl Outbox {
 
     /// Gives work to the applier.
     pub(crate) fn apply(&mut self, work: Work) {
-        if !self.withholds_work {
+        let is_answer = || matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Repeat { .. });
+        if !(self.withholds_work || self.withholds_answers && is_answer()) {
             self.push(Output::Apply(work));
         }
     }
@@ -154,6 +158,12 @@ impl Outbox {
     /// get their answers from another node, after a retransmission.
     pub(crate) fn withhold_work(&mut self, withholds: bool) {
         self.withholds_work = withholds;
+    }
+
+    /// Sets whether the applier gets no work that answers clients without a log entry, because its
+    /// state is unverified. Clients then retransmit.
+    pub(crate) fn withhold_answers(&mut self, withholds: bool) {
+        self.withholds_answers = withholds;
     }
 
     /// Gives work to the archive.

@@ -57,6 +57,8 @@ pub(super) struct Peers {
     belonging: Belonging,
     /// Incomplete messages of other nodes.
     packets: Reassembler,
+    /// The longest request of the settings that `packets` follows; 0 before the first ones.
+    request_max: usize,
     /// Limits the warnings about messages from addresses that no member has.
     strangers: Recurring,
     /// Limits the warnings about datagrams that are no messages of a node.
@@ -112,6 +114,7 @@ impl Peers {
             roster: Roster::new(config.me, config.membership.clone(), stored.boot_ids.iter().copied(), &stored.peers),
             belonging: Belonging::new(config, stored, replica, out),
             packets: Reassembler::new(limits, config.digest_key),
+            request_max: 0,
             strangers: Recurring::default(),
             malformed: Recurring::default(),
             inquiries: Inquiries::new(now),
@@ -192,7 +195,8 @@ impl Peers {
 
     /// Accepts messages that can carry the longest request of the latest `settings`.
     pub(super) fn follow_request_max(&mut self, settings: &Settings) {
-        if settings.is_complete() {
+        if settings.request_max != self.request_max && settings.is_complete() {
+            self.request_max = settings.request_max;
             self.packets.set_message_max(message_max(settings.request_max));
         }
     }

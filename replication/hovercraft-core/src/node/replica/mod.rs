@@ -28,7 +28,7 @@ use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::{Log, LogRecord, Retention};
-use crate::message::{AppendAck, AppendEntry, Message, Reject, Vote, VoteReply};
+use crate::message::{AppendAck, AppendEntry, Message, Reject, StateHash, Vote, VoteReply};
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};
 
@@ -131,7 +131,7 @@ impl Replica {
         out: &mut Outbox,
     ) {
         if first <= self.raft.log().last() && !mutated!(TruncationSkipped) {
-            execution.replace_from(first);
+            execution.replace_from(first, out);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
                 bodies.put_back(record);
@@ -351,6 +351,17 @@ impl Replica {
     /// but only until the next call.
     pub(super) fn store_news(&mut self, news: &[PeerStorage]) {
         self.persistence.note_peers(news);
+    }
+
+    /// Stores a hash that a quorum has confirmed. It waits for a batch with other contents, at most
+    /// until the next [`Self::store_news`] or [`Self::hurry_hashes`].
+    pub(super) fn store_hash(&mut self, hash: StateHash) {
+        self.persistence.note_hash(hash);
+    }
+
+    /// Writes the waiting hashes with the next batch, even if it has nothing else.
+    pub(super) fn hurry_hashes(&mut self) {
+        self.persistence.hurry_hashes();
     }
 
     /// The messages that wait for the disk, and their limit.

@@ -19,10 +19,11 @@ use std::collections::VecDeque;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::LogRecord;
-use crate::message::Message;
+use crate::message::{Message, StateHash};
 use crate::node::output::{Outbox, Output};
 use crate::node::snapshots::Snapshots;
 use crate::node::status::Queue;
+use crate::storage::hashes::ConfirmedHashes;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, Persist, StoredRecord};
 
@@ -59,8 +60,10 @@ pub(super) struct Persistence {
     promising: VecDeque<u64>,
     /// News about the storage of other members, for the next batch.
     peers: Vec<PeerStorage>,
-    /// Whether the news in `peers` have waited long enough, and get a batch of their own.
-    peers_overdue: bool,
+    /// Hashes that a quorum has confirmed, for the next batch.
+    hashes: ConfirmedHashes,
+    /// Whether `peers` or `hashes` have waited long enough, and get a batch of their own.
+    is_overdue: bool,
     /// Batches with records that are not persisted yet.
     in_flight: VecDeque<Written>,
     /// Messages that wait for term and vote.
@@ -102,7 +105,8 @@ impl Persistence {
             promised: 0,
             promising: VecDeque::new(),
             peers: Vec::new(),
-            peers_overdue: false,
+            hashes: ConfirmedHashes::default(),
+            is_overdue: false,
             in_flight: VecDeque::new(),
             promises: VecDeque::new(),
         }
@@ -140,13 +144,25 @@ impl Persistence {
         self.start_in <= self.persisted
     }
 
-    /// Notes news about the storage of other members. If the news of the previous call are still
-    /// waiting, the next batch is written even if it has nothing else.
+    /// Notes news about the storage of other members. If the news of the previous call or a hash
+    /// are still waiting, the next batch is written even if it has nothing else.
     pub(super) fn note_peers(&mut self, news: &[PeerStorage]) {
         if self.durable {
-            self.peers_overdue = !self.peers.is_empty();
+            self.is_overdue = !self.peers.is_empty() || !self.hashes.is_empty();
             PeerStorage::update(&mut self.peers, news);
         }
+    }
+
+    /// Notes a hash that a quorum has confirmed. It waits for a batch with other contents.
+    pub(super) fn note_hash(&mut self, hash: StateHash) {
+        if self.durable {
+            self.hashes.push(hash);
+        }
+    }
+
+    /// Lets the hashes wait no longer, because the node stops.
+    pub(super) fn hurry_hashes(&mut self) {
+        self.is_overdue |= !self.hashes.is_empty();
     }
 
     /// Number of the last batch of this process on which other nodes rely; 0 until its start is
@@ -211,13 +227,14 @@ impl Persistence {
         let boot_ids = std::mem::take(&mut self.boot_ids);
         let compacted = if self.durable { snapshots.compaction(raft.persisted()) } else { None };
         let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
-        if !is_promise && compacted.is_none() && !self.peers_overdue {
+        if !is_promise && compacted.is_none() && !self.is_overdue {
             return;
         }
         self.number = number;
-        self.peers_overdue = false;
+        self.is_overdue = false;
         let peers = std::mem::take(&mut self.peers);
         let starts = std::mem::take(&mut self.starts);
+        let hashes = std::mem::take(&mut self.hashes);
         if is_promise {
             self.promising.push_back(number);
         }
@@ -238,7 +255,7 @@ impl Persistence {
             self.in_flight.push_back(Written { number, first, last, term });
         }
         out.counters_mut().batches_persisted += 1;
-        let batch = Persist { number, hard_state, boot_ids, peers, starts, compacted, first, records };
+        let batch = Persist { number, hard_state, boot_ids, peers, starts, hashes, compacted, first, records };
         out.push(Output::Persist(batch));
     }
 
@@ -345,6 +362,23 @@ mod tests {
         assert!(write(&mut persistence, &mut parts));
         persistence.persisted_up_to(2);
         assert_eq!(persistence.promised(), 1);
+    }
+
+    #[test]
+    fn a_hash_gets_one_batch_of_its_own_only_if_no_other_batch_takes_it() {
+        for is_busy in [false, true] {
+            let mut parts = Parts::new(|_| {});
+            let mut persistence = in_new_term(&mut parts);
+            persistence.note_hash(StateHash { index: 1, ..StateHash::default() });
+            if is_busy {
+                persistence.hard_state_is(HardState { term: 2, vote: None });
+            }
+            assert_eq!(write(&mut persistence, &mut parts), is_busy);
+            for writes in [!is_busy, false] {
+                persistence.note_peers(&[]);
+                assert_eq!(write(&mut persistence, &mut parts), writes);
+            }
+        }
     }
 
     #[test]

@@ -284,7 +284,9 @@ impl Snapshots {
         let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
         // A node that has not seen the decision to skip an entry may have executed the entry.
         let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
-        index > self.newest() && has_room && is_sound && knows_skips
+        // A snapshot removes the entries from which the previous program could restore the state.
+        let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
+        index > self.newest() && has_room && is_sound && is_verified && knows_skips
     }
 
     /// Whether other nodes or operators have read any of the snapshots lately.

@@ -37,7 +37,7 @@ use super::role_watch::Publisher;
 use super::startup::{OldCopyMark, Startup};
 use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
-use crate::system::entropy;
+use crate::system::{build, entropy};
 
 /// Maximum age of the time of day when a request arrives. An unreplicated node may have no
 /// timeouts.
@@ -88,6 +88,7 @@ impl Group {
         let cluster = if config.mode == Mode::Unreplicated { cluster.drawn(cluster_seed) } else { cluster };
         let mut node_config = NodeConfig {
             old_copy,
+            build: build::id(),
             service: Arc::new(service.versions(name).map_err(StartError::Service)?),
             has_partitions: service.partitions().is_some(),
             cluster_seed,
@@ -244,6 +245,13 @@ impl Group {
     /// Whether requests for all nodes need not wake this node, because an Append will follow them.
     pub(super) fn can_bodies_wait(&mut self, now: Instant) -> bool {
         self.node.can_bodies_wait(now)
+    }
+
+    /// Lets the node core store the hash of its last replies, because the node stops. Returns whether
+    /// that is done.
+    pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, NodeError> {
+        let is_done = self.node.store_last_hash();
+        self.settle(now, process).map(|()| is_done)
     }
 
     /// Begins to transfer leadership, because the node stops. Returns the time until which the node

@@ -330,6 +330,7 @@ mod tests {
             boot_ids,
             peers,
             starts: Default::default(),
+            hashes: Default::default(),
             compacted: None,
             first: 1,
             records,

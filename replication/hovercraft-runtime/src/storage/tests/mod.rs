@@ -91,6 +91,7 @@ fn batch(first: u64, terms: &[u64], len: usize) -> Persist {
         boot_ids: vec![(N1, first)],
         peers: Vec::new(),
         starts: Default::default(),
+        hashes: Default::default(),
         compacted: None,
         first,
         records,
@@ -221,6 +222,26 @@ fn an_endless_log_needs_limited_disk_space() {
     let stored = directory.load().1;
     assert_eq!((stored.base, stored.records.len()), ((185, 3), 14));
     assert_eq!(stored.boot_ids.len(), 199);
+}
+
+/// Each segment repeats the hashes, so an old segment must not bring back those of a snapshot.
+#[test]
+fn the_hashes_behind_the_snapshot_survive_new_segments_and_restarts() {
+    let directory = TempStore::new();
+    let (mut store, _) = directory.load();
+    let hash = |index| hovercraft_core::message::StateHash { index, replies: !index, ..Default::default() };
+    for n in 1..60_u64 {
+        let (hashes, compacted) = ((1..n).map(hash).next_back().into_iter().collect(), (n == 50).then_some((40, 1)));
+        store.write(&Persist { hashes, compacted, ..batch(n, &[1], 500) }).unwrap();
+        store.sync().unwrap();
+        if n % 20 == 0 {
+            drop(store);
+            store = directory.load().0;
+        }
+    }
+    drop(store);
+    assert!(!directory.segment(FIRST_SEGMENT).exists());
+    assert_eq!(directory.load().1.hashes, (41..59).map(hash).collect());
 }
 
 /// Only the first batch of a process has the starts, and its segment is removed one day.

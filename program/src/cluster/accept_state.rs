@@ -1,0 +1,75 @@
+//! `hovercraft cluster accept-state`: ends a dispute between the replicas.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::AdminCommand;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use super::contact::{Contact, Options, parse_node};
+use crate::output::{Failure, tell};
+
+/// Time limit for one answer of one member, so that a dead member does not use up the timeout.
+const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Choose the node whose state is right, if the replicas differ and no majority agrees.
+///
+/// The node becomes the leader, and the other replicas replace their states by a snapshot of it.
+/// To keep their states for an investigation, first run `hovercraft cluster backup --from` for each.
+///
+/// The command does not overrule a majority. A replica that differs from one fetches a fresh state
+/// by itself.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if the replicas do not agree within the timeout.\n\n\
+    Examples:\n  \
+        hovercraft cluster accept-state 2")]
+pub(super) struct Args {
+    /// The node whose state is right.
+    #[arg(value_name = "NODE", value_parser = parse_node)]
+    node: NodeId,
+    #[command(flatten)]
+    options: Options,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let (node, mut contact) = (args.node, Contact::new(&args.options)?);
+    let (clock, end) = (Clock::new(), Instant::ZERO + contact.timeout);
+    let membership = contact.operator.members(contact.timeout)?.membership;
+    let Some((_, chosen)) = membership.of_node(node) else {
+        return Err(
+            Failure::new(format!("{node} is not a member")).todo("`hovercraft cluster members` lists the nodes.")
+        );
+    };
+    if contact.operator.status(chosen.addresses.requests, contact.timeout)?.disputed_at.is_none() {
+        return Err(Failure::new(format!("{node} reports no dispute between the replicas, so nothing was changed"))
+            .todo("`hovercraft cluster status` shows which replicas differ."));
+    }
+    let transfer = AdminCommand::Transfer { to: Some(node) };
+    contact.operator.carry_out(&transfer, contact.timeout, |report| report.leader == Some(node))?;
+    let silent = loop {
+        let (mut differ, mut silent) = (Vec::new(), Vec::new());
+        for (id, member) in &membership.members {
+            let (address, patience) = (member.addresses.requests, MEMBER_PATIENCE.min(end.since(clock.now())));
+            // The status shows whether a member that has refused or missed the command needs it.
+            _ = contact.operator.command_to(address, &AdminCommand::AcceptState { node }, patience);
+            match contact.operator.status(address, patience) {
+                Ok(report) if report.disputed_at.or(report.diverged_at).is_none() => {}
+                Err(error) if id.node() != node => silent.push(format!("{}: {error}", id.node())),
+                _ => differ.push(id.node().to_string()),
+            }
+        }
+        if differ.is_empty() {
+            break silent;
+        }
+        if clock.now() >= end {
+            return Err(Failure::new(format!("these replicas still report a difference: {}", differ.join(", ")))
+                .todo("A large state takes longer. `hovercraft cluster status` shows the progress."));
+        }
+        contact.operator.pause()?;
+    };
+    silent.iter().for_each(tell);
+    args.options.print(serde_json::json!({ "node": node.0 }), format_args!("a majority has the state of {node}"));
+    Ok(ExitCode::SUCCESS)
+}

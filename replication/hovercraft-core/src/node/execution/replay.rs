@@ -1,0 +1,163 @@
+//! A restarted node compares the replay of its log with the hashes that a quorum confirmed before
+//! (protocol.md §7.13). That finds a changed program also if all nodes get it at once.
+//!
+//! The applier gets the entries up to the next stored hash, and no further ones until its own hash
+//! has come. All these entries are from before the restart, so the applier answers none of them.
+//! Until the last hash is compared the state is *unverified*, and nothing of it leaves the node.
+
+use std::sync::Arc;
+
+use crate::config::NodeConfig;
+use crate::id::LogIndex;
+use crate::message::StateHash;
+use crate::node::output::{ChangedReplies, Outbox};
+use crate::storage::hashes::ConfirmedHashes;
+
+/// The stored hashes that the applier has not reached yet.
+#[derive(Debug)]
+pub(super) struct Replay {
+    config: Arc<NodeConfig>,
+    expected: ConfirmedHashes,
+    /// The last index at which the replay is known to be right: that of a hash or of a snapshot.
+    equal_at: LogIndex,
+    /// Whether an operator has accepted a difference. All later hashes then differ too.
+    is_accepted: bool,
+}
+
+/// Result of comparing a hash of the applier with the stored one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Comparison {
+    /// No stored hash is due at this index, or an earlier difference was accepted.
+    None,
+    /// The hashes are equal.
+    Equal,
+    /// The hashes differ, and an operator has accepted that. The stored hashes up to this index are
+    /// obsolete.
+    Accepted(LogIndex),
+    /// The hashes differ. The state stays unverified.
+    Changed(ChangedReplies),
+}
+
+impl Replay {
+    /// Creates the state of a node that has nothing to compare.
+    pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
+        Self { config: Arc::clone(config), expected: ConfirmedHashes::default(), equal_at: 0, is_accepted: false }
+    }
+
+    /// Begins the comparison with the hashes from the storage.
+    pub(super) fn expect(&mut self, stored: ConfirmedHashes, out: &mut Outbox) {
+        if !mutated!(ReplayUnchecked) {
+            self.expected = stored;
+        }
+        self.withhold(out);
+    }
+
+    /// Index of the next hash to compare; `None` if the state is verified.
+    pub(super) fn next(&self) -> Option<LogIndex> {
+        self.expected.iter().next().map(|hash| hash.index)
+    }
+
+    /// Compares a hash of the applier with the stored one of the same index.
+    pub(super) fn compare(&mut self, own: StateHash, out: &mut Outbox) -> Comparison {
+        let Some(stored) = self.expected.iter().next().filter(|stored| stored.index == own.index) else {
+            return Comparison::None;
+        };
+        let comparison = if self.is_accepted {
+            Comparison::None
+        } else if !own.contradicts(&stored) {
+            Comparison::Equal
+        } else {
+            let (equal_at, index) = (self.equal_at, own.index);
+            // An option that stays in a unit file must not hide the next difference.
+            let is_meant = |at| (equal_at + 1..=index).contains(&at) || mutated!(AnyChangeAccepted);
+            if !self.config.accept_changed_replies.is_some_and(is_meant) {
+                return Comparison::Changed(ChangedReplies::new(equal_at, index, stored.program, own.program));
+            }
+            tracing::warn!(
+                node = %self.config.me.node(), index, equal_at,
+                "the replay of the log gives other results than before; continuing with them, as commanded"
+            );
+            self.is_accepted = true;
+            Comparison::Accepted(self.expected.iter().next_back().map_or(index, |last| last.index))
+        };
+        self.pass(own.index, out);
+        comparison
+    }
+
+    /// Accepts the difference that was found at `index`, and all later ones.
+    pub(super) fn accept(&mut self, index: LogIndex, out: &mut Outbox) {
+        self.is_accepted = true;
+        self.pass(index, out);
+    }
+
+    /// Notes that the state is right up to `index`: it was compared, or a snapshot has replaced it.
+    pub(super) fn pass(&mut self, index: LogIndex, out: &mut Outbox) {
+        self.equal_at = index;
+        self.expected.remove_up_to(index);
+        self.withhold(out);
+    }
+
+    /// Notes that other entries replace the log from `first` on.
+    pub(super) fn replace_from(&mut self, first: LogIndex, out: &mut Outbox) {
+        self.expected.remove_from(first);
+        self.withhold(out);
+    }
+
+    fn withhold(&self, out: &mut Outbox) {
+        out.withhold_answers(!self.expected.is_empty() && !mutated!(UnverifiedAnswers));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::applier::Work;
+    use crate::config::Program;
+    use crate::node::fixture::*;
+
+    fn hash(index: LogIndex, replies: u64) -> StateHash {
+        StateHash { index, replies, state: None, program: Program::default() }
+    }
+
+    /// The replay of a node that has stored the hash 1 for the entries 10, 20 and 30.
+    fn replay(accept_changed_replies: Option<LogIndex>) -> (Replay, Parts) {
+        let mut parts = Parts::new(|config| config.accept_changed_replies = accept_changed_replies);
+        let mut replay = Replay::new(&parts.config);
+        replay.expect([10, 20, 30].into_iter().map(|index| hash(index, 1)).collect(), &mut parts.out);
+        (replay, parts)
+    }
+
+    #[test]
+    fn no_retransmission_is_answered_before_the_last_hash() {
+        let (mut replay, mut parts) = replay(None);
+        for (index, answers) in [(10, 0), (20, 0), (30, 1)] {
+            assert_eq!(replay.compare(hash(index, 1), &mut parts.out), Comparison::Equal);
+            parts.out.apply(Work::Answer { request: request(1).0 });
+            assert_eq!(parts.work().len(), answers);
+        }
+    }
+
+    #[test]
+    fn a_difference_is_accepted_only_by_an_index_between_the_last_equal_hash_and_itself() {
+        let changed = Comparison::Changed(ChangedReplies::new(10, 20, Program::default(), Program::default()));
+        let accepted = Comparison::Accepted(30);
+        for (option, expected) in
+            [(None, changed), (Some(10), changed), (Some(11), accepted), (Some(20), accepted), (Some(21), changed)]
+        {
+            let (mut replay, mut parts) = replay(option);
+            replay.compare(hash(10, 1), &mut parts.out);
+            assert_eq!(replay.compare(hash(20, 2), &mut parts.out), expected, "{option:?}");
+            assert_eq!(replay.compare(hash(30, 2), &mut parts.out), Comparison::None);
+            assert_eq!(replay.next(), (expected == changed).then_some(20));
+        }
+    }
+
+    #[test]
+    fn hashes_of_entries_that_a_snapshot_or_another_leader_replaces_are_not_awaited() {
+        let (mut replay, mut parts) = replay(None);
+        replay.pass(10, &mut parts.out);
+        assert_eq!(replay.next(), Some(20));
+        replay.replace_from(20, &mut parts.out);
+        assert_eq!(replay.next(), None);
+    }
+}

@@ -1,0 +1,95 @@
+//! The hashes with which a restarted node compares the replay of its log (protocol.md §7.13).
+
+use crate::id::LogIndex;
+use crate::message::StateHash;
+
+/// Maximum number of hashes that are kept. Each costs a restart one hash of the state.
+pub const HASHES_MAX: usize = 256;
+
+/// Hashes that a quorum has confirmed, in the order of the log.
+///
+/// A hash covers all replies up to its entry, so the newest one suffices to find a difference. The
+/// older ones only tell where it begins. At [`HASHES_MAX`], every second one is dropped.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ConfirmedHashes(Vec<StateHash>);
+
+impl ConfirmedHashes {
+    /// Adds a hash. It replaces those from its index on.
+    pub fn push(&mut self, hash: StateHash) {
+        self.remove_from(hash.index);
+        if self.0.len() == HASHES_MAX {
+            self.0 = self.0.iter().copied().skip(1).step_by(2).collect();
+        }
+        self.0.push(hash);
+    }
+
+    /// Adds the hashes of a later batch.
+    pub fn update(&mut self, later: &Self) {
+        later.iter().for_each(|hash| self.push(hash));
+    }
+
+    /// Removes the hashes up to `index`, because a snapshot or a comparison has covered them.
+    pub fn remove_up_to(&mut self, index: LogIndex) {
+        self.0.drain(..self.0.partition_point(|hash| hash.index <= index));
+    }
+
+    /// Removes the hashes from `index` on, because other entries replace theirs. That happens only
+    /// after a majority has lost acknowledged entries.
+    pub fn remove_from(&mut self, index: LogIndex) {
+        while self.0.pop_if(|hash| hash.index >= index).is_some() {}
+    }
+
+    /// The hashes, the oldest first.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = StateHash> + DoubleEndedIterator {
+        self.0.iter().copied()
+    }
+
+    /// Whether there is no hash.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl FromIterator<StateHash> for ConfirmedHashes {
+    fn from_iter<I: IntoIterator<Item = StateHash>>(hashes: I) -> Self {
+        let mut all = Self::default();
+        hashes.into_iter().for_each(|hash| all.push(hash));
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn up_to(last: usize) -> ConfirmedHashes {
+        (1..=last as u64).map(|index| StateHash { index, ..StateHash::default() }).collect()
+    }
+
+    fn indices(hashes: &ConfirmedHashes) -> Vec<LogIndex> {
+        hashes.iter().map(|hash| hash.index).collect()
+    }
+
+    #[test]
+    fn one_past_the_limit_every_second_hash_is_dropped_and_the_newest_ones_stay() {
+        assert_eq!(up_to(HASHES_MAX).iter().len(), HASHES_MAX);
+        let last = HASHES_MAX as u64;
+        assert_eq!(indices(&up_to(HASHES_MAX + 1)), (2..=last).step_by(2).chain([last + 1]).collect::<Vec<_>>());
+    }
+
+    /// The first batch of each segment of the journal repeats all hashes.
+    #[test]
+    fn repeating_all_hashes_changes_nothing() {
+        let mut hashes = up_to(HASHES_MAX);
+        hashes.update(&up_to(HASHES_MAX));
+        assert_eq!(hashes, up_to(HASHES_MAX));
+    }
+
+    #[test]
+    fn hashes_are_removed_at_both_ends() {
+        let mut hashes = up_to(5);
+        hashes.remove_up_to(2);
+        hashes.remove_from(5);
+        assert_eq!(indices(&hashes), [3, 4]);
+    }
+}
