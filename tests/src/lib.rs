@@ -30,6 +30,12 @@ use serde_json::Value;
 /// Time after which an operation counts as hung. Nothing takes this long, even on a busy machine.
 pub const HANG: Duration = Duration::from_secs(60);
 
+/// Path of the repository.
+pub fn root() -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate has a folder of its own");
+    root.canonicalize().expect("the repository exists")
+}
+
 /// Path of the `hovercraft` program, built from the current sources.
 pub fn program() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use hovercraft::ClusterConfig;
+use system_tests::root;
 
 /// The Rust code of the documentation. The build script collects it, and nothing calls it.
 #[allow(warnings, clippy::all, clippy::pedantic, clippy::disallowed_methods)]
@@ -85,12 +86,6 @@ file](a.md#x) and ![a picture](b.svg \"title\"), not `[code](c.md)`.
 ";
     assert_eq!(links(text), ["a.md#x", "b.svg"]);
     assert_eq!(anchors(text), ["again", "again-1", "one-two--three"].map(str::to_owned).into());
-}
-
-/// The repository.
-fn root() -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this crate has a folder of its own");
-    root.canonicalize().expect("the repository exists")
 }
 
 fn read(file: &Path) -> String {

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+use system_tests::root;
+
 /// Environment variable with which the test draws the picture instead of comparing it.
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
@@ -150,8 +152,4 @@ fn rust_files(folder: &Path) -> Vec<PathBuf> {
         }
     }
     files
-}
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
 }
