@@ -64,6 +64,12 @@ impl Random<'_> {
         ["a", "b", "c", "d", ""][self.rng.random_range(0..5)]
     }
 
+    /// Draws a short text, or 16 bytes. A UUID accepts no other length.
+    fn bytes(&mut self) -> &'static [u8] {
+        const IDS: [[u8; 16]; 4] = [[1; 16], [2; 16], [3; 16], [4; 16]];
+        if self.rng.random() { self.text().as_bytes() } else { &IDS[self.rng.random_range(0..IDS.len())] }
+    }
+
     fn len(&mut self) -> usize {
         if self.depth >= DEPTH_MAX { 0 } else { self.rng.random_range(0..=ITEMS_MAX) }
     }
@@ -102,8 +108,8 @@ impl<'de> Deserializer<'de> for Random<'_> {
         deserialize_char visit_char |random| char::from(b'a' + random.number() % 5),
         deserialize_str visit_str |random| random.text(),
         deserialize_string visit_str |random| random.text(),
-        deserialize_bytes visit_bytes |random| random.text().as_bytes(),
-        deserialize_byte_buf visit_bytes |random| random.text().as_bytes(),
+        deserialize_bytes visit_bytes |random| random.bytes(),
+        deserialize_byte_buf visit_bytes |random| random.bytes(),
     );
 
     fn deserialize_option<V: Visitor<'de>>(mut self, visitor: V) -> Drawn<V::Value> {
