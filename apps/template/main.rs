@@ -29,6 +29,9 @@ impl Service for Book {
     type Reply = Reply;
     type Event = ();
 
+    /// Raise this when the types or the behaviour change, and then run `cargo run -- record`.
+    const VERSION: u32 = 1;
+
     fn classify(request: &Request) -> Class {
         if matches!(request, Request::Show) { Class::Read } else { Class::Write }
     }
@@ -86,5 +89,12 @@ mod tests {
     #[test]
     fn clients_get_correct_replies_under_faults() {
         simulator::check(Book::default).runs(50);
+    }
+
+    /// Replays the file of each version, and fails if today's code would break a cluster that has
+    /// that version.
+    #[test]
+    fn recorded_versions_still_work() {
+        hovercraft::check_versions(Book::default, "versions");
     }
 }

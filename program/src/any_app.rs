@@ -13,10 +13,12 @@ use rand::rngs::SmallRng;
 use subject::Subject;
 
 use crate::checked::CheckedLoad;
-use crate::checked::recorded::{Recorded, Replica};
+use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
 use crate::output::Failure;
+use crate::replica::Replica;
 use crate::runnable::Runnable;
+use crate::versions::Candidate;
 
 /// Draws a random request for the client with the given number.
 pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
@@ -92,6 +94,8 @@ pub struct AnyApp {
     pub codec: Codec,
     /// Draws random requests. `up` suggests one if there is no `suggestion`.
     pub requests: Option<Draw>,
+    /// The service as `record` executes it, without a node and without resources.
+    pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     introduction: fn() -> Result<Introduction, String>,
     pub(crate) start: Start,
@@ -127,6 +131,7 @@ impl AnyApp {
                 media_type: S::MEDIA_TYPE,
             },
             requests: None,
+            candidate: None,
             show_request: S::show_request,
             introduction: <S as Runnable<K>>::introduction,
             start: Box::new(move |config, node| {

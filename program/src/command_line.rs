@@ -9,7 +9,7 @@ use clap::ArgMatches;
 use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
-use crate::{call, cluster, demo, doctor, key, node, processes, roles, status, up};
+use crate::{call, cluster, demo, doctor, key, node, processes, roles, status, up, versions};
 
 /// Name and version of this library, as `--version` prints them.
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
@@ -80,6 +80,7 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         Command::new("doctor", |args| doctor::run(&args)),
         Command::new("cluster", |args| cluster::run(&args)),
         Command::new("key", |args| key::run(&args)),
+        Command::new("record", |args| versions::command::run(&args)),
         optional("sim"),
         optional("bench"),
     ];

@@ -1,5 +1,5 @@
 //! The basic commands of every program that runs a replicated service: `demo`, `up`, `node`, the
-//! network roles, `call`, `status`, `doctor`, `cluster` and `key`.
+//! network roles, `call`, `status`, `doctor`, `cluster`, `key` and `record`.
 //!
 //! Authors of services use the crate `hovercraft`, whose `App` and `Program` fill a [`Catalog`] and
 //! [`run`] it. The commands know a service only as a type-erased [`AnyApp`], so a program compiles
@@ -33,12 +33,14 @@ mod otlp;
 pub mod output;
 pub mod place;
 pub mod processes;
+mod replica;
 mod roles;
 mod runnable;
 mod schema;
 pub mod signals;
 pub mod status;
 pub mod up;
+pub mod versions;
 mod watchdog;
 
 pub use self::any_app::AnyApp;

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 /// The commands of every program, and those that only `hovercraft` has.
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 18] = [
     "aggregator",
     "bench",
     "call",
@@ -22,6 +22,7 @@ const COMMANDS: [&str; 17] = [
     "lock",
     "new",
     "node",
+    "record",
     "router",
     "sim",
     "status",

@@ -1,12 +1,12 @@
-//! A service that records its calls, and a copy that executes them again.
+//! A service that records its calls, so that a copy can execute them again.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{
-    AgreedClock, Effects, History, Machine, Reply, SessionEnd, StateMachine, UnixTime, decode, encode,
-};
+use hovercraft_core::service::{AgreedClock, History, Reply, SessionEnd, StateMachine, UnixTime, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
 use serde::{Deserialize, Serialize};
+
+use crate::replica::Call;
 
 /// First byte of a request of a client. The number of the operation and the request follow.
 pub(super) const OPERATION: u8 = 0;
@@ -50,18 +50,8 @@ impl Place {
 pub(crate) struct Executed {
     pub(super) place: Place,
     pub(super) call: Call,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum Call {
-    Write {
-        /// Number of the operation.
-        number: u64,
-        request: Vec<u8>,
-    },
-    Timer(u64),
-    SessionOpened(ClientId),
-    SessionClosed(ClientId, SessionEnd),
+    /// Number of the operation, if the call is a write.
+    pub(super) operation: Option<u64>,
 }
 
 /// A service that remembers all calls that change its state. Only for the duration of a demo: the
@@ -76,8 +66,8 @@ impl<M> Recorded<M> {
         Self { machine, executed: Vec::new() }
     }
 
-    fn record(&mut self, at: &QueryContext, call: Call) {
-        self.executed.push(Executed { place: Place::of(at), call });
+    fn record(&mut self, at: &QueryContext, call: Call, operation: Option<u64>) {
+        self.executed.push(Executed { place: Place::of(at), call, operation });
     }
 
     /// Writes as many of the recorded calls as fit, from number `first` on.
@@ -141,7 +131,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
             return reply.refuse("only `demo` uses this cluster");
         };
         let at = **context;
-        self.record(&at, Call::Write { number, request: body.to_vec() });
+        self.record(&at, Call::Write(body.to_vec()), Some(number));
         let body = request.slice(HEAD_LEN..);
         reply_at(&at, reply, |reply| self.machine.apply(context, &body, reply));
     }
@@ -158,17 +148,17 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
-        self.record(context, Call::Timer(id));
+        self.record(context, Call::Timer(id), None);
         self.machine.timer(id, context);
     }
 
     fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
-        self.record(context, Call::SessionOpened(client));
+        self.record(context, Call::SessionOpened(client), None);
         self.machine.session_opened(client, context);
     }
 
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
-        self.record(context, Call::SessionClosed(client, reason));
+        self.record(context, Call::SessionClosed(client, reason), None);
         self.machine.session_closed(client, reason, context);
     }
 
@@ -184,46 +174,5 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         let (executed, machine): (_, Vec<u8>) = decode(snapshot)?;
         self.executed = executed;
         self.machine.restore(&machine)
-    }
-}
-
-/// A copy of the service that executes the record again.
-pub(crate) struct Replica {
-    machine: Box<dyn Machine>,
-    effects: Effects,
-}
-
-/// Longest reply of a replica; no cluster allows longer ones.
-pub(super) const REPLY_MAX: usize = 16 << 20;
-
-impl Replica {
-    pub(crate) fn new(machine: impl StateMachine) -> Self {
-        Self { machine: machine.into(), effects: Effects::default() }
-    }
-
-    /// Executes a recorded call, and returns its reply. Only a write has one that is not empty.
-    pub(super) fn execute(&mut self, executed: &Executed) -> Reply {
-        let mut reply = Reply::new(REPLY_MAX);
-        if let Call::Timer(id) = executed.call {
-            self.effects.timers.cancel(id);
-        }
-        let mut context = Context::new(executed.place.context(), &mut self.effects);
-        match &executed.call {
-            Call::Write { request, .. } => {
-                self.machine.apply(&mut context, &Bytes::copy_from_slice(request), &mut reply);
-            }
-            Call::Timer(id) => self.machine.timer(*id, &mut context),
-            Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
-            Call::SessionClosed(client, reason) => self.machine.session_closed(*client, *reason, &mut context),
-        }
-        self.effects.messages.clear();
-        reply
-    }
-
-    /// Executes a read, and returns its reply.
-    pub(super) fn query(&self, at: QueryContext, request: &Bytes) -> Reply {
-        let mut reply = Reply::new(REPLY_MAX);
-        self.machine.query(&at, request, &mut reply);
-        reply
     }
 }

@@ -16,9 +16,10 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
-use super::recorded::{Call, Executed, HEAD_LEN, OPERATION, Place, RECORD, Replica, join, split};
+use super::recorded::{Executed, HEAD_LEN, OPERATION, Place, RECORD, join, split};
 use crate::any_app::Draw;
 use crate::output::Failure;
+use crate::replica::{Call, Replica};
 
 /// Load and check of one demo.
 pub(crate) struct Replay {
@@ -119,12 +120,7 @@ impl Replay {
 
     /// Executes the record again, and compares it with what the clients saw.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
-        let writes = || {
-            executed.iter().filter_map(|executed| match executed.call {
-                Call::Write { number, .. } => Some((number, executed.place.index)),
-                _ => None,
-            })
-        };
+        let writes = || executed.iter().filter_map(|executed| Some((executed.operation?, executed.place.index)));
         let mut judgement = judgement(writes().count());
         let mut answered = Vec::new();
         for operation in history.operations() {
@@ -160,8 +156,8 @@ impl Replay {
         let mut last = None;
         for operation in answered.iter() {
             while let Some(call) = calls.next_if(|call| call.place.index <= operation.place.index) {
-                let reply = replica.execute(call);
-                if matches!(call.call, Call::Write { .. }) {
+                let reply = replica.execute(call.place.context(), &call.call);
+                if call.operation.is_some() {
                     last = Some((call.place.index, reply));
                 }
             }
@@ -171,7 +167,7 @@ impl Replay {
                 // The write is not in the record, so it counts as lost.
                 _ if operation.writes => continue,
                 _ => {
-                    read = replica.query(operation.place.context(), &operation.request);
+                    read = replica.execute(operation.place.context(), &Call::Read(operation.request.to_vec()));
                     &read
                 }
             };

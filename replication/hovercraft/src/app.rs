@@ -8,6 +8,7 @@ use std::sync::Arc;
 use hovercraft_bench::workload::{Drawn, Workload};
 use hovercraft_program::any_app::{CounterRequests, FrontEnd};
 use hovercraft_program::checked::CheckedLoad;
+use hovercraft_program::versions::Candidate;
 use hovercraft_program::{AnyApp, Runnable};
 use hovercraft_runtime::config::ClusterConfig;
 use rand::SeedableRng;
@@ -43,8 +44,10 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     pub fn new(name: impl Into<String>, new: impl Fn() -> S + Send + Sync + 'static) -> Self {
         let new = Arc::new(new);
         let create = Arc::clone(&new);
+        let mut app = AnyApp::new(&name.into(), move |_| Ok(create()));
+        app.candidate = Some(Candidate::new::<K, S>(new.clone()));
         Self {
-            app: AnyApp::new(&name.into(), move |_| Ok(create())),
+            app,
             new,
             #[cfg(feature = "bench")]
             workloads: Vec::new(),
@@ -69,8 +72,8 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets the random requests that `demo`, `bench` and `sim` send. `draw` gets a random number
-    /// generator and the number of the client.
+    /// Sets the random requests that `demo`, `bench`, `sim` and `record` send. `draw` gets a random
+    /// number generator and the number of the client.
     ///
     /// Without this method, [`run`](Self::run) sends random values of the request type. These are
     /// small numbers and short texts.

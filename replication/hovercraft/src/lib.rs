@@ -72,7 +72,7 @@
 //! # Features
 //! | feature | brings |
 //! |---|---|
-//! | `program` | `main`, `App` and `Program`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key` and `doctor` |
+//! | `program` | `main`, `App` and `Program`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
 //! | `sim` (default) | the command `sim`, and `simulator` |
 //! | `bench` (default) | the command `bench` |
 //! | `http` (default) | the command `http` |
@@ -93,13 +93,15 @@ mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
+#[cfg(feature = "program")]
+mod versions;
 
 /// The crate whose random numbers [`App::requests`] uses.
 #[cfg(feature = "program")]
 pub use rand;
 
 #[cfg(feature = "program")]
-pub use self::{app::App, program::Program, program::main};
+pub use self::{app::App, program::Program, program::main, versions::check_versions};
 #[doc(inline)]
 pub use client::{Client, Outcome};
 #[doc(inline)]

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
-use system_tests::{Scratch, Up, book, run, run_book};
+use system_tests::{Scratch, Up, book, root, run, run_book};
 
 #[test]
 fn another_program_runs_the_nodes_and_its_requests_are_json() {
@@ -53,6 +53,28 @@ fn its_texts_have_its_own_name() {
     assert!(run_book(&temporary, ["--version"]).good().starts_with("book (HovercRaft "));
     let absent = run_book(&temporary, ["kv", "get", "a"]);
     assert!(absent.bad(2).contains("unrecognized subcommand"), "{absent:?}");
+}
+
+#[test]
+fn the_recorded_version_of_the_template_is_current() {
+    let scratch = Scratch::new();
+    let (temporary, directory) = (PathBuf::from(scratch.path("")), scratch.path("versions"));
+    assert!(run_book(&temporary, ["record", &directory]).good().contains("recorded version 1 of book"));
+    let recorded = fs::read_to_string(format!("{directory}/1.txt")).expect("the file exists");
+    let file = root().join("apps/template/versions/1.txt");
+    if std::env::var_os("HOVERCRAFT_UPDATE_DOCS").is_some() {
+        fs::write(&file, &recorded).expect("the file can be written");
+    }
+    let is_current = fs::read_to_string(&file).is_ok_and(|text| text == recorded);
+    assert!(is_current, "{} is outdated; run this test with HOVERCRAFT_UPDATE_DOCS=1", file.display());
+
+    // The file of a project with another name is that of the same service under this name.
+    let path = scratch.path("shelf");
+    run(["new", "order-shelf", "--path", &path]).good();
+    let renamed = run_book(&temporary, ["record", &format!("{path}/versions")]);
+    assert!(renamed.bad(1).contains("the service `order-shelf`, but this program has `book`"), "{renamed:?}");
+    let text = fs::read_to_string(format!("{path}/versions/1.txt")).expect("the file exists");
+    assert_eq!(text.replace("order-shelf", "book").replace("OrderShelf", "Book"), recorded);
 }
 
 #[test]

@@ -1,0 +1,88 @@
+//! A copy of a service that runs without a node: [`Replica`]. `demo` and `record` execute recorded
+//! calls with it.
+
+use bytes::Bytes;
+use hovercraft_core::service::{Descriptor, Effects, Machine, Reply, SessionEnd, Timers};
+use hovercraft_core::{Class, ClientId, Context, QueryContext};
+use serde::{Deserialize, Serialize};
+
+/// Longest reply of a replica; no cluster allows longer ones.
+const REPLY_MAX: usize = 16 << 20;
+
+/// A call that a node makes to its service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Call {
+    Write(Vec<u8>),
+    Read(Vec<u8>),
+    Timer(u64),
+    SessionOpened(ClientId),
+    SessionClosed(ClientId, SessionEnd),
+}
+
+/// The part of a node's snapshot that belongs to the service.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) state: Vec<u8>,
+    pub(crate) timers: Timers,
+}
+
+/// A service with its pending timers. The caller decides when a timer fires.
+pub(crate) struct Replica {
+    machine: Box<dyn Machine>,
+    effects: Effects,
+}
+
+impl Replica {
+    pub(crate) fn new(machine: impl Into<Box<dyn Machine>>) -> Self {
+        Self { machine: machine.into(), effects: Effects::default() }
+    }
+
+    /// The pending timers, and the messages of the last call.
+    pub(crate) fn effects(&self) -> &Effects {
+        &self.effects
+    }
+
+    /// Returns the call with which a node executes `request` while `version` is in force.
+    pub(crate) fn classify(&self, version: u32, request: &[u8]) -> Call {
+        match self.machine.classifier()(version, request) {
+            Class::Read => Call::Read(request.to_vec()),
+            Class::Write => Call::Write(request.to_vec()),
+        }
+    }
+
+    /// Executes a call, and returns its reply. Only a request has one that is not empty.
+    pub(crate) fn execute(&mut self, at: QueryContext, call: &Call) -> Reply {
+        let mut reply = Reply::new(REPLY_MAX);
+        self.effects.messages.clear();
+        if let Call::Timer(id) = call {
+            self.effects.timers.cancel(*id);
+        }
+        let mut context = Context::new(at, &mut self.effects);
+        match call {
+            Call::Write(request) => self.machine.apply(&mut context, &Bytes::copy_from_slice(request), &mut reply),
+            Call::Read(request) => self.machine.query(&at, &Bytes::copy_from_slice(request), &mut reply),
+            Call::Timer(id) => self.machine.timer(*id, &mut context),
+            Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
+            Call::SessionClosed(client, reason) => self.machine.session_closed(*client, *reason, &mut context),
+        }
+        reply
+    }
+
+    /// Writes the state as a node does for a snapshot.
+    pub(crate) fn snapshot(&self) -> Result<Snapshot, String> {
+        let mut state = Vec::new();
+        self.machine.view().write(&mut state).map_err(|error| error.to_string())?;
+        Ok(Snapshot { state, timers: self.effects.timers.clone() })
+    }
+
+    /// Replaces the state and the timers. After an error the state is unspecified.
+    pub(crate) fn restore(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        self.effects.timers = snapshot.timers.clone();
+        self.machine.restore_from(&mut &snapshot.state[..])
+    }
+
+    /// Executes the log entry that puts the version `to` into force.
+    pub(crate) fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
+        self.machine.upgrade(to)
+    }
+}

@@ -1,0 +1,180 @@
+//! Draws a history for the present version, and records what the service does in it.
+
+use std::time::Duration;
+
+use hovercraft_core::{ClientId, SessionEnd};
+use r2p2::Instant;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::recording::{Part, Recording, Step};
+use super::replay::{Course, is_same, replay};
+use super::trial::{COPIES, Candidate, Trial, panic_among, write};
+use crate::any_app::Draw;
+use crate::catalog::missing_requests;
+use crate::output::Failure;
+use crate::replica::{Call, Replica};
+
+/// Number of parts of a history. Each ends with a snapshot.
+const PARTS: usize = 2;
+
+/// A part ends after this many log entries.
+const PART_ENTRIES_MAX: usize = 120;
+
+/// A part ends after this many entries as soon as a timer is pending, so that its snapshot has one.
+const PART_ENTRIES_MIN: usize = 100;
+
+/// A part also ends when the text of its steps has reached this many bytes.
+const PART_BYTES_MAX: usize = 16_000;
+
+/// Number of clients. Each has at most one session at a time.
+const CLIENTS: usize = 3;
+
+/// Longest time for which the history waits for a timer. A service may set one for "never".
+const WAIT_MAX: Duration = Duration::from_secs(400 * 24 * 3600);
+
+/// Records the present version. Without `requests`, the clients send random values of the request
+/// type.
+///
+/// # Errors
+/// The service has no descriptor or no requests, panics in a write, or is not deterministic.
+pub(super) fn draw(candidate: &Candidate, name: &str, requests: Option<&Draw>) -> Result<Recording, Failure> {
+    let versions = candidate.versions(name).map_err(cannot_record)?;
+    let own = versions.own();
+    let trial = Trial::new(candidate, own, own);
+    let mut log = Log {
+        candidate,
+        requests,
+        trial: &trial,
+        replica: trial.start(),
+        rng: SmallRng::seed_from_u64(1),
+        index: 0,
+        now: Instant::ZERO,
+        sessions: [None; CLIENTS],
+    };
+    let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
+    let mut recording = Recording { descriptor: (**own).clone(), parts };
+    drop_varying_reads(&trial, &mut recording);
+    replay(candidate, name, &recording).map_err(|finding| {
+        cannot_record("the same code gives other results when it executes the history again").means(finding.what).todo(
+            "A service may depend only on its state, the request and the context, and its snapshot must contain the \
+             whole state. Look for the order of a HashMap, a clock, random numbers, a global variable, or \
+             `#[serde(skip)]`.",
+        )
+    })?;
+    Ok(recording)
+}
+
+fn cannot_record(why: impl std::fmt::Display) -> Failure {
+    Failure::new(format!("cannot record this version: {why}"))
+}
+
+/// Removes the reads to which copies of the service give different replies. Only one node executes
+/// a read, so its reply may depend on the order of a `HashMap`.
+fn drop_varying_reads(trial: &Trial<'_>, recording: &mut Recording) {
+    let mut varying = Vec::new();
+    for course in [Course::Whole; COPIES].into_iter().chain(Course::all(recording)) {
+        // The replay that follows reports every other problem.
+        _ = course.run(trial, recording, &mut |replica, step| {
+            if !is_same(&trial.execute(replica, step), &step.facts) {
+                varying.push(step.index);
+            }
+            Ok(())
+        });
+    }
+    for part in &mut recording.parts {
+        part.steps.retain(|step| !(matches!(step.call, Call::Read(_)) && varying.contains(&step.index)));
+    }
+}
+
+/// The log of an imagined cluster, and the replica that executes it.
+struct Log<'a> {
+    candidate: &'a Candidate,
+    requests: Option<&'a Draw>,
+    trial: &'a Trial<'a>,
+    replica: Replica,
+    rng: SmallRng,
+    /// Index and log time of the last entry.
+    index: u64,
+    now: Instant,
+    sessions: [Option<ClientId>; CLIENTS],
+}
+
+impl Log<'_> {
+    /// Executes the entries up to the next snapshot.
+    fn part(&mut self) -> Result<Part, Failure> {
+        let (mut steps, mut bytes) = (Vec::new(), 0);
+        for entries in 1..=PART_ENTRIES_MAX {
+            let first = steps.len();
+            self.entry(&mut steps)?;
+            bytes += steps[first..].iter().map(|step| step.to_string().len()).sum::<usize>();
+            if bytes >= PART_BYTES_MAX || (entries >= PART_ENTRIES_MIN && self.next_timer().is_some()) {
+                break;
+            }
+        }
+        let snapshot = write(&self.replica).map_err(cannot_record)?;
+        let text = self.candidate.state_value(&snapshot).map(|state| state.short()).unwrap_or_default();
+        Ok(Part { steps, snapshot, text })
+    }
+
+    /// Executes the next entry, after the timers that are due with it.
+    fn entry(&mut self, steps: &mut Vec<Step>) -> Result<(), Failure> {
+        self.index += 1;
+        self.now = self.next_time();
+        while let Some((_, id)) = self.next_timer().filter(|(at, _)| *at <= self.now) {
+            steps.push(self.execute(None, Call::Timer(id), String::new())?);
+        }
+        let number = self.rng.random_range(0..CLIENTS);
+        steps.push(match self.sessions[number] {
+            None => {
+                let client = *self.sessions[number].insert(ClientId(self.index));
+                self.execute(None, Call::SessionOpened(client), String::new())?
+            }
+            Some(client) if self.rng.random_ratio(1, 25) => {
+                self.sessions[number] = None;
+                let end = [SessionEnd::Closed, SessionEnd::Expired, SessionEnd::Evicted][self.rng.random_range(0..3)];
+                self.execute(None, Call::SessionClosed(client, end), String::new())?
+            }
+            Some(client) => {
+                let request = match self.requests {
+                    Some(draw) => draw(&mut self.rng, number as u64).1,
+                    None => self.candidate.draw(&mut self.rng).map_err(|_| missing_requests("record"))?,
+                };
+                let call = self.replica.classify(self.candidate.version(), &request);
+                self.execute(Some(client), call, self.candidate.request_text(&request))?
+            }
+        });
+        Ok(())
+    }
+
+    fn next_timer(&self) -> Option<(Instant, u64)> {
+        self.replica.effects().timers.iter().next()
+    }
+
+    /// Draws the log time of the next entry. Most entries follow within milliseconds, so that they
+    /// meet pending timers. Some wait for the next timer, and a few for seconds or hours.
+    fn next_time(&mut self) -> Instant {
+        let timer = self.next_timer().map(|(at, _)| at).filter(|at| *at <= self.now + WAIT_MAX);
+        let millis_max = match (self.rng.random_range(0..100), timer) {
+            (0..8, Some(at)) => return at.max(self.now),
+            (8..14, _) => 3000,
+            (14, _) => 2 * 3600 * 1000,
+            _ => 20,
+        };
+        self.now + Duration::from_millis(self.rng.random_range(0..=millis_max))
+    }
+
+    fn execute(&mut self, client: Option<ClientId>, call: Call, text: String) -> Result<Step, Failure> {
+        let mut step = Step { index: self.index, now: self.now, client, call, text, facts: Vec::new() };
+        step.facts = self.trial.execute(&mut self.replica, &step);
+        match panic_among(&step.facts) {
+            // The panic of a read is only an error for its client.
+            Some(panic) if !matches!(step.call, Call::Read(_)) => {
+                Err(cannot_record(format!("at {}, {panic}", step.title()))
+                    .means("Such a panic would stop every node of a cluster.")
+                    .todo("Let the service return an error in its reply instead."))
+            }
+            _ => Ok(step),
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! One recorded version, and the text of its file: [`Recording`].
+//!
+//! ```text
+//! format 1
+//! descriptor {"name":"book","version":1,…}
+//! 1 0.004s open 1
+//! 2 0.019s write 1 00016103 # Add { item: "a", count: 3 }
+//!   reply 0003 # Left(3)
+//!   set 7 0.519s
+//! snapshot # Book({"a": 3})
+//!   state 0001016103
+//!   pending 7 0.519s
+//! end
+//! ```
+//!
+//! A step has the index and the log time of its entry, and a call. The indented lines below it are
+//! its [`Fact`]s. A text behind `#` is only for people, and is never compared.
+//!
+//! These files stay in the repositories of users for years. Any change of their meaning, also of
+//! [`Step::context`] or [`fingerprint`], needs a new [`FORMAT`] and a reader for the old one.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+
+use hovercraft_core::service::{AgreedClock, Descriptor, History, SessionEnd, UnixTime};
+use hovercraft_core::{ClientId, QueryContext};
+use r2p2::Instant;
+
+use crate::output::{from_hex, to_hex};
+use crate::replica::{Call, Snapshot};
+
+/// Version of the file format.
+const FORMAT: &str = "1";
+
+/// The time of day at log time 0: 1 January 2026.
+const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
+
+/// Nanoseconds in a second.
+const NANOS: u64 = 1_000_000_000;
+
+/// Number of bytes in a line of a state, and in the longest reply that is written out.
+const LINE_BYTES: usize = 40;
+
+const SESSION_ENDS: [(SessionEnd, &str); 3] =
+    [(SessionEnd::Closed, "close"), (SessionEnd::Expired, "expire"), (SessionEnd::Evicted, "evict")];
+
+/// One version of a service, and what it did in one history.
+#[derive(Clone, Debug)]
+pub(super) struct Recording {
+    pub(super) descriptor: Descriptor,
+    /// The history, which begins with the initial state. There is at least one part.
+    pub(super) parts: Vec<Part>,
+}
+
+/// Consecutive steps, and the snapshot after them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Part {
+    pub(super) steps: Vec<Step>,
+    pub(super) snapshot: Snapshot,
+    /// The state of the snapshot for people.
+    pub(super) text: String,
+}
+
+/// One call of the service, with its results.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Step {
+    /// Index of the log entry. Timers have the index of the entry that they precede.
+    pub(super) index: u64,
+    pub(super) now: Instant,
+    /// The sender of a request.
+    pub(super) client: Option<ClientId>,
+    pub(super) call: Call,
+    /// The request for people.
+    pub(super) text: String,
+    pub(super) facts: Vec<Fact>,
+}
+
+/// One result of a call: its reply, a message, or a change of a timer.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct Fact {
+    /// The form that is compared, such as `reply 0003`.
+    pub(super) exact: String,
+    /// The value for people, such as `Left(3)`. It may be empty.
+    pub(super) text: String,
+}
+
+impl Step {
+    /// The context of the call while `version` is in force.
+    pub(super) fn context(&self, version: u32) -> QueryContext {
+        let at = QueryContext::at(self.index).with_time(self.now).with_version(version);
+        let at = at.with_seed(hash(&self.index.to_le_bytes()));
+        let at = at.with_clock(AgreedClock { zero: FOUNDED, floor: FOUNDED });
+        let at = at.with_history(History::default().next(1, Instant::ZERO, FOUNDED));
+        self.client.map_or(at, |client| at.with_client(client))
+    }
+
+    /// Names the step in a message.
+    pub(super) fn title(&self) -> String {
+        let call = match &self.call {
+            Call::Write(_) => format!("the write {}", self.text),
+            Call::Read(_) => format!("the read {}", self.text),
+            Call::Timer(id) => format!("timer {id}"),
+            Call::SessionOpened(client) => format!("the new session of {client}"),
+            Call::SessionClosed(client, _) => format!("the end of the session of {client}"),
+        };
+        format!("step {}, {call}", self.index)
+    }
+
+    /// Parses the words of a step's first line.
+    fn parse(words: &[&str], text: &str) -> Option<Self> {
+        let [index, now, kind, number, request @ ..] = words else { return None };
+        let number: u64 = number.parse().ok()?;
+        let (client, call) = match (*kind, request) {
+            ("write", [request]) => (Some(ClientId(number)), Call::Write(parse_bytes(request)?)),
+            ("read", [request]) => (Some(ClientId(number)), Call::Read(parse_bytes(request)?)),
+            ("timer", []) => (None, Call::Timer(number)),
+            ("open", []) => (None, Call::SessionOpened(ClientId(number))),
+            (kind, []) => {
+                let (end, _) = SESSION_ENDS.iter().find(|(_, word)| *word == kind)?;
+                (None, Call::SessionClosed(ClientId(number), *end))
+            }
+            _ => return None,
+        };
+        let (index, now) = (index.parse().ok()?, parse_time(now)?);
+        Some(Self { index, now, client, call, text: text.to_owned(), facts: Vec::new() })
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sender = self.client.map_or(0, |client| client.0);
+        let call = match &self.call {
+            Call::Write(request) => format!("write {sender} {}", bytes(request)),
+            Call::Read(request) => format!("read {sender} {}", bytes(request)),
+            Call::Timer(id) => format!("timer {id}"),
+            Call::SessionOpened(client) => format!("open {}", client.0),
+            Call::SessionClosed(client, end) => {
+                let (_, word) = SESSION_ENDS.iter().find(|(known, _)| known == end).ok_or(fmt::Error)?;
+                format!("{word} {}", client.0)
+            }
+        };
+        line(f, &format!("{} {} {call}", self.index, time(self.now)), &self.text)?;
+        self.facts.iter().try_for_each(|fact| line(f, &format!("  {}", fact.exact), &fact.text))
+    }
+}
+
+impl Recording {
+    /// Counts the requests by variant, so that the user sees which ones the history lacks.
+    pub(super) fn summary(&self) -> String {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for step in self.parts.iter().flat_map(|part| &part.steps) {
+            let name = match step.call {
+                Call::Write(_) | Call::Read(_) if step.text.starts_with(char::is_uppercase) => {
+                    step.text.split([' ', '(']).next().unwrap_or_default()
+                }
+                Call::Write(_) => "writes",
+                Call::Read(_) => "reads",
+                Call::Timer(_) => "timers",
+                Call::SessionOpened(_) => "sessions",
+                Call::SessionClosed(..) => continue,
+            };
+            *counts.entry(name).or_default() += 1;
+        }
+        let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
+        format!("the history has {}", counts.join(", "))
+    }
+}
+
+impl fmt::Display for Recording {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "# Written by the command `record`, and replayed by `hovercraft::check_versions`. Do not edit.")?;
+        writeln!(f, "# Keep this file while a cluster or a backup has this version.")?;
+        writeln!(f, "format {FORMAT}\n")?;
+        self.descriptor.to_string().lines().try_for_each(|text| writeln!(f, "{}", format!("# {text}").trim_end()))?;
+        // In JSON the names are text, so `hovercraft new` can replace them.
+        writeln!(f, "descriptor {}", serde_json::to_string(&self.descriptor).map_err(|_| fmt::Error)?)?;
+        for Part { steps, snapshot, text } in &self.parts {
+            writeln!(f)?;
+            steps.iter().try_for_each(|step| write!(f, "{step}"))?;
+            line(f, "\nsnapshot", text)?;
+            snapshot.state.chunks(LINE_BYTES).try_for_each(|chunk| writeln!(f, "  state {}", to_hex(chunk)))?;
+            snapshot.timers.iter().try_for_each(|(at, id)| writeln!(f, "  pending {id} {}", time(at)))?;
+        }
+        writeln!(f, "\nend")
+    }
+}
+
+impl FromStr for Recording {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_content = |(_, line): &(usize, &str)| !line.trim().is_empty() && !line.starts_with('#');
+        let mut lines = (1..).zip(text.lines()).filter(is_content);
+        match lines.next().and_then(|(_, line)| line.strip_prefix("format ")) {
+            Some(FORMAT) => {}
+            Some(other) => return Err(format!("it has format {other}, and this HovercRaft reads format {FORMAT}")),
+            None => return Err("it does not begin with its format".to_owned()),
+        }
+        let json = lines.next().and_then(|(_, line)| line.strip_prefix("descriptor "));
+        let descriptor = json.and_then(|json| serde_json::from_str(json).ok()).ok_or("its descriptor is malformed")?;
+        let mut reader = Reader::default();
+        for (number, line) in lines {
+            reader.take(line).ok_or_else(|| format!("line {number} is malformed"))?;
+        }
+        if !reader.has_ended {
+            return Err("its end is missing".to_owned());
+        }
+        Ok(Self { descriptor, parts: reader.parts })
+    }
+}
+
+/// The history in the lines that were read so far.
+#[derive(Default)]
+struct Reader {
+    parts: Vec<Part>,
+    /// The steps since the last snapshot.
+    steps: Vec<Step>,
+    has_ended: bool,
+}
+
+impl Reader {
+    /// Takes the next line. Returns `None` if it is malformed or in the wrong place.
+    fn take(&mut self, line: &str) -> Option<()> {
+        let (exact, text) = line.split_once(" # ").unwrap_or((line, ""));
+        let words: Vec<&str> = exact.split_whitespace().collect();
+        match words[..] {
+            _ if self.has_ended => return None,
+            ["snapshot"] => {
+                let steps = std::mem::take(&mut self.steps);
+                self.parts.push(Part { steps, snapshot: Snapshot::default(), text: text.to_owned() });
+            }
+            ["state", chunk] => self.parts.last_mut()?.snapshot.state.extend(parse_bytes(chunk)?),
+            ["pending", id, at] => {
+                self.parts.last_mut()?.snapshot.timers.set(id.parse().ok()?, parse_time(at)?).ok()?
+            }
+            ["end"] if self.steps.is_empty() && !self.parts.is_empty() => self.has_ended = true,
+            _ if line.starts_with(' ') => {
+                self.steps.last_mut()?.facts.push(Fact { exact: words.join(" "), text: text.to_owned() });
+            }
+            _ => self.steps.push(Step::parse(&words, text)?),
+        }
+        Some(())
+    }
+}
+
+/// Writes a line with an optional text for people.
+fn line(f: &mut fmt::Formatter<'_>, exact: &str, text: &str) -> fmt::Result {
+    if text.is_empty() { writeln!(f, "{exact}") } else { writeln!(f, "{exact} # {}", text.replace('\n', " ")) }
+}
+
+/// Identifies a reply or a message in one word: a short one by its bytes, a long one by its length
+/// and its hash.
+pub(super) fn fingerprint(value: &[u8]) -> String {
+    if value.len() <= LINE_BYTES { bytes(value) } else { format!("{}:{:016x}", value.len(), hash(value)) }
+}
+
+/// FNV-1a. The hashes of the protocol may change with its version, and this one must not.
+fn hash(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
+}
+
+fn bytes(value: &[u8]) -> String {
+    if value.is_empty() { "-".to_owned() } else { to_hex(value) }
+}
+
+fn parse_bytes(word: &str) -> Option<Vec<u8>> {
+    if word == "-" { Some(Vec::new()) } else { from_hex(word).ok() }
+}
+
+/// Writes a log time in seconds, without rounding.
+pub(super) fn time(at: Instant) -> String {
+    let text = format!("{}.{:09}", at.as_nanos() / NANOS, at.as_nanos() % NANOS);
+    format!("{}s", text.trim_end_matches('0').trim_end_matches('.'))
+}
+
+fn parse_time(word: &str) -> Option<Instant> {
+    let number = word.strip_suffix('s')?;
+    let (seconds, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let nanos = format!("{seconds}{fraction:0<9}").parse().ok().filter(|_| fraction.len() <= 9)?;
+    Some(Instant::from_nanos(nanos))
+}

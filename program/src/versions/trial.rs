@@ -1,0 +1,182 @@
+//! Today's code of a service ([`Candidate`]), and its calls while one version is in force
+//! ([`Trial`]).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hovercraft_core::StateMachine;
+use hovercraft_core::service::{Descriptor, Fit, Machine, Reply, Versions};
+use rand::rngs::SmallRng;
+use subject::{Subject, Value, shorten};
+
+use super::recording::{Fact, Step, fingerprint, time};
+use crate::output::to_hex;
+use crate::replica::{Call, Replica, Snapshot};
+
+/// Number of copies that must agree before a result counts as independent of the order of a
+/// `HashMap`. Two entries have the same order in all copies with a probability of 2^-31.
+pub(super) const COPIES: usize = 32;
+
+/// The fact of a call that has panicked.
+const PANIC: &str = "panic";
+
+/// Today's code of a service, without its type.
+pub struct Candidate {
+    new: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    version: u32,
+    draw: fn(&mut SmallRng) -> Result<Bytes, String>,
+    request_text: fn(&[u8]) -> String,
+    reply_text: fn(&[u8]) -> String,
+    event_text: fn(&[u8]) -> String,
+    state_value: fn(&[u8]) -> Option<Value>,
+}
+
+impl Candidate {
+    /// Erases the type of a service. `new` creates its initial state.
+    pub fn new<K: 'static, S: Subject<K> + 'static>(new: Arc<dyn Fn() -> S + Send + Sync>) -> Self {
+        Self {
+            new: Box::new(move || new().into_state_machine().into()),
+            version: <S::Machine as StateMachine>::VERSION,
+            draw: |rng| S::draw(rng).map(S::encode),
+            request_text: S::request_text,
+            reply_text: S::reply_text,
+            event_text: S::event_text,
+            state_value: S::state_value,
+        }
+    }
+
+    /// The `VERSION` of the service.
+    pub(super) fn version(&self) -> u32 {
+        self.version
+    }
+
+    /// The versions that the code can execute, if the service is called `name`.
+    pub(super) fn versions(&self, name: &str) -> Result<Versions, String> {
+        (self.new)().versions(name)
+    }
+
+    /// Draws a random value of the request type.
+    pub(super) fn draw(&self, rng: &mut SmallRng) -> Result<Bytes, String> {
+        (self.draw)(rng)
+    }
+
+    /// Describes a request of the present version.
+    pub(super) fn request_text(&self, request: &[u8]) -> String {
+        (self.request_text)(request)
+    }
+
+    /// The structure of a state of the present version. `None` for a `StateMachine`.
+    pub(super) fn state_value(&self, snapshot: &Snapshot) -> Option<Value> {
+        (self.state_value)(&snapshot.state)
+    }
+}
+
+/// Today's code while one version is in force. A panic of the service is a result like any other.
+pub(super) struct Trial<'a> {
+    candidate: &'a Candidate,
+    in_force: &'a Descriptor,
+    /// Whether today's types can show the replies and messages of the version in force. After a
+    /// migration they might show other values than were meant.
+    knows_values: bool,
+}
+
+impl<'a> Trial<'a> {
+    /// `own` describes today's code, which must be able to execute the version `in_force`.
+    pub(super) fn new(candidate: &'a Candidate, own: &Descriptor, in_force: &'a Descriptor) -> Self {
+        Self { candidate, in_force, knows_values: matches!(in_force.introduction().fit(own), Fit::Covered) }
+    }
+
+    /// Creates a replica with the initial state.
+    pub(super) fn start(&self) -> Replica {
+        let mut machine = (self.candidate.new)();
+        machine.follow(self.in_force);
+        Replica::new(machine)
+    }
+
+    /// Creates a replica from a snapshot.
+    pub(super) fn restore(&self, snapshot: &Snapshot) -> Result<Replica, String> {
+        let mut replica = self.start();
+        catch(|| replica.restore(snapshot))?.map(|()| replica)
+    }
+
+    /// Executes the call of a step, and returns its results.
+    pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
+        let mut before = replica.effects().timers.clone();
+        if let Call::Timer(id) = step.call {
+            before.cancel(id);
+        }
+        let reply = match catch(|| replica.execute(step.context(self.in_force.version()), &step.call)) {
+            Ok(reply) => reply,
+            Err(text) => return vec![Fact { exact: PANIC.to_owned(), text }],
+        };
+        let reply = matches!(step.call, Call::Read(_) | Call::Write(_)).then(|| self.reply_fact(&reply));
+        let (messages, after) = (&replica.effects().messages, &replica.effects().timers);
+        let messages = messages.iter().map(|(client, message)| Fact {
+            exact: format!("message {} {}", client.0, fingerprint(message)),
+            text: self.show(self.candidate.event_text, message),
+        });
+        let cancelled = before.iter().filter(|(_, id)| after.get(*id).is_none()).map(|(_, id)| format!("cancel {id}"));
+        let set = after.iter().filter(|(at, id)| before.get(*id) != Some(*at));
+        let timers = cancelled.chain(set.map(|(at, id)| format!("set {id} {}", time(at))));
+        reply.into_iter().chain(messages).chain(timers.map(|exact| Fact { exact, text: String::new() })).collect()
+    }
+
+    fn reply_fact(&self, reply: &Reply) -> Fact {
+        let bytes = reply.as_bytes();
+        let sentence = || shorten(&format!("{:?}", String::from_utf8_lossy(bytes)));
+        let (exact, text) = if reply.refused() {
+            // The text of a refusal is usually that of this library, and no behaviour of the service.
+            ("refused".to_owned(), sentence())
+        } else if reply.failed() {
+            (format!("error {}", fingerprint(bytes)), sentence())
+        } else {
+            (format!("reply {}", fingerprint(bytes)), self.show(self.candidate.reply_text, bytes))
+        };
+        Fact { exact, text }
+    }
+
+    fn show(&self, text: fn(&[u8]) -> String, value: &[u8]) -> String {
+        if self.knows_values { text(value) } else { shorten(&to_hex(value)) }
+    }
+
+    /// Whether two snapshots have the same state.
+    ///
+    /// A state may contain a `HashMap`, whose entries are written in any order. So the same bytes
+    /// in another order count as equal, but only if a restore does not keep their order.
+    pub(super) fn is_same_state(&self, one: &Snapshot, other: &Snapshot) -> bool {
+        let loses_order = |snapshot: &Snapshot| {
+            let copy = || self.restore(snapshot).and_then(|replica| write(&replica));
+            (0..COPIES).any(|_| copy().is_ok_and(|copy| copy.state != snapshot.state))
+        };
+        one.state == other.state || (has_same_bytes(one, other) && (loses_order(one) || loses_order(other)))
+    }
+}
+
+/// Whether two states consist of the same bytes, in any order.
+pub(super) fn has_same_bytes(one: &Snapshot, other: &Snapshot) -> bool {
+    let sorted = |snapshot: &Snapshot| {
+        let mut bytes = snapshot.state.clone();
+        bytes.sort_unstable();
+        bytes
+    };
+    sorted(one) == sorted(other)
+}
+
+/// Takes a snapshot.
+pub(super) fn write(replica: &Replica) -> Result<Snapshot, String> {
+    catch(|| replica.snapshot())?.map_err(|why| format!("the service cannot write a snapshot: {why}"))
+}
+
+/// Returns the message of the panic among the results of a call, if there is one.
+pub(super) fn panic_among(facts: &[Fact]) -> Option<&str> {
+    facts.iter().find(|fact| fact.exact == PANIC).map(|fact| fact.text.as_str())
+}
+
+/// Calls the service. The error describes its panic.
+pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        format!("the service panics: {}", shorten(message.unwrap_or("no message")))
+    })
+}
