@@ -94,7 +94,8 @@ pub fn run_with_input<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>, input:
     finish(command, input)
 }
 
-fn finish(mut command: Command, input: &[u8]) -> Finished {
+/// Runs a command until it ends, with `input` on its standard input.
+pub fn finish(mut command: Command, input: &[u8]) -> Finished {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("the program can be started");
     let guard = HangGuard::new(child.id());

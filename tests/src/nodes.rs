@@ -74,6 +74,13 @@ impl Nodes {
         self.launch(id, &mut node_command(id, wrapper, config));
     }
 
+    /// Starts a node of another program. `command` names the executable, and gets the arguments.
+    #[track_caller]
+    pub fn start_program(&mut self, id: u16, mut command: Command, options: &[&str]) {
+        command.args(Role::Node(id).arguments(&self.path())).args(options).env("RUST_LOG", "info");
+        self.launch(id, &mut command);
+    }
+
     #[track_caller]
     fn launch(&mut self, id: u16, command: &mut Command) {
         assert!(!self.is_running(id), "node {id} runs already");

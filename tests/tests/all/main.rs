@@ -29,5 +29,6 @@ mod shape;
 mod sim;
 mod strangers;
 mod surroundings;
+mod upgrades;
 mod watches;
 mod wire;

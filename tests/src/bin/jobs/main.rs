@@ -1,0 +1,306 @@
+//! The programs of a job queue, for the tests of upgrades. The environment variable `JOBS_PROGRAM`
+//! chooses one. All of them call their service `jobs`.
+//!
+//! | program | `VERSION` | differs from `first` |
+//! |---|---|---|
+//! | `first` | 1 | |
+//! | `appended` | 2 | has the request `Clear` at the end |
+//! | `fields` | 2 | has new fields at two depths of the state, and a request that reads them |
+//! | `inserted` | 1 | has the request `Peek` in the middle |
+//! | `inserted-raised` | 2 | the same |
+//! | `migrated` | 2 | has priorities in requests and state, and contains `first` |
+//! | `third` | 3 | is `migrated` without `first` |
+//! | `other` | 1 | is a counter |
+//! | `tagged` | 1 | has requests that the encoding cannot carry |
+
+mod first;
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use hovercraft::{App, Class, Context, Program, QueryContext, Service};
+use serde::{Deserialize, Serialize};
+
+use self::first::{Id, class};
+
+mod appended {
+    use super::first::{Job, Queue, Reply};
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Jobs {
+        queue: Queue,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum Request {
+        List,
+        Add(Id, String),
+        Drop(Id),
+        Clear,
+    }
+
+    impl Service for Jobs {
+        type Request = Request;
+        type Reply = Reply;
+        type Event = ();
+
+        const VERSION: u32 = 2;
+
+        fn classify(request: &Request) -> Class {
+            class(matches!(request, Request::List))
+        }
+
+        fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
+            match request {
+                Request::Add(id, text) => _ = self.queue.jobs.insert(id, Job { text }),
+                Request::Drop(id) => _ = self.queue.jobs.remove(&id),
+                Request::Clear => self.queue.jobs.clear(),
+                Request::List => {}
+            }
+            self.query(Request::List, context)
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) -> Reply {
+            self.queue.jobs.values().map(|job| job.text.clone()).collect()
+        }
+    }
+}
+
+/// The new fields count from the start of each node's program, so they differ between nodes until
+/// the version changes.
+mod fields {
+    use super::first::Reply;
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Jobs {
+        #[serde(default)]
+        writes: u32,
+        queue: Queue,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Queue {
+        jobs: BTreeMap<Id, Job>,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Job {
+        text: String,
+        #[serde(default = "unknown")]
+        origin: String,
+    }
+
+    fn unknown() -> String {
+        "unknown".to_owned()
+    }
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum Request {
+        List,
+        Add(Id, String),
+        Drop(Id),
+        /// Returns the new fields. It is a write, so the replicas compare their replies.
+        Audit,
+    }
+
+    impl Service for Jobs {
+        type Request = Request;
+        type Reply = Reply;
+        type Event = ();
+
+        const VERSION: u32 = 2;
+
+        fn classify(request: &Request) -> Class {
+            class(matches!(request, Request::List))
+        }
+
+        fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
+            match request {
+                Request::Add(id, text) => _ = self.queue.jobs.insert(id, Job { text, origin: "client".to_owned() }),
+                Request::Drop(id) => _ = self.queue.jobs.remove(&id),
+                Request::Audit => {
+                    let origins = self.queue.jobs.values().map(|job| job.origin.clone());
+                    return origins.chain([format!("{} writes", self.writes)]).collect();
+                }
+                Request::List => {}
+            }
+            self.writes += 1;
+            self.query(Request::List, context)
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) -> Reply {
+            self.queue.jobs.values().map(|job| job.text.clone()).collect()
+        }
+    }
+}
+
+/// The bytes of `Drop` in the first program are those of `Peek` in this one.
+mod inserted {
+    use super::first::{Job, Queue, Reply};
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Jobs<const VERSION: u32> {
+        queue: Queue,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum Request {
+        List,
+        Add(Id, String),
+        Peek(Id),
+        Drop(Id),
+    }
+
+    impl<const VERSION: u32> Service for Jobs<VERSION> {
+        type Request = Request;
+        type Reply = Reply;
+        type Event = ();
+
+        const VERSION: u32 = VERSION;
+
+        fn classify(request: &Request) -> Class {
+            class(matches!(request, Request::List | Request::Peek(_)))
+        }
+
+        fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
+            match request {
+                Request::Add(id, text) => _ = self.queue.jobs.insert(id, Job { text }),
+                Request::Drop(id) => _ = self.queue.jobs.remove(&id),
+                Request::List | Request::Peek(_) => {}
+            }
+            self.query(Request::List, context)
+        }
+
+        fn query(&self, request: Request, _: &QueryContext) -> Reply {
+            let is_wanted = |id: &Id| !matches!(request, Request::Peek(wanted) if wanted != *id);
+            self.queue.jobs.iter().filter(|(id, _)| is_wanted(id)).map(|(_, job)| job.text.clone()).collect()
+        }
+    }
+}
+
+mod migrated {
+    use hovercraft::service::Migration;
+
+    use super::first::Reply;
+    use super::*;
+
+    /// The priority of the jobs of version 1.
+    const NORMAL: u8 = 5;
+
+    /// The jobs by their priority. Only version 2 contains the first program.
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Jobs<const VERSION: u32>(BTreeMap<(u8, Id), String>);
+
+    #[derive(Serialize, Deserialize)]
+    pub(super) enum Request {
+        Add { priority: u8, id: Id, text: String },
+        List,
+    }
+
+    impl<const VERSION: u32> Service for Jobs<VERSION> {
+        type Request = Request;
+        type Reply = Reply;
+        type Event = ();
+
+        const VERSION: u32 = VERSION;
+
+        fn migration() -> Option<Migration<Self>> {
+            let convert =
+                |old: first::Jobs| Self(old.queue.jobs.into_iter().map(|(id, job)| ((NORMAL, id), job.text)).collect());
+            (VERSION == 2).then(|| Migration::new(first::Jobs::default, convert))
+        }
+
+        fn classify(request: &Request) -> Class {
+            class(matches!(request, Request::List))
+        }
+
+        fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
+            if let Request::Add { priority, id, text } = request {
+                self.0.insert((priority, id), text);
+            }
+            self.query(Request::List, context)
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) -> Reply {
+            self.0.iter().map(|((priority, _), text)| format!("{priority} {text}")).collect()
+        }
+    }
+}
+
+/// Adds up its requests. The first program would read the number 0 as `List`.
+#[derive(Default, Serialize, Deserialize)]
+struct Other(u64);
+
+impl Service for Other {
+    type Request = u8;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(_: &u8) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, amount: u8, _: &mut Context<'_>) -> u64 {
+        self.0 += u64::from(amount);
+        self.0
+    }
+
+    fn query(&self, _: u8, _: &QueryContext) -> u64 {
+        self.0
+    }
+}
+
+mod tagged {
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    pub(super) struct Jobs(Vec<String>);
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    pub(super) enum Request {
+        Add { text: String },
+    }
+
+    impl Service for Jobs {
+        type Request = Request;
+        type Reply = ();
+        type Event = ();
+
+        fn classify(_: &Request) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, Request::Add { text }: Request, _: &mut Context<'_>) {
+            self.0.push(text);
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) {}
+    }
+}
+
+/// Runs a program without a simulation, which would take long to compile for each service.
+fn run<S: Service + Default>() -> ExitCode {
+    Program::new("jobs").app(App::new("jobs", S::default)).run()
+}
+
+fn main() -> ExitCode {
+    match std::env::var("JOBS_PROGRAM").unwrap_or_default().as_str() {
+        "first" => run::<first::Jobs>(),
+        "appended" => run::<appended::Jobs>(),
+        "fields" => run::<fields::Jobs>(),
+        "inserted" => run::<inserted::Jobs<1>>(),
+        "inserted-raised" => run::<inserted::Jobs<2>>(),
+        "migrated" => run::<migrated::Jobs<2>>(),
+        "third" => run::<migrated::Jobs<3>>(),
+        "other" => run::<Other>(),
+        "tagged" => run::<tagged::Jobs>(),
+        unknown => {
+            eprintln!("JOBS_PROGRAM is {unknown:?}; {} lists the programs", file!());
+            ExitCode::from(2)
+        }
+    }
+}

@@ -1,0 +1,504 @@
+//! Later programs of a job queue on a cluster that its first program has filled. Each change either
+//! works, or is refused before it does harm. `src/bin/jobs` has the programs.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use serde_json::{Value, json};
+use system_tests::nodes::Nodes;
+use system_tests::{Finished, Scratch, book, counter, finish, program, until};
+
+/// The difference between the first program and those with an inserted variant.
+const MOVED: &str = "`Request::Drop` was variant 2 and is now variant 3; append new variants at the end";
+
+/// Where a restarted node finds its state.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    InLog,
+    InSnapshots,
+}
+
+#[test]
+fn an_appended_variant_is_refused_until_the_version_changes() {
+    append_a_variant(Stored::InLog);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn an_appended_variant_with_snapshots() {
+    append_a_variant(Stored::InSnapshots);
+}
+
+fn append_a_variant(stored: Stored) {
+    let mut cluster = roll("appended", "Clear", stored);
+    cluster.add("first");
+    cluster.jobs.clear();
+    assert_eq!(cluster.call("appended", "Clear").json(), json!([]));
+    cluster.add("appended");
+    cluster.restart_all("appended");
+    cluster.assert_jobs_on_all_nodes("first");
+}
+
+#[test]
+fn new_fields_get_their_defaults_when_the_version_changes() {
+    add_fields(Stored::InSnapshots);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn new_fields_without_snapshots() {
+    add_fields(Stored::InLog);
+}
+
+fn add_fields(stored: Stored) {
+    let mut cluster = roll("fields", "Audit", stored);
+    // Each node has counted other writes before the change.
+    let mut audit = vec!["unknown"; cluster.jobs.len()];
+    audit.extend(["client", "1 writes"]);
+    cluster.add("first");
+    assert_eq!(cluster.call("fields", "Audit").json(), json!(audit));
+    cluster.assert_replicas_agree();
+    cluster.restart_all("fields");
+    assert_eq!(cluster.call("fields", "Audit").json(), json!(audit));
+}
+
+#[test]
+fn a_migration_runs_once_and_the_next_program_can_drop_it() {
+    migrate(Stored::InSnapshots);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn a_migration_without_snapshots() {
+    migrate(Stored::InLog);
+}
+
+fn migrate(stored: Stored) {
+    let urgent = r#"{"Add": {"priority": 1, "id": "99", "text": "urgent"}}"#;
+    let mut cluster = roll("migrated", urgent, stored);
+    let mut jobs: Vec<String> = cluster.jobs.values().map(|text| format!("5 {text}")).collect();
+    jobs.insert(0, "1 urgent".to_owned());
+    assert_eq!(cluster.call("migrated", urgent).json(), json!(jobs));
+    cluster.refusal("first", "List");
+
+    until("no node needs version 1", || cluster.upgrade(&[]).json()["needs_previous_version"] == false);
+    cluster.check("third", &[]).good();
+    cluster.restart(1, "third");
+    cluster.nodes.stop(2);
+    fs::remove_dir_all(cluster.data(2)).expect("the directory can be removed");
+    cluster.start(2, "third", &["--join"]);
+    cluster.wait(2);
+    cluster.restart(3, "third");
+    cluster.wait_for_version(3);
+    cluster.assert_on_all_nodes("third", &json!(jobs));
+    cluster.assert_replicas_agree();
+}
+
+/// Upgrades a cluster node by node to `new`, with one rollback, and returns when version 2 is in
+/// force. Only that version knows `request`.
+fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
+    let mut cluster = Cluster::new(Durability::Os);
+    cluster.store(stored);
+    cluster.check(new, &[]).good();
+    for id in [1, 2] {
+        cluster.restart(id, new);
+        cluster.add("first");
+    }
+    // Node 3 has the old program, and node 1 the new one.
+    let refusals = [3, 1].map(|leader| {
+        cluster.lead(leader);
+        cluster.add("first");
+        [(); 3].map(|()| cluster.refusal(new, request))
+    });
+    assert!(refusals.as_flattened().iter().all(|refusal| *refusal == refusals[0][0]), "{refusals:#?}");
+    cluster.assert_jobs_on_all_nodes("first");
+    let status = cluster.nodes.status();
+    let versions = |name: &str| [0, 1, 2].map(|node| status["nodes"][node][name].as_u64());
+    assert_eq!((versions("program_version"), versions("version_in_force")), ([2, 2, 1].map(Some), [Some(1); 3]));
+
+    // The old program continues from the files that the new one has written.
+    cluster.store(stored);
+    cluster.restart(1, "first");
+    cluster.add("first");
+    cluster.assert_jobs_on_all_nodes("first");
+
+    cluster.restart(1, new);
+    cluster.add("first");
+    cluster.restart(3, new);
+    cluster.wait_for_version(2);
+    cluster.nodes.stop(3);
+    cluster.assert_refused_start(3, "first", "this program has only version 1");
+    cluster.start(3, new, &[]);
+    cluster.wait(3);
+    cluster
+}
+
+#[test]
+fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
+    let mut cluster = Cluster::new(Durability::Os);
+    let misfits = [
+        ("inserted", MOVED),
+        ("inserted-raised", MOVED),
+        ("third", "give the service a `migration` from version 1"),
+        ("other", "does not fit the requests"),
+        ("book", "the cluster has the service `jobs`, but this program has `book`"),
+        ("tagged", "the requests of the service cannot be encoded"),
+    ];
+    for stored in [Stored::InLog, Stored::InSnapshots] {
+        cluster.store(stored);
+        cluster.nodes.stop(1);
+        misfits.iter().for_each(|(program, why)| cluster.assert_refused_start(1, program, why));
+        cluster.start(1, "first", &[]);
+        cluster.wait(1);
+    }
+
+    let scratch = Scratch::new();
+    let backup = scratch.path("backup");
+    cluster.nodes.cluster(&["backup", &backup]).good();
+    for source in [&[][..], &["--backup", &backup]] {
+        for (program, why) in misfits {
+            let check = cluster.check(program, source);
+            assert!(check.bad(1).contains(why), "{program}: {check:?}");
+        }
+        ["first", "fields", "migrated"].iter().for_each(|program| _ = cluster.check(program, source).good());
+    }
+
+    // The cluster could decode each of these requests. The first one has the bytes of `Drop`.
+    assert!(cluster.refusal("inserted", r#"{"Peek": "1"}"#).contains("Request::Drop"));
+    cluster.refusal("other", "0");
+    assert!(cluster.refusal("book", r#"{"Take": {"item": "sixteen letters!", "count": 0}}"#).contains("jobs"));
+    cluster.assert_jobs_on_all_nodes("first");
+}
+
+#[test]
+fn a_type_that_the_encoding_cannot_carry_stops_the_first_start() {
+    let mut cluster = Cluster::stopped(Durability::Os);
+    cluster.assert_refused_start(1, "tagged", "serde(tag");
+}
+
+#[test]
+fn in_memory_a_program_that_does_not_fit_stops_and_one_that_fits_joins() {
+    let mut cluster = Cluster::new(Durability::Memory);
+    cluster.nodes.stop(1);
+    let log = cluster.failed_start(1, "inserted-raised");
+    assert!(log.contains(MOVED), "{log}");
+    cluster.add("first");
+    cluster.start(1, "fields", &[]);
+    cluster.wait(1);
+    cluster.assert_jobs_on_all_nodes("first");
+    [2, 3].into_iter().for_each(|id| cluster.restart(id, "fields"));
+    cluster.wait_for_version(2);
+    cluster.assert_jobs_on_all_nodes("fields");
+}
+
+#[test]
+fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
+    let mut cluster = Cluster::new(Durability::Os);
+    cluster.assert_replicas_agree();
+    cluster.nodes.stop(1);
+    let log = cluster.failed_start(1, "forgotten");
+    assert!(log.contains("has changed the behaviour of the service without a higher `VERSION`"), "{log}");
+    cluster.start(1, "first", &[]);
+    cluster.wait(1);
+    cluster.assert_jobs_on_all_nodes("first");
+
+    // If all nodes get the program together, no replica is left to compare with.
+    (1..=3).for_each(|id| cluster.nodes.stop(id));
+    let logs = [1, 2, 3].map(|id| cluster.failed_start(id, "forgotten"));
+    for (id, log) in (1..).zip(logs) {
+        let (_, rest) = log.split_once("`--accept-changed-replies ").unwrap_or_else(|| panic!("{log}"));
+        let index = rest.split('`').next().expect("`split` returns a part");
+        cluster.start(id, "forgotten", &["--accept-changed-replies", index]);
+    }
+    // The changed program has taken only jobs 1 to 3, of which job 2 was dropped.
+    cluster.jobs.retain(|id, _| *id <= 3);
+    (1..=3).for_each(|id| cluster.wait(id));
+    cluster.assert_jobs_on_all_nodes("first");
+    cluster.assert_replicas_agree();
+    cluster.restart_all("forgotten");
+    cluster.assert_jobs_on_all_nodes("first");
+}
+
+#[test]
+fn changed_replies_of_a_follower_are_blamed_on_the_upgrade() {
+    diverge_after_a_snapshot(2);
+}
+
+#[test]
+#[ignore = "second tier"]
+fn changed_replies_of_the_leader_are_blamed_on_the_upgrade() {
+    diverge_after_a_snapshot(1);
+}
+
+/// Node 1 starts from a snapshot, so no replay shows that its `apply` has changed.
+fn diverge_after_a_snapshot(leader: u16) {
+    let mut cluster = Cluster::new(Durability::Os);
+    cluster.store(Stored::InSnapshots);
+    cluster.restart(1, "forgotten");
+    cluster.lead(leader);
+    let before = cluster.nodes.applied(leader).expect("the leader answers");
+    // The changed program may be the one that replies.
+    cluster.call("first", r#"{"Add": ["9", "job 9"]}"#).good();
+    cluster.jobs.insert(9, "job 9".to_owned());
+    let blame = "the upgrade changes the behaviour of the service without a higher `VERSION`. Answers from entry ";
+    until("node 1 blames the upgrade", || cluster.nodes.log(1).contains(blame));
+    let log = cluster.nodes.log(1);
+    let affected = log.split(blame).nth(1).and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
+    // The entry after `before` opens the session of the write.
+    assert!(affected.is_some_and(|index| index <= before + 2), "the write came after entry {before}: {log}");
+    cluster.restart(1, "first");
+    cluster.assert_jobs_on_all_nodes("first");
+}
+
+#[test]
+fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
+    let mut cluster = Cluster::new(Durability::Os);
+    cluster.upgrade(&["hold"]).good();
+    cluster.restart_all("fields");
+    cluster.add("fields");
+    cluster.refusal("fields", "Audit");
+    let shown = cluster.upgrade(&[]).json();
+    assert_eq!((&shown["held"], &shown["version_in_force"]), (&json!(true), &json!(1)), "{shown}");
+
+    // After the trial, all nodes can still go back.
+    cluster.store(Stored::InSnapshots);
+    cluster.restart_all("first");
+    cluster.assert_jobs_on_all_nodes("first");
+    cluster.restart_all("fields");
+    cluster.upgrade(&["release"]).good();
+    cluster.wait_for_version(2);
+    cluster.call("fields", "Audit").good();
+
+    let mut cluster = Cluster::new(Durability::Os);
+    [1, 2].into_iter().for_each(|id| cluster.restart(id, "appended"));
+    cluster.nodes.stop(3);
+    cluster.refusal("appended", "Clear");
+    assert!(cluster.upgrade(&[]).json()["waits"].as_str().is_some_and(|waits| waits.contains("n3")));
+    cluster.upgrade(&["release", "--without", "3"]).good();
+    cluster.jobs.clear();
+    assert_eq!(cluster.call("appended", "Clear").json(), json!([]));
+    let log = cluster.failed_start(3, "first");
+    assert!(log.contains("this program has only version 1"), "{log}");
+    cluster.start(3, "appended", &[]);
+    cluster.wait(3);
+    cluster.assert_jobs_on_all_nodes("appended");
+}
+
+#[test]
+fn the_recorded_first_version_tells_the_same_programs_apart() {
+    let scratch = Scratch::new();
+    let record = |program: &str| {
+        let mut command = command(program);
+        command.args(["record", &scratch.path("versions")]);
+        finish(command, b"")
+    };
+    let first = record("first");
+    assert!(["Add", "Drop", "List"].iter().all(|request| first.good().contains(request)), "{first:?}");
+    assert!(record("forgotten").bad(1).contains("raise `VERSION` to 2"));
+    assert!(record("inserted").bad(1).contains(MOVED));
+    assert!(record("tagged").bad(1).contains("cannot be encoded"));
+}
+
+/// The command that runs a program of the job queue, or `book`.
+fn command(name: &str) -> Command {
+    let mut command = Command::new(match name {
+        "book" => book(),
+        "forgotten" => program().with_file_name("jobs-forgotten"),
+        _ => program().with_file_name("jobs"),
+    });
+    command.env("JOBS_PROGRAM", name);
+    command
+}
+
+/// Three nodes, and the jobs that they must have.
+struct Cluster {
+    nodes: Nodes,
+    /// The texts of the jobs by their ids.
+    jobs: BTreeMap<u32, String>,
+    last_id: u32,
+}
+
+impl Cluster {
+    fn stopped(durability: Durability) -> Self {
+        let ports = LocalPorts::free(3).expect("there are free ports");
+        let mut config = ClusterConfig { durability, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+        // Only a busy machine makes a join take this long.
+        config.timing.join_timeout_ms = 60_000;
+        Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
+    }
+
+    /// Starts the first program, adds six jobs, and drops two of them.
+    fn new(durability: Durability) -> Self {
+        let mut cluster = Self::stopped(durability);
+        (1..=3).for_each(|id| cluster.start(id, "first", &[]));
+        (0..6).for_each(|_| cluster.add("first"));
+        for id in [2, 5] {
+            cluster.jobs.remove(&id);
+            assert_eq!(cluster.call("first", &json!({ "Drop": id.to_string() }).to_string()).json(), cluster.texts());
+        }
+        cluster.nodes.cluster(&["wait"]).good();
+        cluster
+    }
+
+    fn texts(&self) -> Value {
+        self.jobs.values().cloned().collect()
+    }
+
+    fn data(&self, id: u16) -> PathBuf {
+        self.nodes.directory().join(format!("data/node-{id}"))
+    }
+
+    fn start(&mut self, id: u16, program: &str, options: &[&str]) {
+        self.nodes.start_program(id, command(program), options);
+    }
+
+    /// Waits until a node takes its full part.
+    #[track_caller]
+    fn wait(&self, id: u16) {
+        self.nodes.cluster(&["wait", &id.to_string()]).good();
+    }
+
+    #[track_caller]
+    fn restart(&mut self, id: u16, program: &str) {
+        self.nodes.stop(id);
+        self.start(id, program, &[]);
+        self.wait(id);
+    }
+
+    /// Kills all nodes, and starts them together.
+    #[track_caller]
+    fn restart_all(&mut self, program: &str) {
+        self.nodes.kill_all();
+        (1..=3).for_each(|id| self.start(id, program, &[]));
+        self.nodes.cluster(&["wait"]).good();
+    }
+
+    /// Starts a node that must end with an error. Returns the log of this start.
+    #[track_caller]
+    fn failed_start(&mut self, id: u16, program: &str) -> String {
+        let earlier = self.nodes.log(id).len();
+        self.start(id, program, &[]);
+        let (code, log) = (self.nodes.ended(id), self.nodes.log(id).split_off(earlier));
+        assert!(code == Some(1) && !log.contains("panicked"), "{program} has ended with {code:?}: {log}");
+        log
+    }
+
+    /// Asserts that a program says `why` it does not start, and leaves the node's files as they are.
+    #[track_caller]
+    fn assert_refused_start(&mut self, id: u16, program: &str, why: &str) {
+        let before = files(&self.data(id));
+        let log = self.failed_start(id, program);
+        assert!(log.contains(why), "{program}: {log}");
+        assert!(files(&self.data(id)) == before, "{program} has changed the files of node {id}");
+    }
+
+    #[track_caller]
+    fn lead(&self, id: u16) {
+        self.nodes.cluster(&["transfer", &id.to_string()]).good();
+    }
+
+    /// With [`Stored::InSnapshots`], returns when every node has a snapshot of the present state.
+    #[track_caller]
+    fn store(&self, stored: Stored) {
+        if stored == Stored::InLog {
+            return;
+        }
+        self.nodes.cluster(&["wait"]).good();
+        let (before, taken) = (self.nodes.status(), "node.snapshots_taken");
+        self.nodes.cluster(&["snapshot"]).good();
+        until("all nodes have a snapshot", || {
+            let now = self.nodes.status();
+            (1..=3).all(|id| counter(&now, id, taken) > counter(&before, id, taken))
+        });
+    }
+
+    /// Runs a command of a program against this cluster.
+    fn run(&self, program: &str, arguments: &[&str]) -> Finished {
+        let mut command = command(program);
+        command.args(arguments).args(["--timeout=30", "--config"]).arg(self.nodes.path());
+        finish(command, b"")
+    }
+
+    fn call(&self, program: &str, request: &str) -> Finished {
+        self.run(program, &["call", request])
+    }
+
+    fn check(&self, program: &str, options: &[&str]) -> Finished {
+        self.run(program, &[&["cluster", "upgrade", "check"], options].concat())
+    }
+
+    fn upgrade(&self, arguments: &[&str]) -> Finished {
+        self.nodes.cluster(&[&["upgrade"], arguments, &["--json"]].concat())
+    }
+
+    #[track_caller]
+    fn wait_for_version(&self, version: u32) {
+        until("all nodes have the version in force", || {
+            let status = self.nodes.status();
+            (0..3).all(|node| status["nodes"][node]["version_in_force"] == version)
+        });
+    }
+
+    /// Adds a job with the client of a program, and checks the reply.
+    #[track_caller]
+    fn add(&mut self, program: &str) {
+        self.last_id += 1;
+        let (id, text) = (self.last_id, format!("job {}", self.last_id));
+        let reply = self.call(program, &json!({ "Add": [id.to_string(), text] }).to_string());
+        self.jobs.insert(id, text);
+        assert_eq!(reply.json(), self.texts());
+    }
+
+    /// Sends a request that must be refused. Returns the message.
+    #[track_caller]
+    fn refusal(&self, program: &str, request: &str) -> String {
+        let refused = self.call(program, request);
+        assert!(refused.bad(1).contains("refused") && refused.stderr.contains("was not executed"), "{refused:?}");
+        refused.stderr
+    }
+
+    #[track_caller]
+    fn assert_jobs_on_all_nodes(&self, program: &str) {
+        self.assert_on_all_nodes(program, &self.texts());
+    }
+
+    /// Lists the jobs until every node has replied.
+    #[track_caller]
+    fn assert_on_all_nodes(&self, program: &str, jobs: &Value) {
+        let (before, reads) = (self.nodes.status(), "applier.reads_executed");
+        until("every node has executed a read", || {
+            (0..3).for_each(|_| assert_eq!(self.call(program, "List").json(), *jobs));
+            let now = self.nodes.status();
+            (1..=3).all(|id| counter(&now, id, reads) > counter(&before, id, reads))
+        });
+    }
+
+    /// Waits until the replicas have compared their replies to all writes so far.
+    #[track_caller]
+    fn assert_replicas_agree(&self) {
+        let applied = (1..=3).filter_map(|id| self.nodes.applied(id)).max();
+        until("all replicas are confirmed", || {
+            let status = self.nodes.cluster(&["status", "--json"]).json();
+            let members = status["members"].as_array().expect("`members` is a list");
+            assert!(members.iter().all(|member| member["affected_from"].is_null()), "{status}");
+            members.iter().all(|member| member["confirmed"].as_u64() >= applied)
+        });
+    }
+}
+
+/// The contents of all files below `directory`.
+fn files(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut all = BTreeMap::new();
+    for entry in fs::read_dir(directory).into_iter().flatten() {
+        let path = entry.expect("the directory can be read").path();
+        if path.is_dir() {
+            all.append(&mut files(&path));
+        } else {
+            all.insert(path.clone(), fs::read(path).expect("the file can be read"));
+        }
+    }
+    all
+}
