@@ -143,8 +143,8 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
 /// receives. It must count nothing until it is armed again.
 #[test]
 fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
-    let mut s = cluster(3).registers();
-    let [leader, ..] = s.cast::<3>();
+    let mut s = cluster(5).registers();
+    let [leader, ..] = s.cast::<5>();
     begin(&mut s);
     s.kill_aggregator(0);
     s.start_aggregator(0);
@@ -285,8 +285,8 @@ fn an_aggregator_cut_off_from_two_members_still_works() {
 #[test]
 fn the_group_works_while_leader_and_aggregator_are_cut_off() {
     for hears in [true, false] {
-        let mut s = cluster(3).registers();
-        let [leader, ..] = s.cast::<3>();
+        let mut s = cluster(5).registers();
+        let [leader, ..] = s.cast::<5>();
         begin(&mut s);
         let (node, aggregator) = (Party::Node(leader), Party::Aggregator(0));
         if hears {
@@ -305,18 +305,18 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
     }
 }
 
-/// §6.7 [the aggregator counts the leader and one follower, and the leader loses power before its
+/// §6.7 [the aggregator counts the leader and two followers, and the leader loses power before its
 /// sync]
 ///
-/// 1. One follower is cut off. The other one is fast, and the leader's disk needs 20 ms.
-/// 2. The fast follower acknowledges an entry.
+/// 1. Two followers are cut off. The other two are fast, and the leader's disk needs 20 ms.
+/// 2. The fast followers acknowledge an entry.
 /// 3. The entry must not be committed before the leader's disk has synced it.
 #[test]
 pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
-    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
-    let [leader, f, other] = s.cast::<3>();
+    let mut s = cluster(5).with(|config| config.node.durable = true).registers();
+    let [leader, f, _, one, other] = s.cast::<5>();
     begin(&mut s);
-    // One follower is cut off, the other one is fast, and the leader's disk is slow.
+    s.isolate(one, &[]);
     s.isolate(other, &[]);
     s.host_mut(leader)
         .volume_mut()
@@ -326,7 +326,7 @@ pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
     let last = s.last(f);
     s.until("F has the entry on disk", |world| world.node(f).unwrap().consensus().persisted() > last);
     s.run_for(Duration::from_millis(5));
-    assert_eq!(s.commit(f), commit, "only one of three nodes has synced the entry");
+    assert_eq!(s.commit(f), commit, "only two of five nodes have synced the entry");
     s.client(0).values(2);
     s.heal();
     s.converge();
@@ -336,11 +336,11 @@ pub(crate) fn the_aggregator_counts_only_what_the_leader_has_synced() {
 /// leader arms the aggregator for the new epoch.
 #[test]
 fn the_aggregator_is_disarmed_while_the_membership_changes() {
-    let mut s = cluster(3).with(|config| config.spares = 1).registers();
-    let [leader, ..] = s.cast::<3>();
+    let mut s = cluster(5).with(|config| config.spares = 1).registers();
+    let [leader, ..] = s.cast::<5>();
     begin(&mut s);
     let armings = s.counters(leader).aggregator_arms_confirmed;
-    admit(&mut s, 4);
+    admit(&mut s, 6);
     settle(&mut s);
     let leader = s.leader().expect("there is a leader");
     assert!(s.counters(leader).aggregator_disarmed_for_membership > 0);
@@ -348,7 +348,7 @@ fn the_aggregator_is_disarmed_while_the_membership_changes() {
     for expected in 2..=20 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
-    assert!(s.counters(4).acks_sent_to_aggregator > 0, "the new member uses the aggregator too");
+    assert!(s.counters(6).acks_sent_to_aggregator > 0, "the new member uses the aggregator too");
     s.converge();
 }
 
@@ -375,8 +375,8 @@ fn lost_agg_commits_cause_no_client_retransmissions() {
 /// arm id, or if it comes from another address.
 #[test]
 pub(crate) fn forged_agg_commits_are_counted_and_commit_nothing() {
-    let mut s = cluster(3).registers();
-    let [leader, f, _] = s.cast::<3>();
+    let mut s = cluster(5).registers();
+    let [leader, f, ..] = s.cast::<5>();
     begin(&mut s);
     s.isolate(leader, &[]);
     let (commit, term) = (s.commit(leader), s.term(leader));
@@ -436,12 +436,12 @@ pub(crate) fn the_aggregator_does_not_count_learners() {
     s.converge();
 }
 
-/// §6.7: the disk of a new leader is slow. So when the leader and one follower have been heard, the
-/// majority holds only entries of an earlier term. The aggregator must not announce them.
+/// §6.7: the disk of a new leader is slow. So when the leader and two followers have been heard,
+/// the majority holds only entries of an earlier term. The aggregator must not announce them.
 #[test]
 pub(crate) fn the_aggregator_announces_no_index_of_an_earlier_term() {
-    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
-    let [_, next, _] = s.cast::<3>();
+    let mut s = cluster(5).with(|config| config.node.durable = true).registers();
+    let [_, next, ..] = s.cast::<5>();
     begin(&mut s);
     s.host_mut(next).volume_mut().set_speed(DiskConfig { latency: Duration::from_millis(8), jitter: Duration::ZERO });
     lead(&mut s, next);
