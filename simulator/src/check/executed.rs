@@ -4,6 +4,9 @@
 //! The first replica that executes a call sets the result, and the others are compared with it. A
 //! replica that has executed another log than the first ones is left out: then the protocol has a
 //! bug, and the [checkers](crate::checkers) report it.
+//!
+//! During an upgrade the replicas run two programs. Their results must be the same all the same. So
+//! must the snapshots of a `Service`, because both programs write the layout of the version in force.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,6 +15,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use hovercraft_core::service::{Machine, Timers};
 use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
+
+use super::plan::{Age, Plan};
 
 /// Bytes of snapshots that are taken for comparison, on average for each call. So the states are
 /// compared after every call if they are small, and less often if they are large.
@@ -90,6 +95,8 @@ impl Answer {
 pub(crate) struct State {
     pub(crate) service: Bytes,
     pub(crate) timers: Timers,
+    /// The version in force, whose layout `service` has.
+    pub(crate) version: u32,
 }
 
 /// A replica: one process of a node, or a copy outside the cluster.
@@ -98,20 +105,39 @@ pub(crate) struct Replica {
     pub(crate) node: u16,
     /// Whether its state comes from a snapshot.
     pub(crate) is_restored: bool,
+    /// Its program, if the run has two.
+    pub(super) program: Option<Age>,
+    /// Whether the other program writes equal snapshots of equal states.
+    pub(super) shares_layout: bool,
 }
 
 impl Replica {
-    /// A copy of the service that is not part of the cluster.
-    pub(super) const fn copy(is_restored: bool) -> Self {
-        Self { node: 0, is_restored }
+    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the cluster.
+    pub(super) fn new(plan: &Plan, node: u16, age: Age) -> Self {
+        Self { node, is_restored: false, program: plan.old.as_ref().map(|_| age), shares_layout: plan.new.is_typed() }
+    }
+
+    pub(super) fn age(self) -> Age {
+        self.program.unwrap_or(Age::New)
+    }
+
+    /// Returns whether two replicas must write the same snapshot after the same log.
+    pub(super) fn writes_like(self, other: Self) -> bool {
+        self.program == other.program || self.shares_layout
     }
 }
 
 impl fmt::Display for Replica {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.node {
+            0 if self.program.is_some() => write!(f, "a copy")?,
             0 => write!(f, "a new copy")?,
             node => write!(f, "n{node}")?,
+        }
+        match self.program {
+            Some(Age::Old) => write!(f, " with the old program")?,
+            Some(Age::New) => write!(f, " with the new program")?,
+            None => {}
         }
         if self.is_restored { write!(f, " (restored from a snapshot)") } else { Ok(()) }
     }
@@ -125,21 +151,34 @@ pub(crate) enum Finding {
     /// Two replicas have different states after the same log.
     States { at: Place, by: [Replica; 2], found: [State; 2] },
     /// An invariant does not hold after a call.
-    Invariant { call: Call, done: Done, name: String, state: Bytes },
+    Invariant { call: Call, done: Done, name: String, state: Option<Bytes> },
     /// The service panicked.
     Panicked { call: Call, message: String },
-    /// The service cannot restore its own snapshot.
-    Unrestorable { at: Place, error: String },
+    /// A replica cannot write a snapshot.
+    Unwritable { at: Place, by: Replica, error: String },
+    /// A replica cannot restore a snapshot. `from` has written it, if that is known.
+    Unrestorable { from: Option<Replica>, by: Replica, error: String },
+    /// A replica cannot take its state into the new version.
+    MigrationFailed { by: Replica, error: String },
+    /// Two replicas have different states right after the version has changed.
+    Migrated { by: [Replica; 2], found: [Bytes; 2] },
+    /// Two replicas execute a call by different versions.
+    Versions { call: Call, by: [Replica; 2], found: [u32; 2] },
+    /// A `Service` has refused a request that the version in force knows, or a write in `query`.
+    Refused { call: Call, done: Done, by: Replica },
 }
 
 impl Finding {
-    /// Index of the entry that shows the mistake.
-    pub(super) fn index(&self) -> LogIndex {
+    /// Index of the entry that shows the mistake, if it is known.
+    pub(super) fn index(&self) -> Option<LogIndex> {
         match self {
-            Self::Results { call, .. } | Self::Invariant { call, .. } | Self::Panicked { call, .. } => {
-                call.context.index()
-            }
-            Self::States { at: (index, _), .. } | Self::Unrestorable { at: (index, _), .. } => *index,
+            Self::Results { call, .. }
+            | Self::Invariant { call, .. }
+            | Self::Panicked { call, .. }
+            | Self::Versions { call, .. }
+            | Self::Refused { call, .. } => Some(call.context.index()),
+            Self::States { at: (index, _), .. } | Self::Unwritable { at: (index, _), .. } => Some(*index),
+            Self::Unrestorable { .. } | Self::MigrationFailed { .. } | Self::Migrated { .. } => None,
         }
     }
 }
@@ -157,6 +196,10 @@ pub(crate) struct Executed {
     pub(crate) reads: BTreeMap<LogIndex, Vec<(Call, Done, Replica)>>,
     /// States after some of the calls.
     pub(crate) states: BTreeMap<Place, State>,
+    /// The state of the service right after the version has changed, and the first replica with it.
+    migrated: Option<(Bytes, Replica)>,
+    /// Requests that any replica has refused.
+    refused: BTreeSet<Bytes>,
     /// All indices at which any replica has executed a request.
     indices: BTreeMap<Bytes, BTreeSet<LogIndex>>,
     /// Unused bytes of [`COMPARED_BYTES_PER_CALL`].
@@ -178,8 +221,8 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    pub(super) fn new(node: u16) -> Self {
-        Self { replica: Replica { node, is_restored: false }, last: None, has_other_log: false }
+    pub(super) fn new(replica: Replica) -> Self {
+        Self { replica, last: None, has_other_log: false }
     }
 
     pub(super) fn restored(&mut self) {
@@ -195,14 +238,10 @@ impl Executed {
         progress: &mut Progress,
         call: &Call,
         done: &Done,
-        state: impl FnOnce() -> State,
+        state: impl FnOnce() -> Result<State, String>,
     ) -> bool {
-        let index = call.context.index();
-        if let Action::Write(request) = &call.action
-            && !matches!(done.answer, Answer::Refused(_))
-        {
-            self.note(index, request);
-        }
+        let (index, me) = (call.context.index(), progress.replica);
+        self.note(call, done);
         let at = match progress.last {
             Some((last, number)) if last == index => (index, number + 1),
             _ => (index, 0),
@@ -216,33 +255,54 @@ impl Executed {
             progress.has_other_log |= self.calls.last_key_value().is_some_and(|(last, _)| *last > at);
             if !progress.has_other_log {
                 self.calls.insert(at, (call.clone(), done.clone(), progress.replica));
-                self.keep_state(at, state);
+                self.keep_state(at, me, state);
             }
             return !progress.has_other_log;
         };
-        progress.has_other_log |= known != call;
+        let (by, versions) = ([*first, me], [known.context.version(), call.context.version()]);
+        progress.has_other_log |= *known != Call { context: call.context.with_version(versions[0]), ..call.clone() };
         if progress.has_other_log || self.finding.is_some() {
             return false;
         }
-        let by = [*first, progress.replica];
-        if known_done != done {
+        if versions[0] != versions[1] {
+            self.finding = Some(Finding::Versions { call: call.clone(), by, found: versions });
+        } else if known_done != done {
             let found = [known_done.clone(), done.clone()];
             self.finding = Some(Finding::Results { call: call.clone(), by, found });
-        } else if let Some(known) = self.states.get(&at) {
-            let found = state();
-            if *known != found {
-                self.finding = Some(Finding::States { at, by, found: [known.clone(), found] });
-            }
+        } else if let Some(known) = self.states.get(&at).filter(|_| me.writes_like(*first)) {
+            self.finding = match state() {
+                Ok(found) if found == *known => None,
+                Ok(found) => Some(Finding::States { at, by, found: [known.clone(), found] }),
+                Err(error) => Some(Finding::Unwritable { at, by: me, error }),
+            };
         }
         false
+    }
+
+    /// Records the state of a replica right after the version has changed, or why it has none.
+    pub(super) fn upgraded(&mut self, progress: &Progress, state: Result<Bytes, String>) {
+        if progress.has_other_log || self.finding.is_some() {
+            return;
+        }
+        match state {
+            Ok(state) => {
+                self.finding = self.compare_migrated(progress.replica, &state);
+                self.migrated.get_or_insert((state, progress.replica));
+            }
+            Err(error) => self.finding = Some(Finding::MigrationFailed { by: progress.replica, error }),
+        }
+    }
+
+    /// Compares the state of a replica right after the version has changed with that of the first.
+    pub(super) fn compare_migrated(&self, by: Replica, state: &Bytes) -> Option<Finding> {
+        let (known, first) = self.migrated.as_ref().filter(|(known, _)| known != state)?;
+        Some(Finding::Migrated { by: [*first, by], found: [known.clone(), state.clone()] })
     }
 
     /// Records a read that a replica has executed.
     pub(super) fn read(&mut self, progress: &Progress, call: Call, done: Done) {
         let index = call.context.index();
-        if let Action::Read(request) = &call.action {
-            self.note(index, request);
-        }
+        self.note(&call, &done);
         if progress.has_other_log {
             return;
         }
@@ -257,18 +317,33 @@ impl Executed {
         }
     }
 
-    fn note(&mut self, index: LogIndex, request: &Bytes) {
-        self.indices.entry(request.clone()).or_default().insert(index);
+    fn note(&mut self, call: &Call, done: &Done) {
+        let (Action::Write(request) | Action::Read(request)) = &call.action else { return };
+        if matches!(done.answer, Answer::Refused(_)) {
+            self.refused.insert(request.clone());
+        } else {
+            self.indices.entry(request.clone()).or_default().insert(call.context.index());
+        }
     }
 
-    fn keep_state(&mut self, at: Place, state: impl FnOnce() -> State) {
+    fn keep_state(&mut self, at: Place, by: Replica, state: impl FnOnce() -> Result<State, String>) {
         self.credit += COMPARED_BYTES_PER_CALL;
-        if self.credit >= self.state_len {
-            let state = state();
-            self.credit -= self.state_len;
-            self.state_len = state.service.len();
-            self.states.insert(at, state);
+        if self.credit < self.state_len {
+            return;
         }
+        match state() {
+            Ok(state) => {
+                self.credit -= self.state_len;
+                self.state_len = state.service.len();
+                self.states.insert(at, state);
+            }
+            Err(error) => _ = self.finding.get_or_insert(Finding::Unwritable { at, by, error }),
+        }
+    }
+
+    /// Returns whether any replica has refused a request.
+    pub(crate) fn has_refused(&self, request: &Bytes) -> bool {
+        self.refused.contains(request)
     }
 
     /// Returns all indices at which any replica has executed a request.
@@ -276,13 +351,13 @@ impl Executed {
         self.indices.get(request).into_iter().flatten().copied()
     }
 
-    /// Returns the answers to a request that was executed at this index.
-    pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = &Answer> {
+    /// Returns the calls of a request at this index, with their answers.
+    pub(crate) fn answers(&self, index: LogIndex, request: &Bytes) -> impl Iterator<Item = (&Call, &Answer)> {
         let writes = self.calls.range((index, 0)..=(index, u32::MAX)).map(|(_, call)| call);
         let reads = self.reads.get(&index).into_iter().flatten();
         let is_it =
             move |call: &Call| matches!(&call.action, Action::Write(other) | Action::Read(other) if other == request);
-        writes.chain(reads).filter(move |(call, ..)| is_it(call)).map(|(_, done, _)| &done.answer)
+        writes.chain(reads).filter(move |(call, ..)| is_it(call)).map(|(call, done, _)| (call, &done.answer))
     }
 }
 

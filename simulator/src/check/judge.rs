@@ -4,12 +4,13 @@
 //! | check | finds |
 //! |---|---|
 //! | every answer is that of an execution | mixed up, damaged or invented replies |
+//! | every refusal has a reason, and no client of another interface is served | requests that are misread or turned away during an upgrade |
 //! | operations do not take effect more often than clients have submitted them | lost deduplication |
 //! | the log agrees with real time | stale reads |
 //! | new copies of the service give the same replies and states | wrong execution, non-determinism |
 //! | the history agrees with the model, if there is one | mistakes of the service itself |
 //!
-//! The first four together prove that the history is linearizable, where the service itself defines
+//! The first five together prove that the history is linearizable, where the service itself defines
 //! what is right.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -18,12 +19,12 @@ use std::sync::{Arc, MutexGuard};
 use bytes::Bytes;
 use history::linearizability::BUDGET_DEFAULT;
 use hovercraft_core::{LogIndex, Mode};
-use r2p2::client::Outcome;
+use r2p2::client::{NotExecuted, Outcome};
 
-use super::executed::{Action, Answer, Executed, Logs, lock};
+use super::executed::{Action, Answer, Call, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
-use super::plan::Plan;
+use super::plan::{Age, Plan};
 use super::replay::replay;
 use crate::checkers::Violation;
 use crate::streams::stream;
@@ -45,7 +46,7 @@ const UNMIXED_MAX: usize = 1024;
 pub(crate) fn evidence(plan: &Arc<Plan>, logs: &Logs) -> Vec<String> {
     let all = logs.all();
     let log = all.iter().find(|log| lock(log).finding.is_some()).or(all.first());
-    log.map(|log| last_calls(&plan.texts, &lock(log))).unwrap_or_default()
+    log.map(|log| last_calls(plan, &lock(log))).unwrap_or_default()
 }
 
 /// Checks the operations of a finished run. Returns `Clean` if nothing is wrong. It also does after
@@ -66,9 +67,11 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     if let Some(what) = checked.find_map(|operation| wrong_answer(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidAnswer { what });
     }
+    if let Some(what) = wrong_refusal(plan, &logs, operations) {
+        return Verdict::Safety(Violation::InvalidAnswer { what });
+    }
     for log in &mut logs {
-        let mut restores = stream(options.seed, "restores", 0);
-        log.finding = replay(plan, log, None).or_else(|| replay(plan, log, Some(&mut restores)));
+        log.finding = replay(plan, log, &mut stream(options.seed, "restores", 0));
         if log.finding.is_some() {
             return Verdict::Clean;
         }
@@ -83,7 +86,8 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     }
     let indices = indices(log, operations);
     let mut undecided = Verdict::Clean;
-    for model in &plan.models {
+    // A model knows only the requests of the new program.
+    for model in plan.models.iter().filter(|_| !plan.changes_interface()) {
         match model(operations, &indices, BUDGET_DEFAULT) {
             Verdict::Clean => {}
             verdict @ Verdict::Undecided(_) => undecided = verdict,
@@ -101,8 +105,12 @@ fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Oper
         _ => return None,
     };
     // If a reply is too long, the node explains the limit to the client.
-    let is_right =
+    let is_equal =
         |answer: &Answer| *answer == received || matches!((answer, &received), (Answer::TooLong, Answer::Error(_)));
+    // A write that `query` has answered is lost.
+    let is_right = |(call, answer): (&Call, &Answer)| {
+        is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
+    };
     let is_known = |log: &Executed| match operation.index {
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
@@ -110,38 +118,76 @@ fn wrong_answer(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Oper
     if logs.iter().any(|log| is_known(log)) {
         return None;
     }
-    let received = plan.texts.answer(&received);
+    let received = plan.build(operation.age).texts.answer(&received);
     Some(format!(
         "client {} sent `{}` and received `{received}` for index {:?}, but no node has replied so there",
         operation.client,
-        (plan.texts.request)(&operation.request),
+        text(plan, operation),
         operation.index
     ))
+}
+
+/// Describes the request of an operation.
+fn text(plan: &Plan, operation: &Operation) -> String {
+    plan.build(operation.age).request_text(&operation.request)
+}
+
+/// Describes an operation that was refused without a reason, or that was executed by a version with
+/// another interface.
+fn wrong_refusal(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operations: &[Operation]) -> Option<String> {
+    let (changes_interface, new) = (plan.changes_interface(), plan.new.version());
+    let may_be_foreign = |operation: &Operation| {
+        // The operations of a client wait for the same opening of a session, and share its refusal.
+        let mut early = operations.iter().filter(|other| other.client == operation.client && other.version < new);
+        operation.age == Age::Old || early.any(|other| other.end.as_ref().is_none_or(|(at, _)| *at >= operation.call))
+    };
+    operations.iter().find_map(|operation| {
+        let (client, request) = (operation.client, &operation.request);
+        if let Some((_, Outcome::NotExecuted(NotExecuted::Refused(reason)))) = &operation.end {
+            let is_right =
+                logs.iter().any(|log| log.has_refused(request)) || changes_interface && may_be_foreign(operation);
+            return (!is_right).then(|| {
+                let request = text(plan, operation);
+                format!("client {client} sent `{request}`, which the service knows, but it was refused: {reason}")
+            });
+        }
+        let index = operation.index.filter(|_| changes_interface)?;
+        let mut versions =
+            logs.iter().flat_map(|log| log.answers(index, request)).map(|(call, _)| call.context.version());
+        let version = versions.find(|version| *version != plan.build(operation.age).version())?;
+        let request = text(plan, operation);
+        Some(format!("version {version} has executed `{request}` of client {client}, which has another interface"))
+    })
 }
 
 /// Describes a write that took effect more often than clients with sessions have submitted it.
 /// Submissions of which the client was told that they have not been executed do not count.
 fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> Option<String> {
-    let mut submitted: BTreeMap<&Bytes, Option<usize>> = BTreeMap::new();
+    // If the interface changes, equal bytes are another request in each version.
+    let changes_interface = plan.changes_interface();
+    let meaning = |version: u32| if changes_interface { version } else { plan.new.version() };
+    let mut submitted: BTreeMap<(&Bytes, u32), Option<usize>> = BTreeMap::new();
     for operation in operations.iter().filter(|operation| !operation.is_read) {
-        let count = submitted.entry(&operation.request).or_insert(Some(0));
+        let count =
+            submitted.entry((&operation.request, meaning(plan.build(operation.age).version()))).or_insert(Some(0));
         // A write without a session may take effect more than once.
         *count = count.filter(|_| operation.has_session).map(|count| count + usize::from(!operation.is_refused()));
     }
-    for ((index, _), (call, ..)) in &log.calls {
+    for ((index, _), (call, done, _)) in &log.calls {
         if let Action::Write(request) = &call.action
-            && !submitted.contains_key(request)
+            && !submitted.contains_key(&(request, meaning(call.context.version())))
+            && !matches!(done.answer, Answer::Refused(_))
         {
-            return Some(format!(
-                "no client has submitted `{}`, which was executed at index {index}",
-                (plan.texts.request)(request)
-            ));
+            let request = plan.build_of(call.context.version()).request_text(request);
+            return Some(format!("no client has submitted `{request}`, which was executed at index {index}"));
         }
     }
-    submitted.into_iter().find_map(|(request, submitted)| {
-        let (submitted, indices) = (submitted?, log.indices(request).collect::<Vec<_>>());
+    submitted.into_iter().find_map(|((request, version), submitted)| {
+        let is_other = |index| log.answers(index, request).any(|(call, _)| meaning(call.context.version()) != version);
+        let (submitted, indices) =
+            (submitted?, log.indices(request).filter(|index| !is_other(*index)).collect::<Vec<_>>());
         (indices.len() > submitted).then(|| {
-            let request = (plan.texts.request)(request);
+            let request = plan.build_of(version).request_text(request);
             format!("clients have submitted `{request}` {submitted} times, but it was executed at indices {indices:?}")
         })
     })
@@ -166,7 +212,7 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
         }
         let before = latest.filter(|latest| place(latest) > place(operation) && operation.index.is_some())?;
         let text = |operation: &Operation| {
-            let request = (plan.texts.request)(&operation.request);
+            let request = text(plan, operation);
             format!("`{request}` of client {} at index {:?}", operation.client, operation.index.unwrap_or(0))
         };
         Some(format!("{} was answered before {} was submitted", text(before), text(operation)))

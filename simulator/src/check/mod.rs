@@ -46,6 +46,9 @@
 //! - the cluster itself breaks one of its [rules](crate::checkers), or does not recover after the
 //!   faults.
 //!
+//! # Upgrades
+//! [`Check::upgrade_from`] tests a rolling upgrade from the previous version of the service.
+//!
 //! # Services that are not deterministic
 //! The order of a `HashMap` differs in every copy of a service. So a run that fails because of it
 //! may succeed when it is repeated with the same seed. The simulator repeats each run several times
@@ -76,7 +79,7 @@ pub use plan::SimulatedClient;
 pub use subject::{Subject, Value};
 
 use operation::Operation;
-use plan::{Generator, Invariant, Plan, Texts};
+use plan::{Build, Generator, Invariant, Plan, Texts};
 
 use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
@@ -99,18 +102,25 @@ where
         event: S::event_text,
         state: S::state_value,
         reply_value: S::reply_value,
+        event_value: S::event_value,
+    };
+    let new = Build {
+        new: Arc::new(move || new().into_state_machine().into()),
+        traced: Arc::default(),
+        decodes: S::IS_TYPED.then_some(|request| S::request(request).is_some()),
+        draw: draw::<S, Kind>,
+        clients: None,
+        invariants: Vec::new(),
+        texts,
     };
     let plan = Plan {
-        new: Arc::new(move || new().into_state_machine().into()),
-        classify: <S::Machine as hovercraft_core::StateMachine>::classify_in,
-        clients: Arc::new(|_, _| Box::new(|rng, _| draw::<S, Kind>(rng))),
+        new,
+        old: None,
         probe: None,
-        invariants: Vec::new(),
         models: Vec::new(),
         is_deterministic: false,
         has_oversized: true,
         has_sessionless_writes: true,
-        texts,
     };
     Check { plan, seed: 1, kind: PhantomData }
 }
@@ -150,10 +160,10 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
         draw: impl Fn(&mut SmallRng, &SimulatedClient) -> Bytes + Send + Sync + 'static,
     ) -> Self {
         let draw = Arc::new(draw);
-        self.plan.clients = Arc::new(move |_, _| {
+        self.plan.new.clients = Some(Arc::new(move |_, _| {
             let draw = draw.clone();
             Box::new(move |rng, client| draw(rng, client))
-        });
+        }));
         self.plan.has_oversized = true;
         self
     }
@@ -175,7 +185,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Sets the generators of encoded requests, which may depend on the options of the run. They
     /// also draw requests that are too long.
     pub(crate) fn generators(mut self, new: impl Fn(&Options, usize) -> Generator + Send + Sync + 'static) -> Self {
-        (self.plan.clients, self.plan.has_oversized) = (Arc::new(new), false);
+        self.plan.new.clients = Some(Arc::new(new));
+        self.plan.has_oversized = false;
         self
     }
 
@@ -188,13 +199,54 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
     /// Adds a condition that must hold after every write. A panic counts as a violation too, so the
     /// function may contain assertions.
+    ///
+    /// During an upgrade it is tested on nodes with the new program. With a migration, these have the
+    /// state of the previous service until the version changes, and it is not tested on that.
     #[track_caller]
     pub fn invariant(mut self, holds: impl Fn(&S) -> bool + Send + Sync + 'static) -> Self {
         let place = Location::caller();
-        self.plan.invariants.push(Invariant {
+        self.plan.new.invariants.push(Invariant {
             name: format!("the invariant at {}:{}", place.file(), place.line()),
-            holds: Arc::new(move |machine| holds(S::of(machine.downcast()))),
+            holds: Arc::new(move |machine| S::of(machine.downcast()).is_none_or(&holds)),
         });
+        self
+    }
+
+    /// Tests a rolling upgrade from the program that `old` creates.
+    ///
+    /// Each run begins with the old program. While all faults happen, the nodes get the new program
+    /// in random order or all at once, and some go back. In the end the new version must be in force.
+    /// About half of the clients are old ones, and send random values of the old request type. Old
+    /// clients of a `StateMachine` draw their requests like the new ones.
+    ///
+    /// Until the version changes, both programs must classify requests alike, give the same replies
+    /// and messages, and read each other's snapshots. If `VERSION` was not raised, that holds for
+    /// ever. A [model](Self::model) must describe both versions. It is ignored if a migration changes
+    /// the types of requests or replies incompatibly.
+    ///
+    /// # Panics
+    /// If the new program would refuse to start in a cluster of the old one. The message shows the
+    /// difference between their types.
+    #[track_caller]
+    pub fn upgrade_from<Old, OldKind>(self, old: impl Fn() -> Old + Send + Sync + 'static) -> Self
+    where
+        Old: Subject<OldKind>,
+    {
+        self.upgrade_from_check(check(old))
+    }
+
+    /// Does the same as [`upgrade_from`](Self::upgrade_from), with the requests and invariants that
+    /// `old` has for the old program. Its models and its seed are ignored.
+    ///
+    /// # Panics
+    /// Like `upgrade_from`.
+    #[track_caller]
+    pub fn upgrade_from_check<Old: Subject<OldKind>, OldKind>(mut self, old: Check<Old, OldKind>) -> Self {
+        let old = old.plan.new;
+        if let Err(misfit) = self.plan.new.versions().check(old.versions().own()) {
+            panic!("the new program cannot take over from the old one: {misfit}");
+        }
+        self.plan.old = Some(old);
         self
     }
 
@@ -247,7 +299,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     ///
     /// [`Service`]: hovercraft_core::Service
     pub fn describe(mut self, request: fn(&[u8]) -> String, reply: fn(&[u8]) -> String) -> Self {
-        (self.plan.texts.request, self.plan.texts.reply) = (request, reply);
+        (self.plan.new.texts.request, self.plan.new.texts.reply) = (request, reply);
         self
     }
 
@@ -311,7 +363,7 @@ impl Simulation {
     /// Executes a run and records it, with the last `datagrams_max` datagrams. A run that panics
     /// before its cluster exists has no recording.
     pub fn record(&self, case: &Case, datagrams_max: usize) -> (Report, Option<Recording>) {
-        let Texts { request, reply, .. } = self.0.texts;
+        let Texts { request, reply, .. } = self.0.new.texts;
         let recording = RecordingConfig { datagrams_max, request, reply, ..RecordingConfig::default() };
         self.run_options(&case.options(), Some(recording))
     }
@@ -320,6 +372,17 @@ impl Simulation {
     /// repeated until it fails again.
     pub fn is_deterministic(&self) -> bool {
         self.0.is_deterministic
+    }
+
+    /// Returns the seed of the run with this number in a test. If the test has an upgrade, so has
+    /// that run.
+    #[cfg(feature = "shell")]
+    pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
+        let mut seed = crate::swarm::seed_of(swarm, number);
+        while self.0.old.is_some() && !Options::draw(seed).upgrades() {
+            seed = crate::swarm::seed_of(seed, 1);
+        }
+        seed
     }
 
     /// Executes a run with these options. Records it if `recording` is set.

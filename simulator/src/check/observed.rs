@@ -6,9 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
+use r2p2::client::Kind;
 
-use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, State, lock};
-use super::plan::Plan;
+use super::executed::{Action, Answer, Call, Done, Finding, Log, Logs, Progress, Replica, State, lock};
+use super::plan::{Age, Plan};
 use crate::panics;
 
 /// One replica of a service under test.
@@ -22,8 +23,9 @@ pub(crate) struct Observed {
 
 impl Observed {
     /// Creates the initial state on a node. The node id 0 stands for a twin.
-    pub(crate) fn new(plan: Arc<Plan>, logs: &Logs, node: u16) -> Self {
-        Self { machine: (plan.new)(), plan, log: (node > 0).then(|| logs.join()), progress: Progress::new(node) }
+    pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
+        let progress = Progress::new(Replica::new(&plan, node, age));
+        Self { machine: plan.build(age).machine(), plan, log: (node > 0).then(|| logs.join()), progress }
     }
 
     /// Executes a call that may change the state, and records it.
@@ -36,22 +38,42 @@ impl Observed {
             call.action.execute(&mut *self.machine, context, reply)
         };
         let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
-        let state = || state_of(&*self.machine, context.effects());
+        let state = || state_of(&*self.machine, context.effects(), context.version());
         let is_first = lock(log).called(&mut self.progress, &call, &done, state);
+        self.check_refusal(log, &call, &done);
         // All replicas have the same state, or another check fails.
         if is_first {
             self.check_invariants(log, &call, &done);
         }
     }
 
+    /// Checks that a `Service` refuses only requests that the version in force does not know. A
+    /// write among them must be ordered as one, so that the refusal is kept as its reply.
+    fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
+        let in_force = || self.plan.build_of(call.context.version());
+        let is_wrong = match (&done.answer, &call.action) {
+            (Answer::Refused(_), Action::Write(request)) => in_force().knows(request),
+            (Answer::Refused(_), Action::Read(request)) => {
+                let new = &self.plan.new;
+                let is_new_write = new.knows(request) && new.kind_of(request) == Kind::Write;
+                in_force().knows(request) || is_new_write && !self.plan.changes_interface()
+            }
+            _ => false,
+        };
+        if is_wrong {
+            let finding = Finding::Refused { call: call.clone(), done: done.clone(), by: self.progress.replica };
+            lock(log).finding.get_or_insert(finding);
+        }
+    }
+
     fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
-        for invariant in &self.plan.invariants {
+        for invariant in &self.plan.build(self.progress.replica.age()).invariants {
             let name = match panics::catch(|| (invariant.holds)(&*self.machine)) {
                 Ok(true) => continue,
                 Ok(false) => invariant.name.clone(),
                 Err(message) => format!("{}: {message}", invariant.name),
             };
-            let state = state_of(&*self.machine, &Effects::default()).service;
+            let state = snapshot_of(&*self.machine).ok();
             let finding = Finding::Invariant { call: call.clone(), done: done.clone(), name, state };
             lock(log).finding.get_or_insert(finding);
             return;
@@ -82,7 +104,11 @@ impl Machine for Observed {
     }
 
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
-        self.machine.upgrade(to)
+        let migrated = migrate(&mut *self.machine, to);
+        if let Some(log) = &self.log {
+            lock(log).upgraded(&self.progress, migrated.clone().and_then(|()| snapshot_of(&*self.machine)));
+        }
+        migrated
     }
 
     fn classifier(&self) -> fn(u32, &[u8]) -> Class {
@@ -101,6 +127,7 @@ impl Machine for Observed {
             self.machine.query(context, request, reply);
         }
         let done = Done { answer: Answer::of(reply), messages: Vec::new() };
+        self.check_refusal(log, &call, &done);
         lock(log).read(&self.progress, call, done);
     }
 
@@ -130,15 +157,35 @@ impl Machine for Observed {
 
     fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
         self.progress.restored();
-        self.machine.restore_from(from)
+        let restored = restore(&mut *self.machine, from);
+        if let (Some(log), Err(error)) = (&self.log, &restored) {
+            let finding = Finding::Unrestorable { from: None, by: self.progress.replica, error: error.clone() };
+            lock(log).finding.get_or_insert(finding);
+        }
+        restored
     }
 }
 
-/// Returns the state as a snapshot contains it.
-pub(super) fn state_of(machine: &dyn Machine, effects: &Effects) -> State {
+/// Returns the state as a snapshot contains it, or why the service cannot write it.
+pub(super) fn state_of(machine: &dyn Machine, effects: &Effects, version: u32) -> Result<State, String> {
+    Ok(State { service: snapshot_of(machine)?, timers: effects.timers.clone(), version })
+}
+
+/// Returns the service's part of a snapshot. The error is that of the service, or its panic.
+pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
     let mut state = Vec::new();
-    machine.view().write(&mut state).expect("writing to a vector does not fail");
-    State { service: state.into(), timers: effects.timers.clone() }
+    panics::catch(|| machine.view().write(&mut state))?.map_err(|error| error.to_string())?;
+    Ok(state.into())
+}
+
+/// Restores a snapshot. The error is that of the service, or its panic.
+pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<(), String> {
+    panics::catch(|| machine.restore_from(from))?
+}
+
+/// Takes the state into the version `to`. The error is that of the service, or its panic.
+pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor) -> Result<(), String> {
+    panics::catch(|| machine.upgrade(to))?
 }
 
 /// Records a panic of the service. A node catches it, and no other part of the simulator knows the

@@ -5,11 +5,17 @@ use hovercraft_core::LogIndex;
 use r2p2::Instant;
 use r2p2::client::Outcome;
 
+use super::plan::Age;
+
 /// One operation of one client.
 #[derive(Clone, Debug)]
 pub(crate) struct Operation {
     pub(crate) client: usize,
     pub(crate) has_session: bool,
+    /// The program whose request it is.
+    pub(crate) age: Age,
+    /// The highest version that a replica had put into force when the client submitted it.
+    pub(crate) version: u32,
     /// Whether the service considers the request a read.
     pub(crate) is_read: bool,
     pub(crate) request: Bytes,

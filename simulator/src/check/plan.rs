@@ -1,11 +1,11 @@
 //! Everything that a simulation knows about a service, in terms of bytes.
 
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use hovercraft_core::Class;
-use hovercraft_core::service::Machine;
+use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 use subject::{Value, shorten};
@@ -14,19 +14,17 @@ use super::executed::{Action, Answer, Call, Done};
 use super::operation::Operation;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;
+use crate::world::SERVICE_NAME;
 
 /// A service under test, with its clients and checks.
 #[derive(Clone)]
 pub(crate) struct Plan {
-    /// Creates the initial state.
-    pub(crate) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
-    /// Decides whether a request is a read or a write.
-    pub(crate) classify: fn(u32, &[u8]) -> Class,
-    /// Creates the request generator of a client.
-    pub(crate) clients: NewGenerator,
-    /// Returns a request for the drill. Without it, the drill draws requests from `clients`.
+    /// The program under test.
+    pub(crate) new: Build,
+    /// The program with which the cluster begins, if it is upgraded.
+    pub(crate) old: Option<Build>,
+    /// Returns a request for the drill. Without it, the drill draws requests like a client.
     pub(crate) probe: Option<fn(Kind) -> Bytes>,
-    pub(crate) invariants: Vec<Invariant>,
     pub(crate) models: Vec<Model>,
     /// Whether equal seeds are known to give equal runs.
     pub(crate) is_deterministic: bool,
@@ -34,10 +32,133 @@ pub(crate) struct Plan {
     pub(crate) has_oversized: bool,
     /// Whether clients without sessions may send writes. These may take effect more than once.
     pub(crate) has_sessionless_writes: bool,
-    pub(crate) texts: Texts,
+}
+
+/// One of the two programs of an upgrade. Without an upgrade there is only the new one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Age {
+    Old,
+    New,
 }
 
 impl Plan {
+    /// Returns the programs of a run. The cluster begins with the first one.
+    pub(crate) fn ages(&self) -> &'static [Age] {
+        if self.old.is_some() { &[Age::Old, Age::New] } else { &[Age::New] }
+    }
+
+    pub(crate) fn build(&self, age: Age) -> &Build {
+        self.old.as_ref().filter(|_| age == Age::Old).unwrap_or(&self.new)
+    }
+
+    /// Returns the program that defines a version of the service.
+    pub(crate) fn build_of(&self, version: u32) -> &Build {
+        self.build(if version < self.new.version() { Age::Old } else { Age::New })
+    }
+
+    /// Returns the version with which the cluster begins.
+    pub(crate) fn first_version(&self) -> u32 {
+        self.build(Age::Old).version()
+    }
+
+    /// Returns whether the old program may run while this version is in force.
+    pub(crate) fn is_before_change(&self, version: u32) -> bool {
+        self.old.as_ref().is_some_and(|old| old.version() == version)
+    }
+
+    /// Returns whether the clients of one program cannot use the service of the other.
+    pub(crate) fn changes_interface(&self) -> bool {
+        let fit = |old: &Build| old.versions().own().introduction().fit(self.new.versions().own());
+        self.old.as_ref().is_some_and(|old| matches!(fit(old), Fit::Foreign(_)))
+    }
+
+    /// Returns the functions that describe the calls and the state of a version.
+    pub(crate) fn texts(&self, version: u32) -> Texts {
+        let own = self.build_of(version).texts;
+        // Only the new program can name its new variants.
+        if self.changes_interface() { own } else { Texts { state: own.state, ..self.new.texts } }
+    }
+
+    /// Creates the generator of the client with this number.
+    pub(crate) fn generator(&self, age: Age, options: &Options, number: usize) -> Generator {
+        let build = self.build(age);
+        // Random bytes hardly ever are requests of a state machine.
+        let inherited = self.new.clients.as_ref().filter(|_| !build.is_typed());
+        let draw = build.draw;
+        match build.clients.as_ref().or(inherited) {
+            Some(clients) => clients(options, number),
+            None => Box::new(move |rng, _| draw(rng)),
+        }
+    }
+}
+
+/// One program of a service, with its clients and invariants.
+#[derive(Clone)]
+pub(crate) struct Build {
+    /// Creates the initial state.
+    pub(super) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    /// Facts that need a copy of the service. Tracing its types takes time, so all runs share them.
+    pub(super) traced: Arc<OnceLock<Traced>>,
+    /// Returns whether bytes are a request. `None` for a state machine, which decodes them itself.
+    pub(super) decodes: Option<fn(&Bytes) -> bool>,
+    /// Draws a request for tests that draw none.
+    pub(super) draw: fn(&mut SmallRng) -> Bytes,
+    /// Creates the request generator of a client, if the test has one.
+    pub(super) clients: Option<NewGenerator>,
+    pub(super) invariants: Vec<Invariant>,
+    pub(super) texts: Texts,
+}
+
+/// The versions of a program, and its function that tells reads from writes.
+pub(super) type Traced = (Arc<Versions>, fn(u32, &[u8]) -> Class);
+
+impl Build {
+    /// Creates the initial state.
+    pub(crate) fn machine(&self) -> Box<dyn Machine> {
+        (self.new)()
+    }
+
+    fn traced(&self) -> &Traced {
+        self.traced.get_or_init(|| {
+            let machine = self.machine();
+            let versions = machine.versions(SERVICE_NAME).unwrap_or_else(|error| panic!("{error}"));
+            (Arc::new(versions), machine.classifier())
+        })
+    }
+
+    /// Returns the versions that the program can execute.
+    ///
+    /// # Panics
+    /// If the encoding cannot carry a type of the service.
+    pub(crate) fn versions(&self) -> &Arc<Versions> {
+        &self.traced().0
+    }
+
+    /// Returns the `VERSION` of the program.
+    pub(crate) fn version(&self) -> u32 {
+        self.versions().version()
+    }
+
+    /// Returns the function that tells reads from writes, for a version in force.
+    pub(crate) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
+        self.traced().1
+    }
+
+    /// Returns whether the program is a [`Service`](hovercraft_core::Service).
+    pub(crate) fn is_typed(&self) -> bool {
+        self.decodes.is_some()
+    }
+
+    /// Returns whether the program is a `Service` and can decode a request.
+    pub(crate) fn knows(&self, request: &Bytes) -> bool {
+        self.decodes.is_some_and(|decodes| decodes(request))
+    }
+
+    /// Describes a request of this program's clients.
+    pub(crate) fn request_text(&self, request: &[u8]) -> String {
+        shorten(&(self.texts.request)(request))
+    }
+
     /// Draws a request of this kind. `None` if the generator hardly ever returns one.
     pub(crate) fn draw_kind(
         &self,
@@ -49,9 +170,9 @@ impl Plan {
         (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.kind_of(request) == kind)
     }
 
-    /// Returns whether the service reads or writes when it executes the request.
+    /// Returns whether the program's own version reads or writes when it executes the request.
     pub(crate) fn kind_of(&self, request: &[u8]) -> Kind {
-        match (self.classify)(0, request) {
+        match self.classifier()(self.version(), request) {
             Class::Read => Kind::Read,
             Class::Write => Kind::Write,
         }
@@ -88,6 +209,8 @@ pub(crate) struct Texts {
     pub(crate) state: fn(&[u8]) -> Option<Value>,
     /// Same for replies.
     pub(crate) reply_value: fn(&[u8]) -> Option<Value>,
+    /// Same for messages to clients.
+    pub(crate) event_value: fn(&[u8]) -> Option<Value>,
 }
 
 /// A client in a simulation, as its request generator sees it.
@@ -95,6 +218,9 @@ pub(crate) struct Texts {
 pub struct SimulatedClient {
     pub(crate) number: usize,
     pub(crate) has_session: bool,
+    /// The program whose requests the client sends.
+    pub(crate) age: Age,
+    pub(crate) version: u32,
     pub(crate) sent: u64,
     pub(crate) last_reply: Option<Bytes>,
     /// Randomness for properties of a request that do not change which requests are drawn.
@@ -110,6 +236,12 @@ impl SimulatedClient {
     /// Number of requests that the client has sent before this one.
     pub fn sent(&self) -> u64 {
         self.sent
+    }
+
+    /// Version of the service that is in force in the cluster. It changes during an
+    /// [upgrade](super::Check::upgrade_from).
+    pub fn service_version(&self) -> u32 {
+        self.version
     }
 
     /// The last successful reply to this client, for a typed service. `None` before the first one,

@@ -1,46 +1,57 @@
 //! Execution of a committed log by new copies of the service, outside the cluster.
 //!
-//! That needs no model: the service itself, executed by a single process, says what is right.
-
-use std::sync::Arc;
+//! That needs no model: the service itself, executed by a single process, says what is right. With
+//! an upgrade, each of the two programs executes all calls before the change. So a difference between
+//! them shows, whichever nodes have executed these calls in the cluster.
 
 use hovercraft_core::service::{Effects, Machine};
 use hovercraft_core::{Context, LogIndex, Reply};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Call, Done, Executed, Finding, Replica, State};
-use super::observed::state_of;
-use super::plan::Plan;
+use super::executed::{Action, Call, Done, Executed, Finding, Place, Replica, State};
+use super::observed::{migrate, restore, snapshot_of, state_of};
+use super::plan::{Age, Plan};
 
 /// Share of the known states from which the copy is restored.
 const RESTORES: f64 = 0.1;
 
 /// A copy of a service.
-pub(super) struct ServiceCopy {
+pub(super) struct ServiceCopy<'a> {
+    plan: &'a Plan,
+    me: Replica,
     machine: Box<dyn Machine>,
     effects: Effects,
+    /// The version in force.
+    version: u32,
 }
 
-impl ServiceCopy {
-    /// Creates a copy with the initial state.
-    pub(super) fn new(plan: &Plan) -> Self {
-        Self { machine: (plan.new)(), effects: Effects::default() }
+impl<'a> ServiceCopy<'a> {
+    /// Creates a copy with the initial state of the cluster.
+    pub(super) fn new(plan: &'a Plan, age: Age) -> Self {
+        Self::of_version(plan, age, plan.first_version())
+    }
+
+    fn of_version(plan: &'a Plan, age: Age, version: u32) -> Self {
+        let mut machine = plan.build(age).machine();
+        machine.follow(plan.build_of(version).versions().own());
+        Self { plan, me: Replica::new(plan, 0, age), machine, effects: Effects::default(), version }
     }
 
     /// Creates a copy with the state of a snapshot.
-    pub(super) fn restored(plan: &Plan, state: &State) -> Result<Self, String> {
-        let mut copy = Self::new(plan);
-        copy.machine.restore_from(&mut &state.service[..])?;
-        copy.effects.timers = state.timers.clone();
+    pub(super) fn restored(plan: &'a Plan, age: Age, state: &State) -> Result<Self, String> {
+        let mut copy = Self::of_version(plan, age, state.version);
+        restore(&mut *copy.machine, &mut &state.service[..])?;
+        (copy.effects.timers, copy.me.is_restored) = (state.timers.clone(), true);
         Ok(copy)
     }
 
-    pub(super) fn state(&self) -> State {
-        state_of(&*self.machine, &self.effects)
+    /// Returns the state, or why the service cannot write it.
+    pub(super) fn state(&self) -> Result<State, String> {
+        state_of(&*self.machine, &self.effects, self.version)
     }
 
-    /// Executes a call.
+    /// Executes a call of the version in force.
     pub(super) fn call(&mut self, call: &Call) -> Done {
         let mut reply = Reply::new(call.reply_max);
         // The log contains the calls of timers that are due.
@@ -51,48 +62,74 @@ impl ServiceCopy {
         let answer = call.action.execute(&mut *self.machine, context, &mut reply);
         Done { answer, messages: std::mem::take(&mut self.effects.messages) }
     }
+
+    /// Replaces the copy by one of the program `age`, which is restored from a snapshot of this one.
+    fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
+        let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
+        let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));
+        *self = Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
+        Ok(())
+    }
+
+    /// Puts the version of a call into force, if it is a later one.
+    pub(super) fn advance(&mut self, call: &Call, log: &Executed) -> Result<(), Box<Finding>> {
+        if call.context.version() <= self.version {
+            return Ok(());
+        }
+        let at = (call.context.index(), 0);
+        if self.me.age() == Age::Old {
+            self.hand_over(Age::New, at)?;
+        }
+        self.version = call.context.version();
+        let migrated = migrate(&mut *self.machine, self.plan.build(Age::New).versions().own());
+        let found = migrated.and_then(|()| snapshot_of(&*self.machine));
+        let found = found.map_err(|error| Finding::MigrationFailed { by: self.me, error })?;
+        log.compare_migrated(self.me, &found).map_or(Ok(()), |finding| Err(finding.into()))
+    }
+
+    /// Executes a call, and compares the result with that of a replica.
+    fn repeat(&mut self, (call, known, by): &(Call, Done, Replica), log: &Executed) -> Result<(), Box<Finding>> {
+        self.advance(call, log)?;
+        let found = self.call(call);
+        if found == *known {
+            return Ok(());
+        }
+        Err(Finding::Results { call: call.clone(), by: [*by, self.me], found: [known.clone(), found] }.into())
+    }
 }
 
-/// Executes a log on a new copy, and compares all results and states. With random numbers, the copy
-/// is replaced now and then by one that is restored from a snapshot.
-pub(super) fn replay(plan: &Arc<Plan>, log: &Executed, mut restores: Option<&mut SmallRng>) -> Option<Finding> {
-    let mut copy = ServiceCopy::new(plan);
-    let mut me = Replica::copy(false);
+/// Executes a log on a new copy of each program, and compares all results and states. Another copy
+/// is replaced now and then by one that is restored from its snapshot. Until the version changes,
+/// that one may be of the other program.
+pub(super) fn replay(plan: &Plan, log: &Executed, restores: &mut SmallRng) -> Option<Finding> {
+    let whole = plan.ages().iter().try_for_each(|age| replay_from(plan, *age, log, None));
+    whole.and_then(|()| replay_from(plan, Age::New, log, Some(restores))).err().map(|finding| *finding)
+}
+
+fn replay_from(plan: &Plan, age: Age, log: &Executed, mut restores: Option<&mut SmallRng>) -> Result<(), Box<Finding>> {
+    let mut copy = ServiceCopy::new(plan, age);
     let mut reads = log.reads.iter().peekable();
     // Reads at an index see the write at the same index.
-    let mut read_until = |end: LogIndex, copy: &mut ServiceCopy, me: Replica| {
+    let mut read_until = |end: LogIndex, copy: &mut ServiceCopy<'_>| -> Result<(), Box<Finding>> {
         while let Some((_, calls)) = reads.next_if(|(index, _)| **index < end) {
-            if let Some(finding) = calls.iter().find_map(|known| compare(copy, known, me)) {
-                return Some(finding);
-            }
+            calls.iter().try_for_each(|known| copy.repeat(known, log))?;
         }
-        None
+        Ok(())
     };
     for (&at, known) in &log.calls {
-        let finding = read_until(at.0, &mut copy, me).or_else(|| compare(&mut copy, known, me));
-        if finding.is_some() {
-            return finding;
-        }
+        read_until(at.0, &mut copy)?;
+        copy.repeat(known, log)?;
         let Some(state) = log.states.get(&at) else { continue };
         if let Some(rng) = &mut restores
             && rng.random_bool(RESTORES)
         {
-            copy = match ServiceCopy::restored(plan, state) {
-                Ok(copy) => copy,
-                Err(error) => return Some(Finding::Unrestorable { at, error }),
-            };
-            me = Replica::copy(true);
+            let goes_back = plan.is_before_change(copy.version) && rng.random();
+            copy.hand_over(if goes_back { Age::Old } else { Age::New }, at)?;
         }
-        let found = copy.state();
-        if found != *state {
-            return Some(Finding::States { at, by: [known.2, me], found: [state.clone(), found] });
+        let found = copy.state().map_err(|error| Finding::Unwritable { at, by: copy.me, error })?;
+        if copy.me.writes_like(known.2) && found != *state {
+            return Err(Finding::States { at, by: [known.2, copy.me], found: [state.clone(), found] }.into());
         }
     }
-    read_until(LogIndex::MAX, &mut copy, me)
-}
-
-/// Executes a call on a copy, and compares the result.
-fn compare(copy: &mut ServiceCopy, (call, known, by): &(Call, Done, Replica), me: Replica) -> Option<Finding> {
-    let found = copy.call(call);
-    (found != *known).then(|| Finding::Results { call: call.clone(), by: [*by, me], found: [known.clone(), found] })
+    read_until(LogIndex::MAX, &mut copy)
 }

@@ -121,13 +121,16 @@ pub const HISTORY_MAX: usize = 1 << 17;
 /// Result of a check.
 pub type Result = std::result::Result<(), Violation>;
 
+/// Tells reads from writes, for a version in force.
+pub type Classifier = fn(u32, &[u8]) -> Class;
+
 /// All checkers of a world.
 #[derive(Debug)]
 pub struct Checkers {
     mode: Mode,
     limits: Limits,
     digest_key: DigestKey,
-    classify: fn(u32, &[u8]) -> Class,
+    classifiers: Vec<Classifier>,
     votes: votes::Votes,
     pre_vote: pre_vote::PreVote,
     elected: elected::Elected,
@@ -152,21 +155,21 @@ pub struct Checkers {
     log_time: log_time::LogTime,
     same_answer: same_answer::SameAnswer,
     aggregated: aggregated::Aggregated,
-    /// Number of callbacks of each node's service so far.
-    callbacks: BTreeMap<NodeId, u64>,
+    /// Number of callbacks of each node's service so far, and the version that it executes.
+    callbacks: BTreeMap<NodeId, (u64, u32)>,
     /// Scanned part of each node's log.
     seen: BTreeMap<NodeId, Seen>,
 }
 
 impl Checkers {
     /// Creates checkers for a group that starts with the membership `first`. All its nodes share
-    /// `config`, and their service classifies requests with `classify`.
-    pub fn new(config: &NodeConfig, first: &Membership, classify: fn(u32, &[u8]) -> Class) -> Self {
+    /// `config`, and each of their programs classifies requests with one of `classifiers`.
+    pub fn new(config: &NodeConfig, first: &Membership, classifiers: Vec<Classifier>) -> Self {
         Self {
             mode: config.mode,
             limits: config.limits,
             digest_key: config.digest_key,
-            classify,
+            classifiers,
             votes: votes::Votes::default(),
             pre_vote: pre_vote::PreVote::default(),
             elected: elected::Elected::default(),
@@ -349,9 +352,10 @@ impl Checkers {
             self.leader_completeness.committed(id, index, term, node.consensus().term())?;
         }
         let hash = applier.service().state_hash();
-        // Timers and callbacks of sessions may change the state at any entry.
+        // Timers and callbacks of sessions may change the state at any entry, and so does a migration.
         let counters = applier.counters();
         let callbacks = counters.timers_fired + counters.sessions_opened + counters.sessions_ended;
+        let callbacks = (callbacks, applier.settings().service_version());
         if self.callbacks.insert(id, callbacks) != Some(callbacks) {
             self.read_only.started(id);
         }
@@ -375,8 +379,7 @@ impl Checkers {
         if index.is_multiple_of(self_check::EVERY) {
             self_check::applier(id, applier)?;
         }
-        // If the service has no state hash, compare at least the session tables.
-        self.same_state.applied(id, index, applier.state_hash().unwrap_or_else(|| sessions.hash()))
+        self.check_hash(id, index, applier)
     }
 
     /// Checks a node that has replaced its state with a snapshot of everything up to `index`.
@@ -385,7 +388,13 @@ impl Checkers {
         self_check::applier(id, applier)?;
         self.same_log.installed(id, index);
         self.read_only.started(id);
-        self.same_state.applied(id, index, applier.state_hash().unwrap_or_else(|| applier.sessions().hash()))
+        self.check_hash(id, index, applier)
+    }
+
+    fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
+        // If the service has no state hash, compare at least the session tables.
+        let hash = applier.state_hash().unwrap_or_else(|| applier.sessions().hash());
+        self.same_state.applied((id, applier.service().version()), index, hash)
     }
 
     /// Checks a node that answers a read that has no log entry of its own.
@@ -511,12 +520,11 @@ impl Checkers {
             let Some(record) = log.get(index) else { continue };
             self.log_matching.holds(id, index, record.term, log.term_at(index - 1), &record.entry)?;
             bodies::holds(&self.digest_key, id, index, &record.entry, &record.body)?;
-            read_only::marked(
-                id,
-                index,
-                &record.entry,
-                (self.classify)(log.settings_at(index).service_version(), &record.body),
-            )?;
+            // An old program takes a read that it cannot decode for a write.
+            let version = log.settings_at(index).service_version();
+            let marked =
+                |classify: &Classifier| read_only::marked(id, index, &record.entry, classify(version, &record.body));
+            self.classifiers.iter().map(marked).reduce(Result::or).unwrap_or(Ok(()))?;
             if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
                 return Err(Violation::OwnRemovalStored { node: id, index });
             }

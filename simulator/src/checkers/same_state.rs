@@ -1,5 +1,5 @@
 //! Equal logs lead to equal states: the hashes of service and session table agree at equal indices
-//! (protocol.md §6.10).
+//! (protocol.md §6.10). Programs of different versions may hash an equal state differently (§7.13).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,24 +7,24 @@ use hovercraft_core::{LogIndex, NodeId};
 
 use super::{Result, Violation, bound};
 
-/// State hash at every index.
+/// State hash at every index, for each version of the program.
 #[derive(Debug, Default)]
 pub struct SameState {
-    hashes: BTreeMap<LogIndex, u64>,
+    hashes: BTreeMap<(LogIndex, u32), u64>,
     /// Nodes whose service a scenario damages on purpose.
     pub(super) excused: BTreeSet<NodeId>,
 }
 
 impl SameState {
-    /// Checks the state hash of a node that has executed `index`.
+    /// Checks the state hash of a node that has executed `index` with the version `program`.
     ///
     /// # Errors
     /// Another node had a different hash at this index.
-    pub fn applied(&mut self, node: NodeId, index: LogIndex, hash: u64) -> Result {
+    pub fn applied(&mut self, (node, program): (NodeId, u32), index: LogIndex, hash: u64) -> Result {
         if self.excused.contains(&node) {
             return Ok(());
         }
-        let known = *self.hashes.entry(index).or_insert(hash);
+        let known = *self.hashes.entry((index, program)).or_insert(hash);
         bound(&mut self.hashes);
         if known == hash { Ok(()) } else { Err(Violation::StatesDiffer { node, index, found: hash, known }) }
     }
@@ -47,7 +47,7 @@ mod tests {
     fn equal_states_are_accepted() {
         let mut checker = SameState::default();
         for (node, index, hash) in [(N1, 1, 10), (N1, 2, 20), (N2, 1, 10), (N2, 2, 20)] {
-            assert_eq!(checker.applied(node, index, hash), Ok(()));
+            assert_eq!(checker.applied((node, 1), index, hash), Ok(()));
         }
     }
 
@@ -62,8 +62,9 @@ mod tests {
     #[test]
     fn a_different_state_is_found() {
         let mut checker = SameState::default();
-        assert_eq!(checker.applied(N1, 1, 10), Ok(()));
+        assert_eq!(checker.applied((N1, 1), 1, 10), Ok(()));
         let differ = Violation::StatesDiffer { node: N2, index: 1, found: 11, known: 10 };
-        assert_eq!(checker.applied(N2, 1, 11), Err(differ));
+        assert_eq!(checker.applied((N2, 1), 1, 11), Err(differ));
+        assert_eq!(checker.applied((N2, 2), 1, 11), Ok(()), "a program of another version");
     }
 }

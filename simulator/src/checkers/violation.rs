@@ -441,9 +441,25 @@ pub enum Violation {
     /// [`crate::check()`].
     #[error("the service is not deterministic: {what}")]
     NotDeterministic { what: String },
+    /// The new program of a service does not behave like the old one before the version changes, or
+    /// cannot take over its state; see [`Check::upgrade_from`](crate::Check::upgrade_from).
+    #[error("the upgrade is not safe: {what}")]
+    UpgradeUnsafe { what: String },
+    /// A leader has changed the version of the service too early.
+    #[error(
+        "the version changes when all members can execute it (protocol.md §7.11): index {index} puts version \
+         {version} into force, but {member:?} has never run the new program"
+    )]
+    VersionTooEarly { index: LogIndex, version: u32, member: MemberId },
+    /// A node has not executed the version of the service that the log has put into force.
+    #[error("the log decides the version of the service (protocol.md §7.11): {what}")]
+    WrongVersion { what: String },
     /// A condition that the author of the service has stated does not hold; see [`crate::check()`].
     #[error("{what}")]
     InvariantBroken { what: String },
+    /// The service cannot write a snapshot, or cannot restore one; see [`crate::check()`].
+    #[error("{what}")]
+    SnapshotFails { what: String },
     /// The service panicked; see [`crate::check()`].
     #[error("the service panicked {what}")]
     ServicePanicked { what: String },

@@ -53,6 +53,7 @@ use hovercraft_core::{LogIndex, StateMachine, Term};
 pub use actor::{ClientHandle, Operation};
 pub use rule::Rule;
 
+use crate::world::Program;
 use crate::{Registers, World, WorldConfig};
 
 /// Maximum virtual time for one step of a scenario.
@@ -103,6 +104,11 @@ impl Setup {
     pub fn with(mut self, change: impl FnOnce(&mut WorldConfig)) -> Self {
         change(&mut self.config);
         self
+    }
+
+    /// Starts all nodes with the first of these programs; see [`World::with_programs`].
+    pub fn of_programs(self, programs: Vec<Program>) -> Scenario {
+        Scenario { world: World::with_programs(self.config, programs) }
     }
 
     /// Starts all nodes with registers as their service.

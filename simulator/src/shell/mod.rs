@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use crate::check::Simulation;
 use crate::page::{About, page};
 use crate::swarm::shrink::{Shrunk, run_again, shrink_simulation};
-use crate::swarm::{Case, Report, Verdict, seed_of};
+use crate::swarm::{Case, Report, Verdict};
 
 /// Environment variable with a run that [`Check::runs`](crate::check::Check::runs) executes instead of a swarm.
 const REPLAY: &str = "HOVERCRAFT_REPLAY";
@@ -126,7 +126,7 @@ fn first_failure(simulation: &Simulation, swarm: u64, count: u64) -> Option<(u64
                     if number >= end.load(Ordering::Relaxed) {
                         return;
                     }
-                    let report = simulation.run(&Case::of(seed_of(swarm, number)));
+                    let report = simulation.run(&Case::of(simulation.seed_of(swarm, number)));
                     if !report.has_failed() {
                         continue;
                     }

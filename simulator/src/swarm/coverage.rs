@@ -12,6 +12,8 @@ pub const STATES: &[(&str, &str)] = &[
     ("vote requests ignored by the preferred candidate", "votes_withheld"),
     ("answers given in place of failed repliers", "replies_taken_over"),
     ("membership changes proposed", "memberships_proposed"),
+    ("programs replaced by another one", "programs_replaced"),
+    ("programs refused: too old", "programs_refused"),
     ("log entries replaced by a new leader", "entries_replaced"),
     ("entries committed without a commit notice", "entries_committed_without_notice"),
     ("aggregators armed", "aggregator_arms_confirmed"),

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hovercraft_core::node::StopReason;
 use hovercraft_core::session::SessionLimits;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -17,6 +16,7 @@ use super::operator::Operator;
 use super::options::Options;
 use super::partitions::{aggregator_pairs, around_leader, gateway_pairs, pairs, sides};
 use super::paths::PathFaults;
+use super::rollout::Rollout;
 use super::stragglers::Stragglers;
 use crate::streams::stream;
 use crate::world::{DiskConfig, DiskFault};
@@ -38,6 +38,7 @@ pub(super) struct Injector {
     /// Pause that holds each paused node.
     paused: BTreeMap<u16, FaultId>,
     operator: Operator,
+    rollout: Option<Rollout>,
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
@@ -61,7 +62,8 @@ impl Injector {
         if let Some((slow, processing)) = options.slow {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
-        let mut injector = Self::default();
+        let mut injector =
+            Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
         world.impersonate(options.imposters);
         if options.forgeries {
             injector.forger.listen(world);
@@ -82,13 +84,16 @@ impl Injector {
         &self.operator.affected
     }
 
-    /// Describes the next membership change that is not finished, if there is one.
+    /// Describes the next membership change or upgrade that is not finished, if there is one.
     pub(super) fn unfinished(&self, world: &World) -> Option<String> {
-        self.operator.unfinished(world)
+        self.operator.unfinished(world).or_else(|| self.rollout.as_ref()?.unfinished(world))
     }
 
     /// Starts and ends all faults that are due.
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
+        if let Some(rollout) = &mut self.rollout {
+            rollout.act(options, world, &mut self.operator);
+        }
         self.operator.act(world);
         self.stragglers.act(world);
         while self.next() <= world.now() {
@@ -260,7 +265,7 @@ impl Injector {
         }
         for node in self.down.remove(&id).unwrap_or_default() {
             world.set_disk_fault(node, None);
-            self.restart(world, node);
+            self.operator.restart(world, node);
         }
     }
 
@@ -273,6 +278,7 @@ impl Injector {
             world.set_disks(disk);
         }
         self.operator.heal();
+        self.rollout.iter_mut().for_each(|rollout| rollout.heal(world));
         self.due.clear();
         if world.aggregators() > 0 {
             world.resume_aggregator(0);
@@ -291,7 +297,7 @@ impl Injector {
             // process always ends after that.
             let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
             if (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none() || is_stopping {
-                self.restart(world, id);
+                self.operator.restart(world, id);
             }
         }
         world.end_hangs();
@@ -301,19 +307,6 @@ impl Injector {
         }
         self.stragglers.heal(world);
         self.operator.affected = lasting::begin(options, world);
-    }
-
-    /// Restarts a node, even if its scheduled crash has not happened yet.
-    fn restart(&mut self, world: &mut World, id: u16) {
-        let turned_away = matches!(
-            world.host(id).stopped(),
-            Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
-        );
-        let can_return = world.host(id).member().is_some() && !world.is_gone(id);
-        if can_return && !turned_away && !self.operator.is_dead(id) && !self.operator.has_rolled_back(id) {
-            world.kill(id);
-            world.start(id);
-        }
     }
 
     fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {

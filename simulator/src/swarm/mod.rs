@@ -31,6 +31,7 @@ mod random;
 mod recovery;
 mod registers;
 mod reminders;
+mod rollout;
 mod sessions;
 pub mod shrink;
 mod stragglers;

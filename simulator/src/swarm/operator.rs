@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
+use hovercraft_core::node::StopReason;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
@@ -17,6 +18,8 @@ use rand::{Rng, SeedableRng};
 
 use super::fault_kinds::FaultKind;
 use super::faults::Fault;
+use super::options::{Options, REPLACEABLE_MIN};
+use super::rollout::is_outdated;
 use crate::World;
 use crate::world::DataCopy;
 
@@ -40,6 +43,8 @@ pub(super) struct Operator {
     /// Nodes that never return.
     dead: BTreeSet<u16>,
     healed: bool,
+    /// Whether the run upgrades nodes without disks. Each of them must be replaced.
+    replaces_all: bool,
     /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted
     /// entries.
     pub(super) affected: BTreeSet<u16>,
@@ -80,6 +85,10 @@ enum Task {
 }
 
 impl Operator {
+    pub(super) fn new(options: &Options) -> Self {
+        Self { replaces_all: options.upgrades() && options.disk.is_none(), ..Self::default() }
+    }
+
     /// Adds a task, to be done after all others.
     pub(super) fn enqueue(&mut self, fault: Fault) {
         self.waiting.push_back(fault);
@@ -95,9 +104,56 @@ impl Operator {
         self.dead.contains(&id)
     }
 
+    /// Lets a dead node return after all.
+    pub(super) fn revive(&mut self, id: u16) {
+        self.dead.remove(&id);
+    }
+
+    /// Returns whether a node may continue from its disk.
+    pub(super) fn may_restart(&self, world: &World, id: u16) -> bool {
+        let turned_away = matches!(
+            world.host(id).stopped(),
+            Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
+        );
+        let can_return = world.host(id).member().is_some() && !world.is_gone(id);
+        can_return && !turned_away && !self.is_dead(id) && !self.has_rolled_back(id)
+    }
+
+    /// Restarts a node that may return, even if its scheduled crash has not happened yet.
+    pub(super) fn restart(&self, world: &mut World, id: u16) {
+        if self.may_restart(world, id) {
+            world.kill(id);
+            world.start(id);
+        }
+    }
+
+    /// Begins to replace a member by a new incarnation, unless the operator is busy or the group
+    /// needs that member. Returns whether it has begun.
+    pub(super) fn replace(&mut self, world: &mut World, id: u16) -> bool {
+        let may_begin = self.task.is_none()
+            && self.settled(world).is_some_and(|members| {
+                members.of_node(NodeId(id)).is_some() && (world.is_gone(id) || self.can_lose(world, members, Some(id)))
+            });
+        if may_begin {
+            self.task = self.admits(world, id, true);
+        }
+        may_begin
+    }
+
+    /// Begins to remove a dead member, unless the operator is busy or the group would become too
+    /// small. Returns whether it has begun.
+    pub(super) fn remove_dead(&mut self, world: &World, id: u16) -> bool {
+        let may_begin =
+            self.task.is_none() && self.settled(world).is_some_and(|members| self.can_remove(world, members, id));
+        if may_begin {
+            self.task = Some(Task::Removes { id, kills: false });
+        }
+        may_begin
+    }
+
     /// Returns whether a node has an old copy of its data. The operator replaces it, so it must not
     /// restart.
-    pub(super) fn has_rolled_back(&self, id: u16) -> bool {
+    fn has_rolled_back(&self, id: u16) -> bool {
         matches!(self.task, Some(Task::RollsBack { id: other }) if other == id)
     }
 
@@ -267,7 +323,10 @@ impl Operator {
     fn can_remove(&self, world: &World, members: &Membership, id: u16) -> bool {
         let without = members.without(NodeId(id)).ok();
         without.is_some_and(|next| {
-            self.can_lose(world, &next, None) && clients_find(world, &next, |other| !self.is_dead(other))
+            let is_large_enough = !self.replaces_all || next.incoming().count() >= REPLACEABLE_MIN.into();
+            is_large_enough
+                && self.can_lose(world, &next, None)
+                && clients_find(world, &next, |other| !self.is_dead(other))
         }) && self.can_lose(world, members, None)
     }
 
@@ -278,6 +337,7 @@ impl Operator {
             && !world.is_gone(id)
             && !self.dead.contains(&id)
             && !self.has_rolled_back(id)
+            && !(self.replaces_all && is_outdated(world, id))
     }
 
     /// Returns whether a majority is alive without this node. That must hold now, and when all

@@ -99,6 +99,12 @@ pub struct Options {
     pub rollbacks: bool,
     /// Whether the settings of the cluster change, and the configurations of nodes differ.
     pub settings: bool,
+    /// Whether the nodes begin with an old program and get the new one; see [`Options::upgrades`].
+    pub upgrade: bool,
+    /// Whether nodes go back to the old program during an upgrade.
+    pub downgrades: bool,
+    /// Whether durable nodes may get the new program all at once.
+    pub upgrade_at_once: bool,
     /// Whether requests must name their cluster; see [`Options::names_cluster`].
     pub cluster_ids: bool,
     /// Whether a second cluster uses the same multicast addresses. Only if requests name their
@@ -221,6 +227,9 @@ pub struct Options {
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
 const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
 
+/// Minimum number of voters with which a group survives the replacement of one.
+pub(super) const REPLACEABLE_MIN: u16 = 3;
+
 /// Maximum value of a clock when its process starts.
 const CLOCK_START_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -274,7 +283,13 @@ impl Options {
 
     /// Returns whether the membership may change.
     pub fn changes_members(&self) -> bool {
-        self.joins || self.leaves || self.replaces || self.rolls_back()
+        self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades()
+    }
+
+    /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes to
+    /// replace one. A service without an old program ignores it.
+    pub fn upgrades(&self) -> bool {
+        self.upgrade && self.mode != Mode::Unreplicated && (self.disk.is_some() || self.nodes >= REPLACEABLE_MIN)
     }
 
     /// Returns whether nodes continue from old copies of their data.
@@ -449,6 +464,9 @@ impl Options {
             transfers: changes("transfers"),
             rollbacks: draw.chance("rollbacks", 0.4),
             settings: draw.chance("settings", 0.25),
+            upgrade: draw.chance("upgrade", if durable { 0.3 } else { 0.15 }),
+            downgrades: draw.chance("downgrades", 0.6),
+            upgrade_at_once: draw.chance("upgrade at once", 0.25),
             cluster_ids: draw.chance("cluster ids", 0.5),
             neighbour: draw.chance("neighbour", 0.25),
             slow_services: draw.chance("slow services", 0.25),
@@ -532,6 +550,10 @@ impl Options {
             options.large = 0.3;
         }
         options.set_mode(mode);
+        // Clients must still have operations when the version changes.
+        if options.upgrades() {
+            options.think = options.think.max(options.fault_time / (2 * options.operations as u32));
+        }
         options
     }
 }

@@ -12,18 +12,22 @@ use super::neighbour::Neighbour;
 use super::options::Options;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
-use super::workload::Workload;
+use super::workload::{Workload, age_of_client};
 use super::{background_work, drill};
 use crate::check::executed::Logs;
 use crate::check::judge;
 use crate::check::observed::Observed;
-use crate::check::plan::Plan;
+use crate::check::plan::{Age, Plan};
 use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
+use crate::world::Program;
 use crate::{World, WorldConfig, panics};
 
 /// Number of operations that each client submits after the faults have ended.
 const OPERATIONS_AFTER: usize = 3;
+
+/// Number of operations that each client submits after an upgrade is finished.
+const OPERATIONS_AFTER_UPGRADE: usize = 8;
 
 /// Executes a run with any service.
 pub(crate) fn run_plan(
@@ -31,6 +35,7 @@ pub(crate) fn run_plan(
     recording: Option<RecordingConfig>,
     plan: &Arc<Plan>,
 ) -> (Report, Option<Recording>) {
+    let (options, plan) = &reconcile(options, plan);
     // Without a log, each process executes requests of its own.
     let logs = Logs::new(options.mode != Mode::Unreplicated);
     let (mut slot, mut workload) = (None, None);
@@ -38,7 +43,7 @@ pub(crate) fn run_plan(
     let verdict = panics::catch(|| {
         let config = WorldConfig { recording, workers: true, ..options.world() };
         let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
-        let world = slot.insert(observed_world(config, plan, &logs));
+        let world = slot.insert(observed_world(options, config, plan, &logs));
         let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
         judge_run(options, world, workload, plan, &watch, waits_for)
     });
@@ -68,10 +73,24 @@ pub(crate) fn run_plan(
     (report, recording)
 }
 
+/// Returns options and a plan that agree on whether the run has an upgrade.
+fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
+    let old = plan.old.clone().filter(|_| options.upgrades());
+    (Options { upgrade: old.is_some(), ..options.clone() }, Arc::new(Plan { old, ..plan.clone() }))
+}
+
 /// Creates a world whose replicas record their calls in `logs`.
-fn observed_world(config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
-    let (plan, logs) = (plan.clone(), logs.clone());
-    World::with_machines(config, plan.classify, Box::new(move |id| Box::new(Observed::new(plan.clone(), &logs, id))))
+fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
+    if plan.new.is_typed() || plan.old.is_some() {
+        let introduction = |number| plan.build(age_of_client(options, number)).versions().own().introduction().emit();
+        config.introductions = (0..config.clients).map(introduction).collect();
+    }
+    let program = |age: Age| {
+        let (build, plan, logs) = (plan.build(age), plan.clone(), logs.clone());
+        let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
+        Program::erased(make, build.versions().clone(), build.classifier())
+    };
+    World::with_programs(config, plan.ages().iter().copied().map(program).collect())
 }
 
 /// Executes all phases. Returns a description of what did not recover, if anything.
@@ -79,9 +98,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     let mut injector = Injector::new(options, world);
     let mut neighbour = Neighbour::start(options);
     let end = world.now() + options.fault_time;
-    let goes_on = |world: &World, workload: &Workload| {
-        world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
-    };
+    let goes_on = |world: &World, workload: &Workload| goes_on(world, workload, watch);
     while world.now() < end && goes_on(world, workload) {
         if let Some(neighbour) = &mut neighbour {
             neighbour.act(world);
@@ -92,36 +109,57 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         advance(world, next);
     }
     injector.heal(options, world);
-    workload.finish(world, OPERATIONS_AFTER);
+    // The upgrade may end after the last operation, so clients then use the new version once more.
+    let rounds = [Some(OPERATIONS_AFTER), options.upgrades().then_some(OPERATIONS_AFTER_UPGRADE)];
+    for operations in rounds.into_iter().flatten() {
+        workload.finish(world, operations);
+        if let Some(what) = recover(options, world, workload, &mut injector, watch) {
+            return Some(what);
+        }
+    }
+    if !goes_on(world, workload) {
+        return None;
+    }
+    let mut result =
+        drill::meet_again(options, world, workload).and_then(|()| background_work::finish(options, world, workload));
+    if options.drill {
+        result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
+    }
+    workload.check_sessions(options, world);
+    world.finish_workers();
+    result.err()
+}
+
+/// Runs until the cluster has recovered and has answered all clients. Returns a description of what
+/// is missing after [`HEAL_BOUND`], if anything.
+fn recover(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    injector: &mut Injector,
+    watch: &ErrorWatch,
+) -> Option<String> {
     let end = world.now() + HEAL_BOUND;
     let (mut waits_for, mut steady) = (None, StableLeader::default());
-    while goes_on(world, workload) {
+    while goes_on(world, workload, watch) {
         injector.act(options, world);
         workload.act(options, world);
         if let Some(what) = steady.overdue_request(world, options.tick) {
             return Some(what);
         }
-        waits_for = unfinished(options, world, workload, &injector);
+        waits_for = unfinished(options, world, workload, injector);
         if waits_for.is_none() || world.now() >= end {
             break;
         }
         let next = end.min(workload.next(options)).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }
-    match waits_for {
-        Some(what) => Some(format!("{HEAL_BOUND:?} after the last fault, {what}")),
-        None if goes_on(world, workload) => {
-            let mut result = drill::meet_again(options, world, workload)
-                .and_then(|()| background_work::finish(options, world, workload));
-            if options.drill {
-                result = result.and_then(|()| drill::run(options, world, workload, injector.affected()));
-            }
-            workload.check_sessions(options, world);
-            world.finish_workers();
-            result.err()
-        }
-        None => None,
-    }
+    waits_for.map(|what| format!("{HEAL_BOUND:?} after the last fault, {what}"))
+}
+
+/// Returns whether the run has not failed so far.
+fn goes_on(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
+    world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
 }
 
 /// Advances the time to `at`, or until a client has a completion.
@@ -172,9 +210,9 @@ mod tests {
     use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
     use super::*;
-    use crate::Registers;
     use crate::check::executed::lock;
     use crate::swarm::{registers, run_options, seed_of};
+    use crate::{Registers, Simulation};
 
     /// Registers that log an error from index 20 on.
     #[derive(Default)]
@@ -208,7 +246,7 @@ mod tests {
     #[test]
     fn a_logged_error_fails_the_run_at_once() {
         let options = Options::draw(seed_of(1, 1));
-        let (report, _) = registers::simulation_of(Complaining::default).run_options(&options, None);
+        let (report, _) = Simulation::from(registers::check_of(Complaining::default)).run_options(&options, None);
         let Verdict::Safety(Violation::ErrorLogged { what }) = &report.verdict else { panic!("{}", report.verdict) };
         assert!(what.contains("test error") && what.contains("index=2"), "{what}");
         assert!(report.time < run_options(&options).time, "the run did not end at the error");
@@ -216,10 +254,10 @@ mod tests {
     #[test]
     fn the_log_order_proves_histories_linearizable() {
         for number in 0..10 {
-            let options = Options::draw(seed_of(2, number));
-            let (plan, logs) = (registers().plan(), Logs::new(options.mode != Mode::Unreplicated));
+            let (options, plan) = reconcile(&Options::draw(seed_of(2, number)), &registers().plan());
+            let logs = Logs::new(options.mode != Mode::Unreplicated);
             let mut workload = Workload::new(&options, plan.clone(), logs.clone());
-            let mut world = observed_world(options.world(), &plan, &logs);
+            let mut world = observed_world(&options, options.world(), &plan, &logs);
             assert_eq!(run_phases(&options, &mut world, &mut workload, &ErrorWatch::default()), None);
             let log = logs.all().remove(0);
             let indices = judge::indices(&lock(&log), &workload.operations);

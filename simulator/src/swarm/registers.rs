@@ -1,5 +1,8 @@
 //! The service of the project's own swarm: registers that give answers of any length, with the
 //! requests of their clients and their model.
+//!
+//! The service has two versions. The second one knows further requests, fills long answers in
+//! another way, and hashes its state differently.
 
 use std::time::Duration;
 
@@ -15,7 +18,7 @@ use super::model::{RegisterModel, RegisterOp};
 use super::options::Options;
 use super::reminders::Reminders;
 use crate::check::plan::SimulatedClient;
-use crate::check::{Bytewise, Simulation, check};
+use crate::check::{Bytewise, Check, Simulation, check};
 use crate::registers::{Registers, Request, decode_reply, describe_reply, describe_request};
 use crate::streams::scramble;
 
@@ -29,6 +32,10 @@ const DRILL: u64 = 1 << 40;
 const REMINDS: u64 = 1 << 63;
 /// Bit in the tag of a write after which snapshots have [`PADDING`] more bytes.
 const PADS: u64 = 1 << 62;
+/// Bit in the tag of a request that only version 2 knows.
+const NEWER: u64 = 1 << 61;
+/// Share of such requests in a run with an upgrade.
+const NEWER_SHARE: f64 = 0.15;
 /// Enough bytes for a snapshot of five chunks.
 const PADDING: usize = 33_000;
 
@@ -37,11 +44,13 @@ const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
 pub fn registers() -> Simulation {
-    simulation_of(Parallel::<LongRegisters, Bytewise>::default)
+    check_of(Parallel::<LongRegisters<2>, Bytewise>::default)
+        .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
+        .into()
 }
 
-/// Returns the simulation of a service that answers like [`LongRegisters`].
-pub(super) fn simulation_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) -> Simulation {
+/// Returns the check of a service that answers like [`LongRegisters`].
+pub(super) fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) -> Check<M, Bytewise> {
     check(new)
         .generators(|options, _| {
             let options = options.clone();
@@ -63,7 +72,6 @@ pub(super) fn simulation_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync +
         )
         .sessionless_writes()
         .deterministic()
-        .into()
 }
 
 /// Draws a request of a client. Every request is different.
@@ -105,7 +113,8 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     let reply_len = if !client.has_session && matches!(request, Request::Get(_)) { 8 } else { reply_len };
     let reminds = if client.details.random_bool(options.reminders) { REMINDS } else { 0 };
     let pads = if options.large_states { PADS } else { 0 };
-    tagged(&request, len_min, reply_len, value | reminds | pads).into()
+    let newer = if options.upgrades() && client.details.random_bool(NEWER_SHARE) { NEWER } else { 0 };
+    tagged(&request, len_min, reply_len, value | reminds | pads | newer).into()
 }
 
 /// Returns a request that wants an answer of `reply_len` bytes, with a tag at its end. The tag
@@ -121,28 +130,30 @@ fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<
 /// Maximum length of an answer that a request can want.
 const REPLY_MAX: usize = 1 << 16;
 
-/// Makes an answer as long as its request wants. Each further word is one more than the word
-/// before, so that no part of an answer fits into another one.
-fn lengthen(request: &[u8], reply: &mut Reply) {
+/// Makes an answer as long as its request wants. Each further word exceeds the word before by the
+/// version in force, so that no part of an answer fits into another one.
+fn lengthen(request: &[u8], version: u32, reply: &mut Reply) {
     let wanted = request.len().checked_sub(16).and_then(|at| request[at..].first_chunk::<8>());
     let wanted = wanted.map_or(0, |len| u64::from_be_bytes(*len) as usize);
     // Requests of the drill state no length.
     let wanted = if wanted > REPLY_MAX { 0 } else { wanted };
     let Some(value) = decode_reply(reply.as_bytes()) else { return };
-    let words: Vec<[u8; 8]> =
-        (1..wanted.div_ceil(8) as u64).map(|word| value.wrapping_add(word).to_be_bytes()).collect();
+    let words: Vec<[u8; 8]> = (1..wanted.div_ceil(8) as u64)
+        .map(|word| value.wrapping_add(word * u64::from(version)).to_be_bytes())
+        .collect();
     reply.write(&words.as_flattened()[..wanted.saturating_sub(8)]);
 }
 
-/// [`Registers`] that give answers of any length, set timers and send messages.
+/// [`Registers`] that give answers of any length, set timers and send messages, in a program of the
+/// version `VERSION`.
 #[derive(Clone, Debug, Default)]
-pub struct LongRegisters {
+pub struct LongRegisters<const VERSION: u32> {
     registers: Registers,
     reminders: Reminders,
     is_padded: bool,
 }
 
-impl LongRegisters {
+impl<const VERSION: u32> LongRegisters<VERSION> {
     /// Executes the part of a write that its tag asks for.
     fn remind(&mut self, context: &mut Context<'_>, request: &[u8]) {
         self.reminders.check(context);
@@ -154,6 +165,15 @@ impl LongRegisters {
     }
 }
 
+/// Refuses a request that the version in force does not know. Returns whether it has.
+fn refuses(context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+    let is_unknown = context.version() < 2 && tag_of(request) & NEWER != 0;
+    if is_unknown {
+        reply.refuse("version 1 does not know this request");
+    }
+    is_unknown
+}
+
 fn tag_of(request: &[u8]) -> u64 {
     request.last_chunk().map_or(0, |tag| u64::from_be_bytes(*tag))
 }
@@ -163,7 +183,7 @@ fn register_of(request: &[u8]) -> u64 {
 }
 
 /// The tag of a request decides its cost, and whether it claims a second partition.
-impl ParallelMachine for LongRegisters {
+impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
     const PARTITIONS: usize = 4;
 
     fn cost(request: &[u8]) -> Duration {
@@ -180,9 +200,12 @@ impl ParallelMachine for LongRegisters {
     }
 
     fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if refuses(context, request, reply) {
+            return;
+        }
         parts.iter_mut().take(1).for_each(|with_timers| with_timers.remind(context, request));
         parts[register_of(request)].registers.apply(context, request, reply);
-        lengthen(request, reply);
+        lengthen(request, context.version(), reply);
     }
 
     fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
@@ -190,21 +213,29 @@ impl ParallelMachine for LongRegisters {
     }
 }
 
-impl StateMachine for LongRegisters {
+impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
+    const VERSION: u32 = VERSION;
+
     fn classify(request: &[u8]) -> Class {
         Registers::classify(request)
     }
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        if refuses(context, request, reply) {
+            return;
+        }
         self.remind(context, request);
         self.registers.apply(context, request, reply);
-        lengthen(request, reply);
+        lengthen(request, context.version(), reply);
     }
 
     fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        if refuses(context, request, reply) {
+            return;
+        }
         self.reminders.check(context);
         self.registers.query(context, request, reply);
-        lengthen(request, reply);
+        lengthen(request, context.version(), reply);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
@@ -212,7 +243,7 @@ impl StateMachine for LongRegisters {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash()
+        self.registers.state_hash().map(|hash| hash.rotate_left(VERSION))
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -239,7 +270,7 @@ mod tests {
         for wanted in [8, 9, 15, 16, 17, 3001] {
             let mut reply = Reply::new(1 << 16);
             reply.write(&5u64.to_be_bytes());
-            lengthen(&tagged(&Request::Get(1), 0, wanted, 7), &mut reply);
+            lengthen(&tagged(&Request::Get(1), 0, wanted, 7), 1, &mut reply);
             assert_eq!((reply.as_bytes().len(), decode_reply(reply.as_bytes())), (wanted, Some(5)));
             let parts: std::collections::BTreeSet<&[u8]> = reply.as_bytes().chunks(8).collect();
             assert_eq!(parts.len(), wanted.div_ceil(8));

@@ -33,6 +33,8 @@ pub(super) struct Sessions {
     /// The last call of the service that was checked.
     last: Option<(Place, QueryContext)>,
     bytes: usize,
+    /// Clients whose interface the new version of the service does not have. They miss its messages.
+    outdated: Vec<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -44,6 +46,11 @@ struct Session {
 }
 
 impl Sessions {
+    /// Creates the record of a run in which these clients do not fit the new version.
+    pub(super) fn new(outdated: Vec<usize>) -> Self {
+        Self { outdated, ..Self::default() }
+    }
+
     /// Checks all calls of the service and all events of clients since the last check.
     pub(super) fn check(&mut self, options: &Options, world: &mut World, logs: &Logs) -> Result {
         // Behind a router there are no sessions, and many logs.
@@ -61,7 +68,7 @@ impl Sessions {
         }
         for client in 0..options.clients + options.plain_clients {
             for (_, session, event) in world.events_with_sessions(client) {
-                self.taken(session.unwrap_or_default(), &event)?;
+                self.taken(session.unwrap_or_default(), &event, self.outdated.contains(&client))?;
             }
         }
         Ok(())
@@ -104,10 +111,10 @@ impl Sessions {
         Ok(())
     }
 
-    fn taken(&mut self, id: u64, event: &Event) -> Result {
+    fn taken(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
-            let is_displaced = at + KEPT < sent.len() || self.bytes > KEPT_BYTES;
+            let is_displaced = is_outdated || at + KEPT < sent.len() || self.bytes > KEPT_BYTES;
             sent.get(at).is_some_and(|message| is_displaced || message.len() > Limits::default().reply_max)
         };
         match event {

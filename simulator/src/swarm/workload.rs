@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::Mode;
+use hovercraft_core::{Class, Mode};
 use r2p2::Instant;
 use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
@@ -17,7 +17,8 @@ use super::sessions::Sessions;
 use crate::World;
 use crate::check::executed::Logs;
 use crate::check::operation::Operation;
-use crate::check::plan::{Generator, Plan, SimulatedClient};
+use crate::check::plan::{Age, Generator, Plan, SimulatedClient};
+use crate::checkers::Violation;
 use crate::streams::stream;
 
 /// A cache of this size never evicts the replies of a run.
@@ -35,6 +36,11 @@ pub(super) struct Workload {
     clients: Vec<ClientWork>,
     /// All operations, in the order of their submission.
     pub(super) operations: Vec<Operation>,
+    /// The highest version of the service that a replica has put into force.
+    version: u32,
+    /// Whether sessionless clients send nothing. Nodes cannot tell for which interface their requests
+    /// are meant.
+    needs_sessions: bool,
     /// Number of operations that were answered.
     pub(super) answered: u64,
     /// First answer that refuses an operation, or loses a reply, without need.
@@ -52,18 +58,28 @@ struct ClientWork {
     outstanding: BTreeMap<Ticket, (usize, Instant)>,
 }
 
+/// Returns the program of a client. With an upgrade, about half of the clients are old.
+pub(super) fn age_of_client(options: &Options, number: usize) -> Age {
+    let is_old = options.upgrades() && stream(options.seed, "old client", number as u64).random();
+    if is_old { Age::Old } else { Age::New }
+}
+
 impl Workload {
     pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
+        let version = plan.first_version();
         let clients = (0..options.clients + options.plain_clients)
-            .map(|number| ClientWork {
+            .map(|number| (number, age_of_client(options, number)))
+            .map(|(number, age)| ClientWork {
                 rng: match number.checked_sub(options.plain_clients) {
                     None => stream(options.seed, "plain client", number as u64),
                     Some(number) => stream(options.seed, "client's work", number as u64),
                 },
-                generator: (plan.clients)(options, number),
+                generator: plan.generator(age, options, number),
                 state: SimulatedClient {
                     number,
                     has_session: number >= options.without_sessions(),
+                    age,
+                    version,
                     sent: 0,
                     last_reply: None,
                     details: stream(options.seed, "details", number as u64),
@@ -73,10 +89,15 @@ impl Workload {
                 outstanding: BTreeMap::new(),
             })
             .collect();
+        let changes_interface = plan.changes_interface();
+        let is_outdated = |number: &usize| changes_interface && age_of_client(options, *number) == Age::Old;
+        let outdated = (0..options.clients + options.plain_clients).filter(is_outdated).collect();
         Self {
+            needs_sessions: changes_interface,
+            version,
             plan,
             logs,
-            sessions: Sessions::default(),
+            sessions: Sessions::new(outdated),
             clients,
             operations: Vec::new(),
             answered: 0,
@@ -134,6 +155,11 @@ impl Workload {
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
+        if self.version < self.plan.new.version() {
+            let appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
+            self.version = appliers.map(|applier| applier.settings().service_version()).fold(self.version, u32::max);
+            self.clients.iter_mut().for_each(|client| client.state.version = self.version);
+        }
         for number in 0..self.clients.len() {
             for (at, completion) in world.completions(number) {
                 self.ended(options, number, at, completion);
@@ -164,10 +190,14 @@ impl Workload {
         let client = &mut self.clients[number];
         client.left -= 1;
         client.next = now + wait(&mut client.rng, options.think);
+        if self.needs_sessions && !client.state.has_session {
+            return;
+        }
+        let build = self.plan.build(client.state.age);
         let request = if client.state.has_session || may_write {
             (client.generator)(&mut client.rng, &mut client.state)
         } else {
-            let drawn = self.plan.draw_kind(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
+            let drawn = build.draw_kind(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
             let Some(request) = drawn else { return };
             request
         };
@@ -185,7 +215,7 @@ impl Workload {
         let cancel = client.rng.random_bool(options.cancels);
         let patience = wait(&mut client.rng, PATIENCE);
         let cancel_at = if cancel { now + patience } else { Instant::FAR_FUTURE };
-        let kind = match (self.plan.kind_of(&request), is_misjudged) {
+        let kind = match (build.kind_of(&request), is_misjudged) {
             (Kind::Read, false) | (Kind::Write, true) => Kind::Read,
             (Kind::Write, false) | (Kind::Read, true) => Kind::Write,
         };
@@ -199,12 +229,14 @@ impl Workload {
     /// The client has reached its limits.
     pub(super) fn probe(&mut self, world: &mut World, number: usize, kind: Kind) -> Result<bool, SubmitError> {
         let client = &mut self.clients[number];
-        if kind == Kind::Write && !client.state.has_session && !self.plan.has_sessionless_writes {
+        let is_unsafe = kind == Kind::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
+        if is_unsafe && !client.state.has_session {
             return Ok(false);
         }
+        let build = self.plan.build(client.state.age);
         let request = match self.plan.probe {
             Some(probe) => Some(probe(kind)),
-            None => self.plan.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator),
+            None => build.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator),
         };
         let Some(request) = request else { return Ok(false) };
         self.send(world, number, kind, request, Instant::FAR_FUTURE).map(|()| true)
@@ -218,19 +250,43 @@ impl Workload {
         request: Bytes,
         cancel_at: Instant,
     ) -> Result<(), SubmitError> {
+        if let Some(what) = self.classified_differently(number, &request) {
+            world.report(Violation::UpgradeUnsafe { what });
+        }
         let ticket = world.try_submit(number, kind, request.clone())?;
         let client = &mut self.clients[number];
         client.outstanding.insert(ticket, (self.operations.len(), cancel_at));
         self.operations.push(Operation {
             client: number,
             has_session: client.state.has_session,
-            is_read: self.plan.kind_of(&request) == Kind::Read,
+            age: client.state.age,
+            version: self.version,
+            is_read: self.plan.build(client.state.age).kind_of(&request) == Kind::Read,
             request,
             call: world.now(),
             end: None,
             index: None,
         });
         Ok(())
+    }
+
+    /// Describes a request that one program takes for a read and the other one for a write, if both
+    /// may get it.
+    fn classified_differently(&self, number: usize, request: &Bytes) -> Option<String> {
+        let old = self.plan.old.as_ref().filter(|_| self.plan.is_before_change(self.version))?;
+        // Both programs refuse a request that the old service cannot decode, whatever its class is.
+        if old.is_typed() && !old.knows(request) {
+            return None;
+        }
+        let classes = [old, &self.plan.new].map(|build| build.classifier()(self.version, request));
+        (classes[0] != classes[1]).then(|| {
+            let [before, after] = classes.map(|class| if class == Class::Read { "read" } else { "write" });
+            format!(
+                "`{}` is a {before} in the old program, but a {after} in the new one\n  The leader's program decides \
+                 whether all nodes execute a request. Keep its class, and add another request for the new behaviour.",
+                self.plan.build(self.clients[number].state.age).request_text(request)
+            )
+        })
     }
 
     /// Processes the end of an operation.

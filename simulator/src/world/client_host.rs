@@ -34,10 +34,15 @@ impl ClientHost {
     pub(super) fn new(number: usize, world: &WorldConfig) -> Self {
         let seed = stream(world.seed, "client", number as u64).random();
         let sessions = world.client.sessions && number >= world.plain_clients;
+        let introduction = world.introductions.get(number).unwrap_or(&world.client.introduction).clone();
         let mut timer = Timer::default();
         timer.start(Clock::start(Instant::ZERO, world.clocks, &mut stream(world.seed, "client clock", number as u64)));
         Self {
-            endpoint: Endpoint::new(ClientConfig { sessions, ..world.client.clone() }, contacts(world), seed),
+            endpoint: Endpoint::new(
+                ClientConfig { sessions, introduction, ..world.client.clone() },
+                contacts(world),
+                seed,
+            ),
             timer,
             translation: Translation::default(),
             completions: Vec::new(),

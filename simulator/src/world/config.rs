@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::{GroupId, Membership, NodeConfig};
 use network_roles::aggregator::{AggregatorConfig, GroupConfig};
@@ -49,14 +50,14 @@ pub struct WorldConfig {
     pub clocks: ClockConfig,
     /// How reliably nodes learn that the process of another node has ended.
     pub ends: ExitDetectionConfig,
-    /// Settings for all nodes. The world fills in identity, seed and voters. Hosts start with the
-    /// service version given here; see
-    /// [`HostSettings::service_version`](super::HostSettings::service_version).
+    /// Settings for all nodes. The world fills in identity, seed, voters and service.
     pub node: NodeConfig,
     /// Limits of the session table with which the group begins.
     pub sessions: SessionLimits,
     /// Settings for all clients. At first, clients know the nodes with which the group starts.
     pub client: ClientConfig,
+    /// Introductions of the first clients, in place of the one in `client`.
+    pub introductions: Vec<Bytes>,
     /// Whether clients, nodes and the aggregator send one copy to each node that they know.
     /// Otherwise the network copies one datagram to all nodes.
     pub unicast: bool,
@@ -100,6 +101,7 @@ impl WorldConfig {
             node: NodeConfig::new(member(1), Membership::default()),
             sessions: SessionLimits::default(),
             client,
+            introductions: Vec::new(),
             unicast: false,
             loopback: true,
             read_at_once: 1,

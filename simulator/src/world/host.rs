@@ -8,12 +8,10 @@ use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::service::Machine;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::Stored;
 use hovercraft_core::{
-    Addresses, Class, ClusterId, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term,
-    UnixTime,
+    Addresses, ClusterId, Destination, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, Term, UnixTime,
 };
 use r2p2::{Address, Instant};
 use rand::Rng;
@@ -25,6 +23,7 @@ use super::backlog::{Backlog, Notice};
 use super::clock::{Clock, true_time_of_day};
 use super::config::WorldConfig;
 use super::process::{Drained, End, Process};
+use super::program::Program;
 use super::timeline::{ScheduledEvent, Timeline};
 use super::timer::Timer;
 use super::transit::Datagram;
@@ -45,19 +44,14 @@ pub struct Packets {
     pub received: u64,
 }
 
-/// The service that all nodes run.
-pub(super) struct Program {
-    /// Creates the service for the node with this id.
-    pub(super) make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
-    pub(super) classify: fn(u32, &[u8]) -> Class,
-}
-
 /// The state with which a process has started.
 pub(super) struct Started {
     /// Whether the process has found data on its disk.
     pub(super) has_data: bool,
     /// Whether the promises of the previous process still hold, because its disk is unchanged.
     pub(super) remembers: bool,
+    /// Whether the host has got another program since its last start.
+    pub(super) has_other_program: bool,
 }
 
 /// A machine for one node, with its clock, its sockets and its storage.
@@ -68,6 +62,8 @@ pub struct Host {
     process: Option<Process>,
     /// Number of processes started here so far, which is the number of the current one.
     starts: u64,
+    /// Number of the program of the current or last process.
+    program: usize,
     /// Boot id of the current process.
     boot_id: u64,
     /// Identity that ran here last, and the membership with which it was first started.
@@ -101,13 +97,11 @@ pub struct Host {
 /// The settings in which a host may differ from the others. They outlast its processes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostSettings {
-    /// Service version of the program, which the node reads at its next start.
-    ///
-    /// A world has only one program, so the version is at most
-    /// [`StateMachine::VERSION`](hovercraft_core::StateMachine::VERSION). A node with an older
-    /// version behaves as the core does for such a program.
-    pub service_version: u32,
-    /// Build of the program, which the node reads at its next start.
+    /// Number of the program that the next process runs, from 0; see
+    /// [`World::with_programs`](crate::World::with_programs).
+    pub program: usize,
+    /// Build of the program, which the node reads at its next start. 0 stands for the number of the
+    /// program, counted from 1.
     pub build: u64,
     /// The changed replies that the node accepts at its next start.
     pub accept_changed_replies: Option<LogIndex>,
@@ -130,6 +124,7 @@ impl Host {
             id,
             process: None,
             starts: 0,
+            program: 0,
             boot_id: 0,
             identity: None,
             is_gone: false,
@@ -139,7 +134,7 @@ impl Host {
             timer: Timer::default(),
             volume: Volume::new(world, id, 0, world.seed ^ u64::from(id)),
             is_put_back: false,
-            settings: HostSettings { service_version: world.node.service.version(), ..HostSettings::default() },
+            settings: HostSettings::default(),
             crash_after: None,
             is_report_pending: false,
             moves: 0,
@@ -163,6 +158,11 @@ impl Host {
     /// Returns why the node stopped by itself, if it did.
     pub fn stopped(&self) -> Option<&StopReason> {
         self.stopped.as_ref()
+    }
+
+    /// Returns the number of the program that runs here, or ran here last.
+    pub fn program(&self) -> usize {
+        self.program
     }
 
     /// Returns whether the node is paused.
@@ -348,22 +348,21 @@ impl Host {
         me: MemberId,
         first: Membership,
         world: &WorldConfig,
-        program: &Program,
+        programs: &[Program],
     ) -> Started {
+        let has_other_program = std::mem::replace(&mut self.program, self.settings.program) != self.program;
+        let program = &programs[self.program];
         let number = u64::from(self.id) << 32 | self.starts;
         let mut rng = stream(world.seed, "node", number);
         let (seed, drawn) = (rng.random(), rng.random());
         let loaded = self.volume.load();
         let remembers = loaded.is_some() && !std::mem::take(&mut self.is_put_back);
         let (boot_id, stored) = loaded.unwrap_or((drawn, Stored::default()));
-        let started = Started { has_data: stored != Stored::default(), remembers };
+        let started = Started { has_data: stored != Stored::default(), remembers, has_other_program };
 
         let mut settings = world.node.settings.clone();
         settings.sessions = self.settings.sessions.unwrap_or(settings.sessions);
-        let machine = (program.make)(self.id);
-        let versions = machine.versions("service").expect("the service can be run");
-        let versions = versions.with_version(self.settings.service_version);
-        settings.service = Arc::new(versions.own().with_version(0));
+        settings.service = Arc::new(program.versions().own().with_version(0));
         let config = NodeConfig {
             settings: Settings { cluster: self.cluster, ..settings.clone() },
             me,
@@ -371,15 +370,16 @@ impl Host {
             membership: first.clone(),
             addresses: Some(self.addresses()),
             seed,
-            service: Arc::new(versions),
-            build: self.settings.build,
+            service: Arc::clone(program.versions()),
+            build: if self.settings.build == 0 { self.program as u64 + 1 } else { self.settings.build },
             accept_changed_replies: self.settings.accept_changed_replies,
             feedback_epoch: drawn,
             cluster_seed: scramble(drawn),
             ..world.node.clone()
         };
         let clock = Clock::start(now, world.clocks, &mut stream(world.seed, "clock", number));
-        let node = Node::restart(clock.local(now), config, program.classify, stored).expect("synced data is complete");
+        let node =
+            Node::restart(clock.local(now), config, program.classifier(), stored).expect("synced data is complete");
         let config = ApplierConfig {
             settings,
             forwarders: world.node.forwarders.clone(),
@@ -387,7 +387,7 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
-        self.process = Some(Process::new(node, Applier::new(machine, config), twin));
+        self.process = Some(Process::new(node, Applier::new(program.make(self.id), config), twin));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));
@@ -603,22 +603,19 @@ impl Host {
 fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &Program) -> Option<Twin> {
     let mut rng = stream(world.seed, "workers", number);
     let workers = *[0, 0, 0, 0, 1, 2, 6, 62].choose(&mut rng).filter(|count| world.workers && **count > 0)?;
-    let mut service = (program.make)(0);
+    let mut service = program.make(0);
     service.partitions()?;
     Some(Twin::new(service, ApplierConfig { workers, ..config.clone() }, rng))
 }
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::StateMachine;
-
     use super::super::addresses::{first_membership, member};
     use super::*;
     use crate::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
-        let program = Program { make: Box::new(|_| Registers::default().into()), classify: Registers::classify_in };
-        host.start(Instant::ZERO, member(1), first_membership(3), world, &program)
+        host.start(Instant::ZERO, member(1), first_membership(3), world, &[Program::new(Registers::default)])
     }
 
     #[test]

@@ -28,6 +28,7 @@ mod nat;
 mod observer;
 mod outside;
 mod process;
+mod program;
 mod role_host;
 mod tally;
 mod timeline;
@@ -47,10 +48,7 @@ use hovercraft_core::client::{
 use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
-use hovercraft_core::service::Machine;
-use hovercraft_core::{
-    Class, Destination, Incarnation, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
-};
+use hovercraft_core::{Destination, Incarnation, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime};
 use network_roles::aggregator::Aggregator;
 use network_roles::gateway::Gateway;
 use network_roles::router::Router;
@@ -69,6 +67,7 @@ pub use exits::ExitDetectionConfig;
 pub use host::{Host, HostSettings, Packets};
 pub use nat::Nat;
 pub use observer::Faults;
+pub use program::{Program, SERVICE_NAME};
 pub use tally::CounterTotals;
 pub use traffic::{Fates, Traffic};
 pub use transit::Transit;
@@ -80,7 +79,6 @@ use client_host::ClientHost;
 use clock::Clock;
 use exits::Failovers;
 use gateway::Forwarder;
-use host::Program;
 use imposter::Imposter;
 use observer::Observer;
 use outside::Outside;
@@ -99,7 +97,7 @@ use crate::streams::stream;
 /// A virtual world. Nodes have the ids of their hosts, from 1; clients are numbered from 0.
 pub struct World {
     config: WorldConfig,
-    program: Program,
+    programs: Vec<Program>,
     timeline: Timeline,
     transit: Transit,
     hosts: Vec<Host>,
@@ -114,7 +112,7 @@ pub struct World {
     checkers: Vec<Checkers>,
     observer: Observer,
     failovers: Failovers,
-    /// Counters of the nodes and aggregators that have ended.
+    /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have got.
     ended_totals: CounterTotals,
 }
 
@@ -126,17 +124,17 @@ impl World {
 
     /// Creates a world like [`World::new`]. `make_service` gets the id of the node that starts.
     pub fn with_services<M: StateMachine>(config: WorldConfig, make_service: impl Fn(u16) -> M + 'static) -> Self {
-        Self::with_machines(config, M::classify_in, Box::new(move |id| make_service(id).into()))
+        Self::with_programs(config, vec![Program::by_node(make_service)])
     }
 
-    /// Creates a world like [`World::with_services`], for services whose type is erased.
-    pub(crate) fn with_machines(
-        config: WorldConfig,
-        classify: fn(u32, &[u8]) -> Class,
-        make_service: Box<dyn Fn(u16) -> Box<dyn Machine>>,
-    ) -> Self {
+    /// Creates a world like [`World::new`] with several programs, from the oldest to the newest. All
+    /// hosts begin with the first; see [`HostSettings::program`].
+    ///
+    /// # Panics
+    /// If there is no program.
+    pub fn with_programs(config: WorldConfig, programs: Vec<Program>) -> Self {
+        assert!(!programs.is_empty(), "a world needs a program");
         let config = config.completed();
-        let program = Program { make: make_service, classify };
         let mut world = Self {
             timeline: Timeline::default(),
             transit: Transit::new(&config),
@@ -150,9 +148,9 @@ impl World {
             checkers: Vec::new(),
             observer: Observer::new(&config),
             failovers: Failovers::default(),
-            ended_totals: CounterTotals::new(),
+            ended_totals: CounterTotals::from([("programs_replaced", 0), ("programs_refused", 0)]),
             config,
-            program,
+            programs,
         };
         let is_routed = world.config.router.is_some();
         world.checkers = (0..if is_routed { world.config.nodes } else { 1 }).map(|_| world.new_checkers()).collect();
@@ -170,7 +168,13 @@ impl World {
 
     /// Returns checkers for a new group.
     fn new_checkers(&self) -> Checkers {
-        Checkers::new(&self.config.node, &first_membership(self.config.nodes), self.program.classify)
+        let classifiers = self.programs.iter().map(Program::classifier).collect();
+        Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers)
+    }
+
+    /// Returns the programs that hosts can run.
+    pub fn programs(&self) -> &[Program] {
+        &self.programs
     }
 
     // Running.
@@ -425,12 +429,25 @@ impl World {
         self.start_as(me, first);
     }
 
+    /// Kills a node, and [starts](World::start) it again with the program of this number.
+    pub fn restart_with(&mut self, id: u16, program: usize) {
+        self.kill(id);
+        self.host_mut(id).settings_mut().program = program;
+        self.start(id);
+    }
+
     /// Starts a process on a host where none runs. `first` is the membership with which this
     /// identity was first started.
     fn start_as(&mut self, me: MemberId, first: Membership) {
         let id = me.node().0;
-        let started = self.hosts[slot(id)].start(self.timeline.now(), me, first, &self.config, &self.program);
+        let started = self.hosts[slot(id)].start(self.timeline.now(), me, first, &self.config, &self.programs);
         self.observer.faults_mut().restarts += u64::from(started.has_data);
+        if started.has_other_program {
+            *self.ended_totals.entry("programs_replaced").or_default() += 1;
+            let (number, version) =
+                (self.host(id).program(), self.programs[self.host(id).program()].versions().version());
+            self.record(EventKind::Installed { id, number, version });
+        }
         let group = self.config.group_of(id);
         if self.config.router.is_some() {
             // A restarted worker is a new service without state.
@@ -793,6 +810,8 @@ impl World {
             End::Stopped(reason) => {
                 self.observer.record_with(now, EventKind::Stopped(id), || reason.to_string());
                 self.judge(self.checkers[self.config.group_of(id)].stopped(NodeId(id), &reason));
+                *self.ended_totals.entry("programs_refused").or_default() +=
+                    u64::from(matches!(reason, StopReason::Misfit(_)));
                 self.end_process(id, Some(reason));
             }
             End::Waits(timeout) => {

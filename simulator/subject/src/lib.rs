@@ -24,8 +24,12 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// The reply to a request.
     type Reply: 'static;
 
-    /// Returns the service inside its state machine.
-    fn of(machine: &Self::Machine) -> &Self;
+    /// Whether this is a [`Service`], whose types are known.
+    const IS_TYPED: bool;
+
+    /// Returns the service inside its state machine; `None` while the previous service of its
+    /// migration has the state.
+    fn of(machine: &Self::Machine) -> Option<&Self>;
 
     /// Encodes a request.
     fn encode(request: Self::Request) -> Bytes;
@@ -54,6 +58,9 @@ pub trait Subject<Kind>: IntoStateMachine<Kind> + Sized {
     /// Returns the structure of a reply, if it is known.
     fn reply_value(bytes: &[u8]) -> Option<Value>;
 
+    /// Returns the structure of a message to a client, if it is known.
+    fn event_value(bytes: &[u8]) -> Option<Value>;
+
     /// Returns the structure of the state in a snapshot, if it is known.
     fn state_value(bytes: &[u8]) -> Option<Value>;
 }
@@ -62,8 +69,10 @@ impl<S: Service> Subject<Valuewise> for S {
     type Request = <S as Service>::Request;
     type Reply = <S as Service>::Reply;
 
-    fn of(machine: &Self::Machine) -> &S {
-        &machine.0
+    const IS_TYPED: bool = true;
+
+    fn of(machine: &Self::Machine) -> Option<&S> {
+        machine.current()
     }
 
     fn encode(request: <S as Service>::Request) -> Bytes {
@@ -98,6 +107,10 @@ impl<S: Service> Subject<Valuewise> for S {
         decode::<<S as Service>::Reply>(bytes).ok().map(|value| Value::of(&value))
     }
 
+    fn event_value(bytes: &[u8]) -> Option<Value> {
+        decode::<S::Event>(bytes).ok().map(|value| Value::of(&value))
+    }
+
     fn state_value(bytes: &[u8]) -> Option<Value> {
         Typed::<S>::from_snapshot(bytes).ok().map(|typed| Value::of(&typed.0))
     }
@@ -110,8 +123,10 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     type Request = Bytes;
     type Reply = Bytes;
 
-    fn of(machine: &M) -> &M {
-        machine
+    const IS_TYPED: bool = false;
+
+    fn of(machine: &M) -> Option<&M> {
+        Some(machine)
     }
 
     fn encode(request: Bytes) -> Bytes {
@@ -144,6 +159,10 @@ impl<M: StateMachine> Subject<Bytewise> for M {
     }
 
     fn reply_value(_: &[u8]) -> Option<Value> {
+        None
+    }
+
+    fn event_value(_: &[u8]) -> Option<Value> {
         None
     }
 

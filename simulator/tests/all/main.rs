@@ -27,4 +27,5 @@ mod snapshots;
 mod swarm;
 #[expect(clippy::disallowed_methods, reason = "the environment selects the seeds")]
 mod sweep;
+mod upgrade_from;
 mod upgrades;

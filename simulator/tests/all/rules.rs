@@ -7,6 +7,7 @@ use std::path::Path;
 use hovercraft_core::mutation::Mutation;
 
 use crate::scenarios::BROKEN;
+use crate::upgrade_from::ABOUT_SCHEMAS;
 use crate::upgrades::ABOUT_VERSIONS;
 
 /// A row of the table.
@@ -104,7 +105,8 @@ fn every_rule_has_a_finder() {
     }
     for mutation in Mutation::ALL {
         let in_scenario = BROKEN.iter().any(|(broken, _)| broken == mutation);
-        if !(mutation.shows_in_swarm() || in_scenario || ABOUT_VERSIONS.contains(mutation)) {
+        let in_upgrade = ABOUT_SCHEMAS.iter().any(|(broken, _)| broken == mutation);
+        if !(mutation.shows_in_swarm() || in_scenario || ABOUT_VERSIONS.contains(mutation) || in_upgrade) {
             wrong.push(format!("neither the swarm nor a scenario finds {mutation}"));
         }
         if !named.contains(mutation) {

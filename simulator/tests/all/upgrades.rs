@@ -75,8 +75,7 @@ fn a_rolling_upgrade_switches_at_one_entry_when_all_members_can() {
 #[test]
 fn a_new_group_uses_the_version_of_its_first_leader() {
     for version in [1, 2] {
-        let mut upgrade =
-            Upgrade::new(1, 3, |config| config.node.service = config.node.service.with_version(version).into());
+        let mut upgrade = Upgrade::beginning_with(version, 1, 3, |_| {});
         upgrade.world.elect();
         upgrade.run_for(A_WHILE);
         assert!(upgrade.journal.lock().unwrap().values().all(|by| *by == version));

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use simulator::registers::Request::{Add, Get};
+use simulator::world::Program;
 use simulator::{Registers, Scenario};
 
 /// The register that the bug changes.
@@ -157,11 +158,9 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
 #[test]
 pub(super) fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).with(|config| config.node.durable = true);
-    let mut s = setup.of(Buggy::default);
+    let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
     let [_, upgraded, _] = s.cast();
-    s.kill(upgraded);
-    s.host_mut(upgraded).settings_mut().service_version = 2;
-    s.start(upgraded);
+    s.restart_with(upgraded, 1);
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);
     assert_eq!(s.counters(upgraded).states_diverged, 0);

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
 use simulator::registers::Request::{Add, Get};
+use simulator::world::Program;
 use simulator::{Party, Registers, Scenario, World, WorldConfig};
 
 /// The register whose behaviour the programs change.
@@ -172,7 +173,7 @@ pub(super) fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_s
     let mut c = Cluster::new(3, |_| {});
     let [_, upgraded, _] = c.s.cast();
     let equal_at = c.write(1);
-    c.s.host_mut(upgraded).settings_mut().service_version = 2;
+    c.s.host_mut(upgraded).settings_mut().program = 1;
     c.restart(upgraded, 2, None);
     c.until_healthy();
     c.write(CHANGED);
@@ -204,10 +205,9 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let factor = Rc::new(Cell::new(1));
-        let next = Rc::clone(&factor);
         let setup = Scenario::cluster(nodes).clients(2).patient_clients().with(change);
         let setup = setup.with(|config| config.node.durable = true);
-        let s = setup.of(move || Scaling { registers: Registers::default(), factor: next.get() });
+        let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };
         cluster.all().for_each(|id| cluster.s.excuse_state(id));
         cluster.restart_all(1, None);
@@ -272,13 +272,21 @@ fn status(world: &World, id: u16) -> Option<StatusReport> {
 }
 
 /// Registers that multiply each addition to [`CHANGED`] by `factor`. They have no state hash.
-struct Scaling {
+struct Scaling<const VERSION: u32> {
     registers: Registers,
     factor: u64,
 }
 
-impl StateMachine for Scaling {
-    const VERSION: u32 = 2;
+impl<const VERSION: u32> Scaling<VERSION> {
+    /// Returns a program whose nodes read their factor when they start.
+    fn program(factor: &Rc<Cell<u64>>) -> Program {
+        let factor = Rc::clone(factor);
+        Program::new(move || Self { registers: Registers::default(), factor: factor.get() })
+    }
+}
+
+impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
+    const VERSION: u32 = VERSION;
 
     fn classify(request: &[u8]) -> Class {
         Registers::classify(request)

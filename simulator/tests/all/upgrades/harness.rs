@@ -12,18 +12,24 @@ use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachin
 use r2p2::Instant;
 use r2p2::client::{Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
+use simulator::world::Program;
 use simulator::{Registers, World, WorldConfig};
 
 /// The version by which each entry was executed. It must be the same on every replica.
 pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
 
-/// Registers that multiply every addition by the service version.
-pub(super) struct Versioned {
+/// Registers that multiply every addition by the version in force, in a program of `VERSION`.
+pub(super) struct Versioned<const VERSION: u32> {
     registers: Registers,
     pub(super) journal: Journal,
 }
 
-impl Versioned {
+impl<const VERSION: u32> Versioned<VERSION> {
+    fn program(journal: &Journal) -> Program {
+        let journal = Arc::clone(journal);
+        Program::new(move || Self { registers: Registers::default(), journal: Arc::clone(&journal) })
+    }
+
     fn note(&self, context: &QueryContext) {
         let before = self.journal.lock().unwrap().insert(context.index(), context.version());
         assert!(
@@ -34,8 +40,8 @@ impl Versioned {
     }
 }
 
-impl StateMachine for Versioned {
-    const VERSION: u32 = 2;
+impl<const VERSION: u32> StateMachine for Versioned<VERSION> {
+    const VERSION: u32 = VERSION;
 
     fn classify(request: &[u8]) -> Class {
         Registers::classify(request)
@@ -116,6 +122,8 @@ impl Model for Upgraded {
 pub(super) struct Upgrade {
     pub(super) world: World,
     pub(super) journal: Journal,
+    /// Version of the program with which the cluster has begun.
+    first: u32,
     /// Service version of the program on each host.
     programs: BTreeMap<u16, u32>,
     history: History<Op, u64>,
@@ -129,23 +137,27 @@ pub(super) struct Upgrade {
 impl Upgrade {
     /// Starts a cluster of durable nodes, all with the old program.
     pub(super) fn new(seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        Self::beginning_with(1, seed, nodes, change)
+    }
+
+    /// Starts a cluster of durable nodes, all with the program of this version.
+    pub(super) fn beginning_with(version: u32, seed: u64, nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         println!("seed {seed}, {nodes} nodes");
         let mut config = config_of(seed, nodes);
         config.node.durable = true;
-        config.node.service = config.node.service.with_version(1).into();
         // Clients never pause, so the latency decides how many operations a test costs.
         config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
         config.client.give_up = Duration::from_secs(1000);
         change(&mut config);
-        let (version, clients) = (config.node.service.version(), config.clients);
-        let journal = Journal::default();
-        let shared = Arc::clone(&journal);
-        let make = move || Versioned { registers: Registers::default(), journal: Arc::clone(&shared) };
+        let (clients, journal) = (config.clients, Journal::default());
+        let mut programs = vec![Versioned::<1>::program(&journal), Versioned::<2>::program(&journal)];
+        programs.retain(|program| program.versions().version() >= version);
         let mut history = History::new();
         let switch = history.call(1000, Instant::ZERO, Op::Switch);
         Self {
-            world: World::new(config, make),
+            world: World::with_programs(config, programs),
+            first: version,
             journal,
             programs: (1..=nodes).map(|id| (id, version)).collect(),
             history,
@@ -159,10 +171,8 @@ impl Upgrade {
 
     /// Installs another program on a host and restarts the node.
     pub(super) fn install(&mut self, id: u16, version: u32) {
-        self.world.kill(id);
-        self.world.host_mut(id).settings_mut().service_version = version;
         self.programs.insert(id, version);
-        self.world.start(id);
+        self.world.restart_with(id, (version - self.first) as usize);
     }
 
     /// Runs for the given time. Every client always has an operation in flight.

@@ -1,0 +1,205 @@
+//! A rolling upgrade while other faults happen (protocol.md §7.11).
+//!
+//! The cluster begins with the old program. Its nodes get the new one in random order, and some go
+//! back. A durable node restarts from its disk, and a node without a disk is replaced. A node that
+//! goes back too late refuses to run, and gets the new program again. After the faults, all members
+//! must run the new program, and its version must be in force.
+
+use std::time::Duration;
+
+use hovercraft_core::node::StopReason;
+use hovercraft_core::{MemberId, Node};
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use super::faults::wait;
+use super::operator::Operator;
+use super::options::Options;
+use super::recovery::LOOK_EVERY;
+use crate::World;
+use crate::checkers::Violation;
+use crate::streams::stream;
+
+/// Number of the old program among those of a world with an upgrade.
+pub(super) const OLD: usize = 0;
+/// Number of the new program.
+pub(super) const NEW: usize = 1;
+
+/// Share of the steps before the change that take a node back to the old program.
+const BACK: f64 = 0.3;
+/// Share of the steps that restart all nodes at once.
+const AT_ONCE: f64 = 0.25;
+
+/// The state of a rolling upgrade.
+#[derive(Debug)]
+pub(super) struct Rollout {
+    rng: SmallRng,
+    /// Mean time between two steps during the faults.
+    pace: Duration,
+    step_at: Instant,
+    /// Version of the new program, if it is higher than that of the old one.
+    raised: Option<u32>,
+    /// Whether the log of any node has had the entry that changes the version.
+    is_proposed: bool,
+    /// Members that have run the new program at some time.
+    upgraded: Vec<MemberId>,
+    /// The host that has got the old program on purpose, and has not started it yet.
+    gone_back: Option<u16>,
+    /// Whether further nodes go back to the old program.
+    goes_back: bool,
+    is_healed: bool,
+}
+
+impl Rollout {
+    /// Prepares the upgrade, if the run has one.
+    pub(super) fn new(options: &Options, world: &World) -> Option<Self> {
+        if !options.upgrades() {
+            return None;
+        }
+        let [old, new] = [OLD, NEW].map(|number| world.programs()[number].versions().version());
+        // Without steps back, the version changes after a third of the faults.
+        let pace = options.fault_time / (3 * u32::from(options.nodes + 1));
+        let mut rng = stream(options.seed, "rollout", 0);
+        Some(Self {
+            step_at: world.now() + pace + wait(&mut rng, pace),
+            rng,
+            pace,
+            raised: (new > old).then_some(new),
+            is_proposed: false,
+            upgraded: Vec::new(),
+            gone_back: None,
+            goes_back: options.downgrades,
+            is_healed: false,
+        })
+    }
+
+    /// Ends the fault phase. The remaining nodes get the new program without delay.
+    pub(super) fn heal(&mut self, world: &World) {
+        (self.is_healed, self.step_at) = (true, world.now());
+    }
+
+    /// Describes the part of the upgrade that is not finished, if any.
+    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+        let leader = world.node(world.leader()?)?;
+        let waiting: Vec<u16> = members(leader).filter(|id| !runs(world, *id, NEW)).collect();
+        if !waiting.is_empty() {
+            return Some(format!("the nodes {waiting:?} do not run the new program"));
+        }
+        let version = self.raised.filter(|version| leader.service_version() != *version)?;
+        Some(format!("all members run the new program, but version {version} is not in force"))
+    }
+
+    /// Repairs nodes that refuse to run, and takes the next step if it is due.
+    pub(super) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
+        self.observe(world);
+        self.gone_back = self.gone_back.filter(|id| world.host(*id).program() == NEW);
+        for id in 1..=world.hosts() {
+            let host = world.host(id);
+            if matches!(host.stopped(), Some(StopReason::Misfit(_))) && host.program() == OLD {
+                install(options, world, operator, id, NEW);
+            } else if self.is_proposed && host.node().is_none() && self.gone_back != Some(id) {
+                // A node that joins and then refuses to run could cost the group its majority.
+                world.host_mut(id).settings_mut().program = NEW;
+            }
+        }
+        // A new cluster begins with the version of its first leader, which must be the old one.
+        let is_founded = |world: &World| world.leader().and_then(|id| world.node(id)).is_some_and(is_founded);
+        if world.now() >= self.step_at && is_founded(world) {
+            self.step_at = world.now() + if self.is_healed { LOOK_EVERY } else { wait(&mut self.rng, self.pace) };
+            self.step(options, world, operator);
+        }
+    }
+
+    /// Notes which members run the new program, and checks the first entry that changes the version.
+    fn observe(&mut self, world: &mut World) {
+        let Some(version) = self.raised.filter(|_| !self.is_proposed) else { return };
+        let hosts = || (1..=world.hosts()).map(|id| world.host(id));
+        for member in hosts().filter(|host| host.program() == NEW).filter_map(|host| host.member()) {
+            if !self.upgraded.contains(&member) {
+                self.upgraded.push(member);
+            }
+        }
+        let Some(node) = hosts().filter_map(|host| host.node()).find(|node| node.service_version() == version) else {
+            return;
+        };
+        self.is_proposed = true;
+        let log = node.consensus().log();
+        let is_change = |index: &u64| {
+            log.settings_at(*index).service_version() == version
+                && log.settings_at(index - 1).service_version() < version
+        };
+        let Some(index) = (log.first()..=log.last()).find(is_change) else { return };
+        if let Some(&member) = log.membership_at(index).members.keys().find(|id| !self.upgraded.contains(id)) {
+            world.report(Violation::VersionTooEarly { index, version, member });
+        }
+    }
+
+    /// Changes the program of one node, or of all.
+    fn step(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
+        let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
+        let members: Vec<u16> = members(leader).collect();
+        let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members.iter().partition(|id| runs(world, **id, NEW));
+        if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
+            let Some(&id) = upgraded.choose(&mut self.rng) else { return };
+            if install(options, world, operator, id, OLD) {
+                // One refusal is enough. More would keep the cluster from using the new version.
+                (self.gone_back, self.goes_back) = (Some(id), !self.is_proposed);
+            }
+        } else if options.upgrade_at_once && options.disk.is_some() && self.rng.random_bool(AT_ONCE) {
+            if !waiting.is_empty() {
+                let running: Vec<u16> = members.into_iter().filter(|id| world.node(*id).is_some()).collect();
+                let all: Vec<u16> = running.into_iter().filter(|id| operator.may_restart(world, *id)).collect();
+                all.iter().for_each(|id| world.kill(*id));
+                for id in all {
+                    world.host_mut(id).settings_mut().program = NEW;
+                    world.start(id);
+                }
+            }
+        } else if let Some(&id) = waiting.choose(&mut self.rng) {
+            // A dead member blocks the change until it returns or is removed.
+            if !(operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id)) {
+                install(options, world, operator, id, NEW);
+            }
+        }
+    }
+}
+
+/// Gives a host a program, and starts a process of it if the group can afford that now. Returns
+/// whether the host has got the program.
+fn install(options: &Options, world: &mut World, operator: &mut Operator, id: u16, program: usize) -> bool {
+    if options.disk.is_none() || world.is_gone(id) {
+        let is_replaced = operator.replace(world, id);
+        if is_replaced {
+            world.host_mut(id).settings_mut().program = program;
+        }
+        return is_replaced;
+    }
+    world.host_mut(id).settings_mut().program = program;
+    operator.revive(id);
+    operator.restart(world, id);
+    true
+}
+
+/// Returns whether a process of this program runs on a host.
+fn runs(world: &World, id: u16, program: usize) -> bool {
+    world.node(id).is_some() && world.host(id).program() == program
+}
+
+/// Returns the hosts of the members in the latest membership of a node.
+fn members(node: &Node) -> impl Iterator<Item = u16> {
+    node.membership().members.keys().map(|member| member.node().0)
+}
+
+/// Returns whether a node has committed the first settings of its cluster.
+fn is_founded(node: &Node) -> bool {
+    node.consensus().log().settings_at(node.consensus().commit()).service_version() > 0
+}
+
+/// Returns whether a host has the old program although some log has the new version. Its process
+/// is about to stop.
+pub(super) fn is_outdated(world: &World, id: u16) -> bool {
+    let version = world.programs()[world.host(id).program()].versions().version();
+    (1..=world.hosts()).filter_map(|other| world.node(other)).any(|node| node.service_version() > version)
+}
