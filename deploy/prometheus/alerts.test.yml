@@ -219,6 +219,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="HovercraftClockJumped"}', value: 1}
 
+  - name: UpgradeWaiting
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_node_upgrade_waiting{job="hovercraft", node="1"}'
+        values: 1x160
+      - series: 'hovercraft_node_upgrade_held{job="hovercraft", node="1"}'
+        values: 1x79 0x80
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 130m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 150m
+        exp_samples:
+          - {labels: '{alertname="HovercraftUpgradeWaiting"}', value: 1}
+
   - name: WrongKey
     interval: 1m
     input_series:

@@ -158,6 +158,14 @@ groups:
           summary: 'n{{ $labels.node }} refuses a jump of the time of day.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#clockjumped'
 
+      - alert: HovercraftUpgradeWaiting
+        expr: max by (job) (hovercraft_node_upgrade_waiting unless hovercraft_node_upgrade_held == 1) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: 'A member has had a newer program for an hour, but the version of the service has not changed.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#upgradewaiting'
+
       - alert: HovercraftWrongKey
         expr: |
           sum without (reason) (

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_core::service::Introduction;
+use hovercraft_core::service::{Descriptor, Introduction};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use hovercraft_runtime::client::{ClientOptions, Kind};
 use hovercraft_runtime::config::ClusterConfig;
@@ -195,7 +195,8 @@ impl AnyApp {
         (self.start, self.new_trial) = (start, new_trial);
     }
 
-    /// Returns the first of `apps` with which `node` can start from `state`.
+    /// Returns the first of `apps` with which `node` can start from `state`, and its descriptor.
+    /// If one of them has the name of the stored service, no other is tried.
     ///
     /// # Errors
     /// Why the first of them cannot.
@@ -204,16 +205,17 @@ impl AnyApp {
         config: &ClusterConfig,
         node: NodeId,
         state: &mut StoredState,
-    ) -> Result<&'a Self, String> {
+    ) -> Result<(&'a Self, Arc<Descriptor>), String> {
+        let apps = Vec::from_iter(apps);
+        let named = state.in_force().and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
         let mut first_error = None;
-        for app in apps {
+        for app in named.map_or(apps, |app| vec![app]) {
             let mut config = config.clone();
             (app.configure)(&mut config);
             // A service that asks for the keys must not create them.
             config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
-            let trial = (app.new_trial)(&config);
-            match trial.and_then(|service| state.try_with(&config, node, service).map_err(|error| error.to_string())) {
-                Ok(()) => return Ok(app),
+            match (app.new_trial)(&config).and_then(|service| state.try_with(&config, node, &app.name, service)) {
+                Ok(own) => return Ok((app, own)),
                 Err(error) => _ = first_error.get_or_insert(format!("service {}: {error}", app.name)),
             }
         }

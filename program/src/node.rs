@@ -27,6 +27,7 @@ const NAMES_PATIENCE: Duration = Duration::from_secs(30);
 /// (docs/protocol.md §7.5). If all nodes have lost their state, the cluster starts empty.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
+    Exit code 78 if this program does not fit the stored data or the cluster.\n\n\
     Examples:\n  \
         hovercraft node --config cluster.toml --id 1\n  \
         hovercraft node --config cluster.toml --id 3 --join    a new node, or one that lost its data\n  \
@@ -103,6 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let signals = StopSignals::listen()?;
         let node = start(&config, NodeId(id)).map_err(|error| match error {
             StartError::Config(error) => Failure::usage(error),
+            error if error.is_misfit() => Failure::misfit(format!("cannot start node {id}: {error}")),
             error => Failure::new(format!("cannot start node {id}: {error}")),
         })?;
         let stopper = node.stopper();
@@ -112,6 +114,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
+            Err(NodeError::Stopped(StopReason::Misfit(misfit))) => {
+                return Err(Failure::misfit(format!("node {id} stopped: {misfit}")));
+            }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }
     }

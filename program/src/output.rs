@@ -15,6 +15,9 @@ use crate::naming::own;
 pub const EXIT_FAILED: u8 = 1;
 /// Exit code of invalid arguments or configuration; the same as clap's.
 pub(crate) const EXIT_USAGE: u8 = 2;
+/// Exit code of a node whose program does not fit its data or its cluster: `EX_CONFIG` of
+/// sysexits.h. The systemd unit does not restart such a node.
+const EXIT_MISFIT: u8 = 78;
 
 /// Failure of a command: what happened, what it means, and what to do.
 #[derive(Debug)]
@@ -34,6 +37,11 @@ impl Failure {
     /// Invalid arguments or configuration.
     pub fn usage(what: impl fmt::Display) -> Self {
         Self { code: EXIT_USAGE, ..Self::new(what) }
+    }
+
+    /// A node cannot run with this program, however often it is started.
+    pub(crate) fn misfit(what: impl fmt::Display) -> Self {
+        Self { code: EXIT_MISFIT, ..Self::new(what) }
     }
 
     /// Adds the consequence of the failure, such as whether the command was executed.

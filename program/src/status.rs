@@ -28,7 +28,8 @@ use crate::place::find_config;
         unordered        requests that were received but are not in the log yet\n  \
         pending          requests that the leader has not ordered yet\n  \
         missing          request bodies that the node has to fetch from others\n  \
-        replies          replies sent by the node, and its share of all replies\n\n\
+        replies          replies sent by the node, and its share of all replies\n  \
+        program          version of the service in the node's program\n\n\
     Exit code 1 if there is no leader among the nodes that answer, or if they belong to different clusters.\n\n\
     Examples:\n  \
         hovercraft status\n  \
@@ -101,6 +102,9 @@ fn show(args: &Args) -> Result<ExitCode, Failure> {
         say(table(&nodes));
         if let Some(peers) = peers(&reports) {
             say(peers);
+        }
+        if let Some(version) = version(&reports) {
+            say(version);
         }
         for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
             say(format_args!("n{node} is not ready: {reason}"));
@@ -201,6 +205,7 @@ fn table(nodes: &[(u16, Result<StatusReport, String>)]) -> Table {
         "replies",
         "mode",
         "service",
+        "program",
         "durability",
     ]);
     let replies = |report: &StatusReport| counter(report, REPLIES);
@@ -225,6 +230,7 @@ fn table(nodes: &[(u16, Result<StatusReport, String>)]) -> Table {
             format!("{} ({share}%)", replies(report)),
             report.mode.clone(),
             report.service.clone(),
+            format!("v{}", report.program_version),
             report.durability.clone(),
         ]);
     }
@@ -253,6 +259,23 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
     };
     let lines: Vec<String> = leader.peers.iter().map(describe).collect();
     Some(format!("n{} leads and reports:\n{}", leader.node, lines.join("\n")))
+}
+
+/// Describes the version of the service in force, and what its next change waits for. `None` if no
+/// report names a version.
+pub(crate) fn version<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<String> {
+    let known = reports.into_iter().filter(|report| report.version_in_force > 0);
+    let newest = known.max_by_key(|report| (report.term, report.role == "leader", report.commit))?;
+    let since = match newest.version_since {
+        0 => String::new(),
+        index => format!(" since entry {index}"),
+    };
+    let next = match &newest.upgrade_waits {
+        Some(reason) => format!("; {reason}"),
+        None if newest.is_upgrade_held => "; an operator holds the next change".to_owned(),
+        None => String::new(),
+    };
+    Some(format!("version {} of {} is in force{since}{next}", newest.version_in_force, newest.service))
 }
 
 /// Name of the counter of sent replies.
@@ -325,6 +348,10 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "group": report.group,
         "mode": report.mode,
         "service": report.service,
+        "program_version": report.program_version,
+        "version_in_force": report.version_in_force,
+        "upgrade_held": report.is_upgrade_held,
+        "upgrade_waits": report.upgrade_waits,
         "durability": report.durability,
         "role": report.role,
         "term": report.term,

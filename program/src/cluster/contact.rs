@@ -19,7 +19,7 @@ use crate::place::find_config;
 pub(super) struct Options {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
     /// Print the result as one JSON object.
     #[arg(long)]
     pub(super) json: bool,

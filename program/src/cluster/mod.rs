@@ -17,6 +17,7 @@ mod skip;
 mod snapshot;
 mod status;
 mod transfer;
+mod upgrade;
 mod wait;
 
 use std::process::ExitCode;
@@ -38,6 +39,7 @@ use crate::output::Failure;
         hovercraft cluster can-stop 2        do the others keep a majority without n2?\n  \
         hovercraft cluster remove 3          remove n3\n  \
         hovercraft cluster set limits.sessions_max=100000\n  \
+        hovercraft cluster upgrade           versions of the service and of the programs\n  \
         hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
         hovercraft cluster recover 1 --lose-what-others-acknowledged     last resort")]
 pub(crate) struct Args {
@@ -55,6 +57,7 @@ enum Command {
     Add(add::Args),
     Remove(remove::Args),
     Set(set::Args),
+    Upgrade(upgrade::Args),
     Revoke(revoke::Args),
     Skip(skip::Args),
     AcceptTime(accept_time::Args),
@@ -75,6 +78,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Add(args) => add::run(args),
         Command::Remove(args) => remove::run(args),
         Command::Set(args) => set::run(args),
+        Command::Upgrade(args) => upgrade::run(args),
         Command::Revoke(args) => revoke::run(args),
         Command::Skip(args) => skip::run(args),
         Command::AcceptTime(args) => accept_time::run(args),

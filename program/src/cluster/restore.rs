@@ -113,7 +113,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Chooses the latest backup. If the backups belong to several histories, it fails unless the
 /// operator has passed `--latest` (`takes_last`).
-fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
+pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
     let candidates = latest(all);
     let has_times = candidates.iter().all(|backup| backup.label.is_some());
     match candidates[..] {
@@ -143,10 +143,11 @@ fn load(
 ) -> Result<&'static str, Failure> {
     if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
         return Err(Failure::new(format!("the backup is of the service {name:?}, which this program does not have"))
-            .todo("Restore it with the program of the nodes. If the service was renamed, use --app. See also --unchecked."));
+            .todo("Restore it with the program of the nodes. See also --unchecked."));
     }
-    let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut StoredState::of_backup(backup));
-    loaded.map(|app| app.name.as_str()).map_err(|error| {
+    let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
+    let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state);
+    loaded.map(|(app, _)| app.name.as_str()).map_err(|error| {
         Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
             .todo("Use the program that has written the backup, or a later one. If the file is damaged, name another.")
     })

@@ -12,7 +12,8 @@ use crate::output::Failure;
 /// Skip a log entry on which the service panics.
 ///
 /// No node executes the entry, and its client receives an error. The cluster refuses this if a node
-/// has executed the entry, or may have done so. The logs of the nodes name the entry.
+/// has executed the entry, or may have done so. The logs of the nodes name the entry. An entry
+/// that changes the version of the service cannot be skipped.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the cluster refuses, or is not ready within the timeout.\n\n\
     Examples:\n  \

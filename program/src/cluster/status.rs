@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, name};
 use super::members;
+use super::upgrade::UPGRADE_FAILED;
 use crate::output::{Failure, Table, say};
 
 /// Show the settings of the cluster and the state of every member, including members that the
@@ -63,6 +64,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         if let Some(status) = newest(&all) {
             say(settings(status));
         }
+        if let Some(version) = crate::status::version(all.iter().filter_map(|(_, _, status)| status.as_ref())) {
+            say(version);
+        }
         for (name, status) in all.iter().filter_map(|(id, _, status)| Some((name(*id), status.as_ref()?))) {
             if let Some(reason) = status.unready() {
                 say(format_args!("{name} is not ready: {reason}"));
@@ -80,7 +84,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             {
                 say(difference);
             }
-            if let Some(index) = status.halted {
+            if status.has_upgrade_failed() {
+                say(format_args!("{name} {UPGRADE_FAILED}"));
+            } else if let Some(index) = status.halted {
                 say(format_args!(
                     "{name} executes nothing, because the service has panicked on entry {index}; its log says more, \
                      and `hovercraft cluster skip {index}` skips the entry"
@@ -147,6 +153,8 @@ fn to_json(id: MemberId, member: &Member, status: Option<&StatusReport>) -> Valu
         json["commit"] = status.commit.into();
         json["applied"] = status.applied.into();
         json["durability"] = status.durability.clone().into();
+        json["program_version"] = status.program_version.into();
+        json["version_in_force"] = status.version_in_force.into();
         json["halted"] = status.halted.into();
         json["diverged_at"] = status.diverged_at.into();
         json["disputed_at"] = status.disputed_at.into();

@@ -133,6 +133,10 @@ fn watch(config: &ClusterConfig, time: Duration) -> Result<Vec<Finding>, Failure
         let what = format!("n{} leads, and all nodes keep up; {replies} replies in {time:?}", leader.node);
         findings.push(Severity::Ok.of("cluster", what));
     }
+    if interval.leader().is_some_and(|leader| leader.is_upgrade_held && leader.upgrade_waits.is_none()) {
+        let finding = Advice.of("upgrade", "an operator holds the next change of the service's version");
+        findings.push(finding.todo("If no trial is planned, run `hovercraft cluster upgrade release`."));
+    }
     for peer in interval.leader().iter().flat_map(|leader| &leader.peers).filter(|peer| peer.without_multicast) {
         let finding = Advice.of("multicast", format!("that of the leader does not reach n{}", peer.node));
         findings.push(finding.todo("Check `interface`, firewalls and switches (IGMP), or set fan_out = \"unicast\"."));

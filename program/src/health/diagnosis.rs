@@ -8,7 +8,7 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
-use super::finding::Severity::{Critical, Warning};
+use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
 use crate::output::{counted, short_bytes, short_time};
 
@@ -49,7 +49,7 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             .of("NodeDown", format!("n{id} has lost its state and has not joined again"))
             .todo(format!("Read its log, and start it. If it is gone for good, run `hovercraft cluster remove {id}`."))
     }));
-    findings.extend([elections, overload, slow_operations].iter().filter_map(|rule| rule(interval)));
+    findings.extend([elections, overload, slow_operations, upgrade].iter().filter_map(|rule| rule(interval)));
     // Under overload, nodes also fetch requests that they have dropped themselves.
     if overload(interval).is_some() {
         findings.retain(|finding| finding.check != "PacketLoss");
@@ -115,7 +115,11 @@ fn diverged(node: &Activity) -> Option<Finding> {
 fn halted(node: &Activity) -> Option<Finding> {
     let index = node.now.halted?;
     let what = format!("the service on n{} has panicked on entry {index}, and executes nothing", node.now.node);
-    let todo = format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.");
+    let todo = if node.now.has_upgrade_failed() {
+        "This entry changes the version. Read the log, and install a program with a corrected migration.".to_owned()
+    } else {
+        format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
+    };
     Some(Critical.of("ServiceHalted", what).todo(todo))
 }
 
@@ -209,6 +213,19 @@ fn missed_requests(interval: &Interval, node: &Activity) -> Option<Finding> {
     (share > 0.02).then(|| Warning.of("PacketLoss", what).todo(todo))
 }
 
+/// Finds a change of the version that waits. A hold is deliberate, so it gets only an advice.
+fn upgrade(interval: &Interval) -> Option<Finding> {
+    let leader = interval.leader()?;
+    let reason = leader.upgrade_waits.as_ref()?;
+    Some(if leader.is_upgrade_held {
+        Advice.of("UpgradeWaiting", reason).todo("After the trial, run `hovercraft cluster upgrade release`.")
+    } else {
+        Warning
+            .of("UpgradeWaiting", reason)
+            .todo("Run the same program on all members; see `hovercraft cluster upgrade`.")
+    })
+}
+
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
     let todo = "Look for pauses: CPU limits, swapping, a bad link. Set realtime = true, or raise `timing.tick_ms`.";
@@ -273,6 +290,7 @@ mod tests {
 
     #[test]
     fn a_refused_time_is_a_cause() {
+        assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
         assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
         assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
     }

@@ -80,8 +80,9 @@ fn health(model: &Model) -> Vec<Line<'static>> {
     let worst = model.findings.first().map_or(Severity::Ok, |finding| finding.severity);
     let verdict = format!(" {} ", if worst == Severity::Ok { "HEALTHY" } else { worst.name() });
     let mut first = Line::from(verdict.fg(colour(worst)).reversed().bold());
-    if let Some(Activity { now, .. }) = model.interval.nodes.first() {
-        first.push_span(format!(" {}, mode {}, durability {}", now.service, now.mode, now.durability));
+    if let Some(Activity { now, .. }) = model.interval.nodes.iter().max_by_key(|node| node.now.version_in_force) {
+        let (service, version) = (&now.service, now.version_in_force);
+        first.push_span(format!(" {service} v{version}, mode {}, durability {}", now.mode, now.durability));
     }
     if let Some(leader) = model.interval.leader() {
         first.push_span(format!(", n{} leads term {}", leader.node, leader.term));
@@ -108,6 +109,7 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
         let commit = model.interval.leader().filter(|_| report.unready().is_some()).unwrap_or(report).commit;
         let row = row([
             format!("{mark} n{id} {}", if is_learner { "learner" } else { &report.role }),
+            format!("v{}", report.program_version),
             rate(node, REPLIES),
             if all > 0.0 { format!("{:.0}%", node.rate(REPLIES) * 100.0 / all) } else { "-".to_owned() },
             quantile(&total, 0.5),
@@ -120,8 +122,8 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
         let row = if report.role == "leader" { row.bold() } else { row };
         if report.unready().is_some() { row.fg(Color::Yellow) } else { row }
     });
-    let names = ["", "replies/s", "share", "p50", "p99", "queued", "lag", "CPU", "memory"];
-    let widths = [15, 9, 5, 7, 7, 6, 8, 4, 9].map(Fill);
+    let names = ["", "", "replies/s", "share", "p50", "p99", "queued", "lag", "CPU", "memory"];
+    let widths = [14, 3, 9, 5, 7, 7, 6, 6, 4, 8].map(Fill);
     Table::new(rows, widths).header(row(names.map(str::to_owned)).dim()).block(panel("nodes"))
 }
 

@@ -464,6 +464,22 @@ mutations! {
         "A node executes entries with the session limits of its own configuration";
     VersionBeforeAllCan "version-before-all-can" "§7.11"
         "The leader activates its service version while some members run an older program";
+    SilentProgramBelieved "silent-program-believed" "§7.11"
+        "The leader counts the program that a member stated before it fell silent";
+    SchemasNotCompared "schemas-not-compared" "§7.11"
+        "The leader compares only the version numbers of the members' programs";
+    AwaitedNodeLeftBehind "awaited-node-left-behind" "§7.11"
+        "The version changes while a node with the old program joins again";
+    HoldIgnored "hold-ignored" "§7.11" "The leader changes the version although an operator holds it";
+    StoredVersionsUnchecked "stored-versions-unchecked" "§7.11"
+        "A node starts with a log that its program does not fit";
+    NoSnapshotAtChange "no-snapshot-at-change" "§7.11"
+        "A durable node takes no snapshot when the version has changed";
+    OldVersionReplayed "old-version-replayed" "§7.11"
+        "A follower with an empty log gets the entries of an earlier version";
+    FailedChangeCounts "failed-change-counts" "§7.11"
+        "An empty follower waits for a snapshot from behind a failed migration";
+    ChangeSkipped "change-skipped" "§7.11" "The leader skips the entry that changes the version";
     VersionOfProgram "version-of-program" "§7.11"
         "A node uses the service version of its program instead of the version in the log";
     NewFieldsKept "new-fields-kept" "§7.11"
@@ -545,6 +561,15 @@ impl Mutation {
                 | Self::UndecodableIsRead
                 | Self::SnapshotOfProgram
                 | Self::MigrationSkipped
+                | Self::SilentProgramBelieved
+                | Self::SchemasNotCompared
+                | Self::AwaitedNodeLeftBehind
+                | Self::HoldIgnored
+                | Self::StoredVersionsUnchecked
+                | Self::NoSnapshotAtChange
+                | Self::OldVersionReplayed
+                | Self::FailedChangeCounts
+                | Self::ChangeSkipped
                 | Self::SessionsOfOthersUsed
                 | Self::PlainHintIgnored
                 | Self::IntroductionIgnored

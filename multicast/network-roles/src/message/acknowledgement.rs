@@ -26,8 +26,11 @@ pub struct AppendAck {
     /// The sender's time of day, in nanoseconds since 1970, if there is no arm id. 0 with an arm
     /// id. The lowest bit says whether the sender refuses a jump of its clock.
     pub clock: u64,
-    /// Version of the node's service.
+    /// Version of the service in the sender's program; 0 if the message does not state it.
     pub version: u32,
+    /// Fingerprint of that service's name, version and schemas, if there is no arm id. 0 with an
+    /// arm id, and while the sender agrees to no change of the version.
+    pub fingerprint: u64,
     /// The message answers a Heartbeat. The leader may then repeat a lost probe.
     pub heartbeat: bool,
     /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
@@ -58,9 +61,7 @@ impl AppendAck {
         }
         to.u32(self.version);
         to.u64(if self.arm != 0 { self.epoch } else { self.clock });
-        if self.arm != 0 {
-            to.u64(self.tag);
-        }
+        to.u64(if self.arm != 0 { self.tag } else { self.fingerprint });
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
                 to.u64(number);
@@ -88,6 +89,7 @@ impl AppendAck {
             tag: 0,
             clock: 0,
             version: from.u32()?,
+            fingerprint: 0,
             heartbeat,
             of_copy,
             reject: None,
@@ -98,7 +100,7 @@ impl AppendAck {
             }
             (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
         } else {
-            ack.clock = from.u64()?;
+            (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
         }
         if rejects {
             ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });

@@ -217,6 +217,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 epoch,
                 clock,
                 version,
+                fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,
                 reject,

@@ -21,6 +21,9 @@ pub enum AdminCommand {
     /// Report the members of the group that the node knows. The answer is a
     /// [`MembersReport`](super::MembersReport).
     Members,
+    /// Report the service that the group executes. The answer is a
+    /// [`ServiceReport`](super::ServiceReport).
+    Service,
     /// Make a node a member of the group. Repeat the command until the answer contains the node's
     /// new identity.
     Add {
@@ -50,6 +53,15 @@ pub enum AdminCommand {
         name: String,
         /// The new value.
         value: u64,
+    },
+    /// Keep the version of the service, even if all members have a newer program.
+    Hold,
+    /// End a hold, so that the version of the service changes when all members have the same newer
+    /// program.
+    Release {
+        /// Nodes that are down. If there are any, the version changes now and without them, or the
+        /// command is refused.
+        without: Vec<NodeId>,
     },
     /// Skip an entry on which the service panics.
     Skip {
@@ -97,10 +109,13 @@ impl AdminCommand {
         match self {
             Self::Status => "status",
             Self::Members => "members",
+            Self::Service => "service",
             Self::Add { .. } => "add",
             Self::Remove { .. } => "remove",
             Self::Transfer { .. } => "transfer",
             Self::Set { .. } => "set",
+            Self::Hold => "upgrade hold",
+            Self::Release { .. } => "upgrade release",
             Self::Skip { .. } => "skip",
             Self::Revoke { .. } => "revoke",
             Self::Snapshot => "snapshot",
@@ -116,7 +131,9 @@ impl AdminCommand {
     pub fn encode(&self) -> Bytes {
         let arguments = match *self {
             // These commands are plain words, which every version understands.
-            Self::Status | Self::Members | Self::Snapshots => return Bytes::from_static(self.name().as_bytes()),
+            Self::Status | Self::Members | Self::Service | Self::Snapshots => {
+                return Bytes::from_static(self.name().as_bytes());
+            }
             Self::Add { node, addresses, after, learner } => Arguments::Add(AddMessage {
                 node: node.0.into(),
                 after: after.0,
@@ -128,6 +145,10 @@ impl AdminCommand {
             Self::Remove { node } => Arguments::Remove(NodeMessage { node: node.0.into() }),
             Self::Transfer { to } => Arguments::Transfer(NodeMessage { node: to.map_or(0, |to| to.0.into()) }),
             Self::Set { ref name, value } => Arguments::Set(SetMessage { name: name.clone(), value }),
+            Self::Hold => Arguments::Hold(NoArguments {}),
+            Self::Release { ref without } => {
+                Arguments::Release(ReleaseMessage { without: without.iter().map(|node| node.0.into()).collect() })
+            }
             Self::Skip { index } => Arguments::Skip(SkipMessage { index }),
             Self::Revoke { key, undo } => Arguments::Revoke(RevokeMessage { key, undo }),
             Self::Snapshot => Arguments::Snapshot(NoArguments {}),
@@ -148,6 +169,7 @@ impl AdminCommand {
         match bytes {
             b"" | b"status" => return Ok(Self::Status),
             b"members" => return Ok(Self::Members),
+            b"service" => return Ok(Self::Service),
             b"snapshots" => return Ok(Self::Snapshots),
             _ => {}
         }
@@ -175,6 +197,10 @@ impl AdminCommand {
             Arguments::Transfer(NodeMessage { node: 0 }) => Self::Transfer { to: None },
             Arguments::Transfer(node) => Self::Transfer { to: Some(node_id(node.node)?) },
             Arguments::Set(SetMessage { name, value }) => Self::Set { name, value },
+            Arguments::Hold(NoArguments {}) => Self::Hold,
+            Arguments::Release(ReleaseMessage { without }) => {
+                Self::Release { without: without.into_iter().map(node_id).collect::<Result<_, _>>()? }
+            }
             Arguments::Skip(SkipMessage { index }) => Self::Skip { index },
             Arguments::Revoke(RevokeMessage { key, undo }) => Self::Revoke { key, undo },
             Arguments::Snapshot(NoArguments {}) => Self::Snapshot,
@@ -249,7 +275,7 @@ struct CommandMessage {
     /// Allows a node that does not know the command to name it in its refusal.
     #[prost(string, tag = "2")]
     name: String,
-    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20, 30")]
+    #[prost(oneof = "Arguments", tags = "3, 4, 5, 6, 7, 8, 9, 10, 15, 20, 30, 40, 41")]
     arguments: Option<Arguments>,
 }
 
@@ -277,6 +303,10 @@ enum Arguments {
     AcceptTime(NoArguments),
     #[prost(message, tag = "30")]
     AcceptState(NodeMessage),
+    #[prost(message, tag = "40")]
+    Hold(NoArguments),
+    #[prost(message, tag = "41")]
+    Release(ReleaseMessage),
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -293,6 +323,12 @@ struct SetMessage {
     name: String,
     #[prost(uint64, tag = "2")]
     value: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct ReleaseMessage {
+    #[prost(uint32, repeated, tag = "1")]
+    without: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -380,6 +416,10 @@ mod tests {
             AdminCommand::Chunk { id: u64::MAX, number: 7 },
             AdminCommand::Set { name: "limits.sessions_max".into(), value: 9 },
             AdminCommand::Skip { index: 12 },
+            AdminCommand::Service,
+            AdminCommand::Hold,
+            AdminCommand::Release { without: Vec::new() },
+            AdminCommand::Release { without: vec![NodeId(3), node] },
             AdminCommand::Revoke { key: u32::MAX, undo: true },
         ]
     }

@@ -9,11 +9,12 @@
 //! |---|---|---|
 //! | status | empty, or the word `status` | [`StatusReport`](crate::node::StatusReport) |
 //! | members | the word `members` | [`MembersReport`] |
+//! | service | the word `service` | [`ServiceReport`] |
 //! | snapshots | the word `snapshots` | [`SnapshotsReport`] |
 //! | chunk | protobuf, as below | [`ChunkReport`], or an [`AdminReply`] that refuses |
 //! | all others | protobuf: version, name of the command, arguments | [`AdminReply`] |
 //!
-//! Any node answers the first four commands. The others are for the leader, and the refusal of
+//! Any node answers the first five commands. The others are for the leader, and the refusal of
 //! another node names the leader.
 //!
 //! Datagrams can be lost or duplicated, and so can commands. Therefore a command describes the
@@ -25,10 +26,12 @@ mod command;
 mod members;
 mod overview;
 mod reply;
+mod service;
 mod snapshots;
 
 pub use command::{AdminCommand, COMMAND_LEN_MAX, InvalidCommand, VERSION};
 pub use members::MembersReport;
 pub use overview::{Overview, StopVerdict};
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};
+pub use service::ServiceReport;
 pub use snapshots::{ChunkReport, SnapshotsReport};

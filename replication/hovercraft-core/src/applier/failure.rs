@@ -1,6 +1,7 @@
 //! Errors of the applier.
 
 use std::any::Any;
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use r2p2::{Address, Digest};
@@ -13,12 +14,6 @@ use crate::session::SnapshotError;
 
 /// The service panicked while it applied an entry. It would do so on every replica.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error(
-    "the service panicked on entry {index}, request {:032x} of client {client}: {message}. The request begins with \
-     \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator skips the \
-     entry with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
-    .identity.0, .body_start.escape_ascii()
-)]
 pub struct ApplyPanic {
     /// Index of the entry.
     pub index: LogIndex,
@@ -30,6 +25,31 @@ pub struct ApplyPanic {
     pub body_start: Box<[u8]>,
     /// Message of the panic.
     pub message: Box<str>,
+    /// Whether the service has failed to change its state for a new version. An operator cannot
+    /// skip such an entry.
+    pub is_upgrade: bool,
+}
+
+impl fmt::Display for ApplyPanic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { index, identity, client, body_start, message, is_upgrade } = self;
+        if *is_upgrade {
+            return write!(
+                f,
+                "the service failed on entry {index}: {message}. Every node would fail on this entry, and it cannot be \
+                 skipped. The cluster executes nothing more until an operator restarts the nodes, one by one, with a \
+                 corrected program of the same version"
+            );
+        }
+        write!(
+            f,
+            "the service panicked on entry {index}, request {:032x} of client {client}: {message}. The request begins \
+             with \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator \
+             skips the entry with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
+            identity.0,
+            body_start.escape_ascii()
+        )
+    }
 }
 
 /// The place of a panic that has halted an applier.
@@ -54,7 +74,14 @@ impl ApplyPanic {
             Cause::Upgrade => (&[][..], message + " (when it changed its state for the new version)"),
         };
         let (identity, client) = (entry.request.identity, entry.request.client);
-        Self { index: *index, identity, client, body_start: body.into(), message: message.into() }
+        Self {
+            index: *index,
+            identity,
+            client,
+            body_start: body.into(),
+            message: message.into(),
+            is_upgrade: cause == Cause::Upgrade,
+        }
     }
 }
 

@@ -44,7 +44,7 @@ use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::Upkeep;
 use crate::membership::Membership;
-use crate::service::{Machine, QueryContext, Reply, SnapshotView, Timers};
+use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Lookup, SessionTable, Standing};
 use answering::{Answer, Answering};
 pub use config::ApplierConfig;
@@ -581,6 +581,23 @@ impl Applier {
         self.health.restored(restored.is_ok());
         self.answering.follow(self.replicated.settings());
         restored
+    }
+
+    /// Changes the restored state to the version `to`, as the entry of a change would, and drops
+    /// it. The service must have that version.
+    ///
+    /// # Errors
+    /// The error or the panic of the migration.
+    pub fn try_upgrade(mut self, to: &Descriptor) -> Result<(), String> {
+        self.replicated.change_version(to)
+    }
+
+    /// Returns the service in its initial state, after a trial of a snapshot.
+    ///
+    /// # Errors
+    /// Why the service cannot return to that state.
+    pub fn into_initial_service(mut self) -> Result<Box<dyn Machine>, String> {
+        self.replicated.reset().map(|()| self.replicated.into_service())
     }
 
     /// Returns to the state before the first entry.

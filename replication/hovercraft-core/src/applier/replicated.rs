@@ -304,7 +304,7 @@ impl Replicated {
     }
 
     /// Tells the service about the version that a log entry sets. The error is that of its migration.
-    fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
+    pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
         match self.settings.service_version() {
             0 => catch(|| self.service.follow(to)),
@@ -461,6 +461,11 @@ impl Replicated {
             (Some(found), Some(expected)) if found != expected => Err(RestoreError::StateHash { found, expected }),
             _ => Ok(()),
         }
+    }
+
+    /// Gives up everything but the service.
+    pub(super) fn into_service(self) -> Box<dyn Machine> {
+        self.service
     }
 
     /// Returns to the state before the first entry. The error says why the service cannot.

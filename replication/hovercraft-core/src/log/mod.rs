@@ -11,6 +11,7 @@ pub mod settings;
 pub mod upkeep;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::{Digest, Instant};
@@ -23,6 +24,7 @@ use crate::log::entry::{ENTRY_LEN, Entry, EntryKind};
 use crate::log::request_index::RequestIndex;
 use crate::log::settings::Settings;
 use crate::membership::Membership;
+use crate::service::Descriptor;
 use crate::storage::HardState;
 
 /// Limits on the applied entries that stay in memory. Beyond either limit the oldest are removed.
@@ -131,6 +133,14 @@ impl Log {
     /// the log did.
     pub fn settings_since(&self) -> LogIndex {
         self.settings.since().unwrap_or(self.compacted.0)
+    }
+
+    /// The versions of the service that a node needs to execute this log, the oldest first.
+    pub fn services(&self) -> Vec<Arc<Descriptor>> {
+        let all = self.settings.from(0, self.compacted.0).map(|(_, settings)| &settings.service);
+        let mut services: Vec<_> = all.filter(|service| service.version() > 0).cloned().collect();
+        services.dedup();
+        services
     }
 
     /// Membership set by the latest entry, committed or not.

@@ -9,7 +9,7 @@ use prost::Message as _;
 use r2p2::wire::ClientKey;
 
 use crate::id::{ClusterId, LogIndex};
-use crate::service::{Descriptor, History};
+use crate::service::{DESCRIPTOR_LEN_MAX, Descriptor, History};
 use crate::session::{REPLY_COST, SessionLimits};
 
 /// Maximum number of skipped entries.
@@ -18,9 +18,9 @@ pub const SKIPPED_MAX: usize = 1024;
 /// Maximum number of revoked client keys.
 pub const REVOKED_MAX: usize = 512;
 
-/// Upper bound on the length of encoded settings, in bytes: 48 KiB for the description of the
-/// service, and the rest for the skipped entries and the revoked keys.
-pub const SETTINGS_LEN_MAX: usize = 72 << 10;
+/// Upper bound on the length of encoded settings, in bytes: a descriptor, and 24 KiB for the
+/// skipped entries, the revoked keys and the other values.
+pub const SETTINGS_LEN_MAX: usize = DESCRIPTOR_LEN_MAX + (24 << 10);
 
 /// Upper bound on the lengths of requests and replies, in bytes.
 pub const MESSAGE_LEN_MAX: usize = 16 << 20;
@@ -40,6 +40,11 @@ pub struct Settings {
     /// The version of the service that is in force. Its number is 0 before the first entry that sets
     /// it.
     pub service: Arc<Descriptor>,
+    /// Index of the entry that has changed the version of the service last; 0 if the cluster began
+    /// with this version.
+    pub version_since: LogIndex,
+    /// Whether an operator holds the next change of the version back (protocol.md §7.11).
+    pub is_upgrade_held: bool,
     /// Limits of the session table.
     pub sessions: SessionLimits,
     /// Maximum length of a reply in bytes.
@@ -63,6 +68,8 @@ impl Default for Settings {
         Self {
             cluster: ClusterId::UNKNOWN,
             service: Arc::default(),
+            version_since: 0,
+            is_upgrade_held: false,
             sessions: SessionLimits::default(),
             reply_max: 64 << 10,
             request_max: 64 << 10,
@@ -100,6 +107,8 @@ impl Settings {
         let message = SettingsMessage {
             cluster: self.cluster.0,
             service: self.service.emit(),
+            version_since: self.version_since,
+            is_upgrade_held: self.is_upgrade_held,
             sessions_max: sessions_max as u64,
             session_expiry_ns: u64::try_from(session_expiry.as_nanos()).unwrap_or(u64::MAX),
             seq_window,
@@ -126,6 +135,8 @@ impl Settings {
         let settings = Self {
             cluster: ClusterId(message.cluster),
             service: Arc::new(Descriptor::parse(&message.service)?),
+            version_since: message.version_since,
+            is_upgrade_held: message.is_upgrade_held,
             sessions: SessionLimits {
                 sessions_max: usize::try_from(message.sessions_max).ok()?,
                 session_expiry: Duration::from_nanos(message.session_expiry_ns),
@@ -364,6 +375,10 @@ struct SettingsMessage {
     token_lead: u64,
     #[prost(uint64, tag = "24")]
     lease_wait_s: u64,
+    #[prost(uint64, tag = "30")]
+    version_since: u64,
+    #[prost(bool, tag = "31")]
+    is_upgrade_held: bool,
 }
 
 #[cfg(test)]
@@ -377,6 +392,8 @@ mod tests {
             cluster: ClusterId(7 << 32 | 8),
             service: Arc::new(Descriptor::bytewise("book", 2)),
             seed: 9,
+            version_since: 7,
+            is_upgrade_held: true,
             skipped: vec![3, 5],
             spared: vec![5],
             history: History::from_numbers([1, 2, 3, 4, 5]),
@@ -392,6 +409,15 @@ mod tests {
         assert!(sample().is_complete() && sample().skips(5) && !sample().skips(4));
         assert!(!sample().with_service_version(0).is_complete());
         assert!(!Settings { cluster: ClusterId::of_origin(7), ..sample() }.is_complete());
+    }
+
+    #[test]
+    fn the_longest_settings_stay_within_their_bound() {
+        let skipped: Vec<LogIndex> = (u64::MAX - SKIPPED_MAX as u64..u64::MAX).collect();
+        let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 6), 1));
+        let (spared, revoked) = (skipped.clone(), (1..=REVOKED_MAX as u32).collect());
+        let longest = Settings { service, skipped, spared, revoked, ..sample() }.emit();
+        assert!(Settings::parse(&longest).is_some() && longest.len() <= SETTINGS_LEN_MAX, "{}", longest.len());
     }
 
     #[test]

@@ -41,8 +41,8 @@ pub struct Membership {
     pub members: BTreeMap<MemberId, Member>,
     /// Last incarnation of each removed node. If the node joins again, it gets a later one.
     pub removed: BTreeMap<NodeId, Incarnation>,
-    /// Nodes that have lost their state and are on their way back as new members. The set decides
-    /// nothing in the group. It tells operators that the members are not complete.
+    /// Nodes that have lost their state and are on their way back as new members. The set tells
+    /// operators that the members are not complete, and delays a change of the service's version.
     pub awaited: BTreeSet<NodeId>,
     /// Host names of the members that have one. Each stands for the IP address in
     /// [`Addresses::peers`].

@@ -209,6 +209,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 epoch,
                 clock,
                 version,
+                fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,
                 reject,

@@ -10,13 +10,11 @@
 //! cluster begins with those of its configuration, and draws the id.
 //!
 //! Every [`crate::StateMachine`] has a version. The first leader of a cluster begins with its own
-//! version. Later leaders raise it when every member has reported, in its acknowledgements, that it
-//! can execute the new one. A member that cannot be heard must come back or be removed first. The
-//! version is never lowered. A node with an older service stops before it executes an entry of a
-//! version that it does not have.
+//! version. Later leaders raise it to their own when every member has stated the same program in
+//! its acknowledgements, unless an operator holds the change back. The version is never lowered. A
+//! node stops before it executes an entry of a version that its program does not fit.
 
 use std::collections::BTreeSet;
-
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -74,6 +72,12 @@ pub enum CommandError {
         /// The reason, as a sentence for the operator.
         reason: String,
     },
+    /// The version cannot change, even without the nodes that the operator has named.
+    #[error(
+        "{0}. The version changes only without nodes that are down and named, and only if all other members run the \
+         same newer program and are a majority"
+    )]
+    CannotRelease(String),
     /// The group still has a majority.
     #[error(
         "node {leader} leads, so this group has a majority and there is nothing to recover. Requests that the other \
@@ -150,6 +154,8 @@ impl Changes<'_> {
             }
             AdminCommand::Transfer { to } => self.transfer(to),
             AdminCommand::Set { ref name, value } => self.set(name, value),
+            AdminCommand::Hold => self.hold_upgrade(),
+            AdminCommand::Release { ref without } => self.release_upgrade(without),
             AdminCommand::Revoke { key, undo } => self.revoke(key, undo),
             AdminCommand::AcceptTime => Ok(Change::AcceptTime),
             AdminCommand::AcceptState { node } if raft.leader().map(MemberId::node) != Some(node) => {
@@ -162,7 +168,11 @@ impl Changes<'_> {
                 if has_recovered { Ok(Change::None) } else { self.recover() }
             }
             AdminCommand::Recover { node } => Err(ChangeError::Unknown(node).into()),
-            AdminCommand::Status | AdminCommand::Members | AdminCommand::Snapshots | AdminCommand::Chunk { .. } => {
+            AdminCommand::Status
+            | AdminCommand::Members
+            | AdminCommand::Service
+            | AdminCommand::Snapshots
+            | AdminCommand::Chunk { .. } => {
                 return refused(RefusalReason::InvalidCommand, "this request is a query, not a command");
             }
             AdminCommand::Snapshot if self.config.mode == Mode::Unreplicated => {
@@ -346,44 +356,62 @@ impl Changes<'_> {
 
 /// The settings.
 impl Changes<'_> {
-    /// Returns the settings entry that a leader proposes of its own accord, and the version of the
-    /// service in it.
-    ///
-    /// The entry has the first settings of a new cluster, or the highest version that all members
-    /// can execute.
+    /// Returns the first settings of a new cluster, which its leader proposes before anything else.
+    /// A cluster that continues from the state of another one keeps the version of that state.
     #[inline]
-    pub(super) fn next_settings(&self, time: &Timekeeper) -> Option<(AppendEntry, u32)> {
-        let is_current = self.peers.has_own_settings(self.raft())
-            && self.raft().settings().service_version() >= self.config.service.version();
-        let leader = self.leader.filter(|leader| !is_current && self.may_propose_settings(leader))?;
+    pub(super) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
+        let is_founded = self.peers.has_own_settings(self.raft());
+        let leader = self.leader.filter(|leader| !is_founded && self.may_propose_settings(leader))?;
         let current = self.raft().settings();
-        let (version, ours) = (current.service_version(), self.config.service.version());
-        let ours = if version == 0 { ours } else { self.execution.version_offered(self.raft()) };
-        let next_version = if version == 0 || mutated!(VersionBeforeAllCan) {
-            ours
-        } else {
-            // The leader has the descriptor of no version but its own.
-            if leader.replicator().lowest_version().unwrap_or(version) >= ours { ours.max(version) } else { version }
-        };
-        if next_version == version && self.peers.has_own_settings(self.raft()) {
-            return None;
-        }
-        let mut next = if version == 0 { self.first_settings() } else { current.clone() };
-        if next_version != version {
-            next.service = Arc::clone(self.config.service.own());
-        }
+        let mut next = if current.service_version() == 0 { self.first_settings() } else { current.clone() };
         next.cluster = match self.peers.cluster() {
             known if known.is_complete() => known,
             _ if current.cluster.is_complete() => current.cluster,
             origin => origin.drawn(self.config.cluster_seed),
         };
-        if !self.peers.has_own_settings(self.raft()) {
-            let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
-            // The operator may have raised the lease wait after the backup was taken.
-            let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
-            next.history = next.history.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
+        let (time, date) = time.time_of_founding(self.now, leader, self.raft())?;
+        // The operator may have raised the lease wait after the backup was taken.
+        let wait = next.history.lease_wait_s().max(self.config.settings.history.lease_wait_s());
+        next.history = next.history.next(self.raft().log().last() + 1, time, date).with_lease_wait_s(wait);
+        Some(Change::Propose(self.settings_entry(&next, leader)))
+    }
+
+    /// Changes to the version of this program, and ends a hold. The caller has checked that the
+    /// members can follow.
+    pub(super) fn upgrade(&self) -> Result<Change, CommandError> {
+        let (current, versions) = (self.raft().settings(), &self.config.service);
+        // This node is about to stop at the settings in force, if it does not fit them.
+        versions.check(&current.service).map_err(|_| CommandError::NotNow)?;
+        let (service, version_since) = (Arc::clone(versions.own()), self.raft().log().last() + 1);
+        self.settings(&Settings { service, version_since, is_upgrade_held: false, ..current.clone() })
+    }
+
+    /// Keeps the version of the service until an operator releases it.
+    pub(super) fn hold_upgrade(&self) -> Result<Change, CommandError> {
+        self.must_lead()?;
+        self.settings(&Settings { is_upgrade_held: true, ..self.raft().settings().clone() })
+    }
+
+    /// Ends a hold. If `without` names nodes, changes the version at once although they are silent.
+    pub(super) fn release_upgrade(&self, without: &[NodeId]) -> Result<Change, CommandError> {
+        let (leader, membership) = (self.must_lead()?, self.raft().membership());
+        let is_known = |node: NodeId| membership.of_node(node).is_some() || membership.awaited.contains(&node);
+        if let Some(unknown) = without.iter().find(|node| !is_known(**node)) {
+            return Err(ChangeError::Unknown(*unknown).into());
         }
-        Some((self.settings_entry(&next, leader), next_version))
+        let upgrade = leader.upgrade(self.now, self.execution.agrees_to_upgrade(), self.raft());
+        let Some(upgrade) = upgrade.filter(|_| !without.is_empty()) else {
+            return self.settings(&Settings { is_upgrade_held: false, ..self.raft().settings().clone() });
+        };
+        let released = upgrade.clone().released(without);
+        if !released.is_ready() {
+            return Err(CommandError::CannotRelease(released.to_string()));
+        }
+        if !membership.is_quorum(|id| !upgrade.waits_for(id.node())) {
+            let why = format!("no majority has a program of version {}", upgrade.version());
+            return Err(CommandError::CannotRelease(why));
+        }
+        self.upgrade()
     }
 
     /// Changes the setting with this name.
@@ -412,6 +440,10 @@ impl Changes<'_> {
         }
         let refused = |reason: String| Err(CommandError::CannotSkip { index, reason });
         let record = self.raft().log().get(index).filter(|_| index <= self.raft().commit());
+        if index > 0 && self.raft().log().settings_at(index).version_since == index && !mutated!(ChangeSkipped) {
+            let why = "it changes the version of the service; restart the nodes one by one with a corrected program";
+            return refused(why.to_owned());
+        }
         if self.execution.applied() >= index && !mutated!(ExecutedSkipped) {
             return refused(format!("{} has executed it", self.config.me.node()));
         }
@@ -487,7 +519,13 @@ impl Changes<'_> {
     /// The settings with which this node begins a new cluster.
     fn first_settings(&self) -> Settings {
         let limits = &self.config.limits;
-        Settings { reply_max: limits.reply_max, request_max: limits.request_max, ..self.config.settings.clone() }
+        let service = Arc::clone(self.config.service.own());
+        Settings {
+            service,
+            reply_max: limits.reply_max,
+            request_max: limits.request_max,
+            ..self.config.settings.clone()
+        }
     }
 }
 
@@ -496,7 +534,9 @@ fn reason(error: &CommandError) -> RefusalReason {
     match error {
         CommandError::NotLeader { .. } => RefusalReason::NotLeader,
         CommandError::NotNow | CommandError::Change(ChangeError::UnderWay) => RefusalReason::Busy,
-        CommandError::NotLost { .. } | CommandError::CannotSkip { .. } => RefusalReason::Conflict,
+        CommandError::NotLost { .. } | CommandError::CannotSkip { .. } | CommandError::CannotRelease(_) => {
+            RefusalReason::Conflict
+        }
         CommandError::Setting(_) => RefusalReason::InvalidCommand,
         CommandError::Unreplicated => RefusalReason::Unsupported,
         CommandError::Change(ChangeError::Unknown(_)) => RefusalReason::UnknownNode,

@@ -36,6 +36,8 @@ const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
 #[derive(Debug)]
 pub(super) struct Follower {
     config: Arc<NodeConfig>,
+    /// Fingerprint of the service in this program, which every acknowledgement states.
+    fingerprint: u64,
     /// Appends that wait for an earlier one or for a body.
     pending: PendingAppends,
     /// When this node last may have missed that requests were ordered long ago: its log was far
@@ -93,6 +95,7 @@ impl Follower {
     pub(super) fn new(config: &Arc<NodeConfig>) -> Self {
         Self {
             config: Arc::clone(config),
+            fingerprint: config.service.own().fingerprint(),
             pending: PendingAppends::new(config.limits.held),
             behind: None,
             term: InTerm::default(),
@@ -497,7 +500,8 @@ impl Follower {
             epoch: 0,
             tag: 0,
             clock: time.stated_clock(now),
-            version: execution.version_offered(raft),
+            version: self.config.service.version(),
+            fingerprint: if execution.agrees_to_upgrade() { self.fingerprint } else { 0 },
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             reject: None,
@@ -524,7 +528,7 @@ impl Follower {
             return false;
         }
         let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
-        let ack = AppendAck { arm, epoch, tag, clock: 0, heartbeat: false, ..*ack };
+        let ack = AppendAck { arm, epoch, tag, clock: 0, fingerprint: 0, heartbeat: false, ..*ack };
         out.counters_mut().acks_sent_to_aggregator += 1;
         out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
         true

@@ -142,7 +142,7 @@ pub use clocks::CLOCK_JUMP_MAX;
 pub use histogram::Histogram;
 pub use network_roles::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
-pub use snapshots::{cluster_of_snapshot, for_new_group};
+pub use snapshots::{cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
 
 /// One member of a group. The [module](self) describes how to drive it.
@@ -182,6 +182,9 @@ impl Node {
     /// again, as soon as the node learns that they are committed. The node answers no client before
     /// that has given the stored hashes, and otherwise stops with [`StopReason::ChangedReplies`].
     ///
+    /// If the program does not fit a version of the service in the snapshot or in the log, the
+    /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
+    ///
     /// # Errors
     /// [`StorageError::Damaged`] if no node can have written this storage, or if the snapshot is
     /// missing that covers the entries before its log.
@@ -217,8 +220,9 @@ impl Node {
             replica,
             out,
         };
+        let fits = node.execution.can_execute_all(node.replica.raft().log(), &mut node.out);
         node.execution.expect_hashes(stored.hashes, node.replica.raft().log(), &mut node.out);
-        if let Some(info) = snapshot {
+        if let Some(info) = snapshot.filter(|_| fits) {
             node.execution.resume(info, node.replica.raft().log(), &mut node.out);
         }
         node.peers.follow_request_max(node.replica.raft().settings());
@@ -796,7 +800,9 @@ impl Node {
         {
             self.take_request(now, head, body);
         }
-        self.propose_settings(now);
+        if let Some(change) = self.changes(now).founding_settings(&self.time) {
+            _ = self.carry_out(now, change);
+        }
         if let Some(change) = self.changes(now).next_step() {
             _ = self.carry_out(now, change);
         }
@@ -813,7 +819,7 @@ impl Node {
     }
 
     /// Does the periodic work of a leader: it checks the clocks, its own health, and the addresses
-    /// of the members.
+    /// and programs of the members.
     fn tick_as_leader(&mut self, now: Instant) {
         if self.leader.as_ref().is_some_and(|leader| leader.has_quorum(now, self.replica.raft())) {
             self.execution.note_commit_of_leader(now, self.replica.raft().commit(), self.replica.raft());
@@ -828,6 +834,11 @@ impl Node {
         let may_change = self.changes(now).may_change().is_ok();
         if let Some(next) = self.peers.moved_membership(now, may_change, self.replica.raft()) {
             _ = self.change(now, |changes| changes.membership(&next));
+        }
+        let agrees = self.execution.agrees_to_upgrade();
+        if self.leader.as_mut().is_some_and(|leader| leader.watch_upgrade(now, agrees, self.replica.raft())) {
+            // If the settings cannot change now, the next tick tries again.
+            _ = self.change(now, |changes| changes.upgrade());
         }
     }
 
@@ -863,16 +874,6 @@ impl Node {
             self.reads.note_proposed(self.replica.raft().log().last(), &mut self.out);
         }
         is_taken
-    }
-
-    /// Proposes the first settings of a new cluster, or a higher version of the service.
-    fn propose_settings(&mut self, now: Instant) {
-        let Some((entry, to)) = self.changes(now).next_settings(&self.time) else { return };
-        let from = self.service_version();
-        if self.propose(now, vec![entry]) && to > from {
-            tracing::info!(node = %self.config.me.node(), from, to, "service version");
-            self.out.counters_mut().versions_proposed += 1;
-        }
     }
 
     /// Repeats messages to clients, and orders an upkeep entry if one is due.
@@ -1219,6 +1220,7 @@ impl Node {
         let reply = match Intake::decode_admin(request, self.replica.raft(), &mut self.out) {
             Ok(AdminCommand::Status) => return Some(AdminCommand::Status),
             Ok(AdminCommand::Members) => self.members_report().encode(),
+            Ok(AdminCommand::Service) => self.report().service().encode(),
             Ok(AdminCommand::Snapshots) => SnapshotsReport { snapshots: self.snapshots().collect() }.encode(),
             Ok(AdminCommand::Chunk { id, number }) => {
                 self.snapshots.read_for_operator(now, request, id, number, &mut self.out);
@@ -1288,6 +1290,19 @@ impl Node {
         self.change(now, |changes| changes.set(name, value))
     }
 
+    /// Keeps the version of the service, even if all members have a newer program.
+    pub fn hold_upgrade(&mut self, now: Instant) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.hold_upgrade())
+    }
+
+    /// Ends a hold. If `without` names nodes, changes the version at once although they are silent.
+    ///
+    /// # Errors
+    /// [`CommandError::CannotRelease`] if the version cannot change without these nodes either.
+    pub fn release_upgrade(&mut self, now: Instant, without: &[NodeId]) -> Result<(), CommandError> {
+        self.change(now, |changes| changes.release_upgrade(without))
+    }
+
     /// Decides that no node executes an entry on which the service panics.
     ///
     /// # Errors
@@ -1340,11 +1355,16 @@ impl Node {
             Change::None => {}
             Change::Admitted(member) => return Ok(Some(member)),
             Change::Propose(entry) => {
-                let is_membership = entry.entry.kind == EntryKind::Membership;
+                let (is_membership, from) = (entry.entry.kind == EntryKind::Membership, self.service_version());
                 if !self.propose(now, vec![entry]) {
                     return Err(CommandError::NotNow);
                 }
                 self.out.counters_mut().memberships_proposed += u64::from(is_membership);
+                let to = self.service_version();
+                if to > from {
+                    tracing::info!(node = %self.config.me.node(), from, to, "service version");
+                    self.out.counters_mut().versions_proposed += 1;
+                }
                 self.is_unsettled = true;
             }
             Change::Transfer(to) => {
@@ -1541,7 +1561,8 @@ impl Node {
     fn report(&self) -> Report<'_> {
         let Self { config, election, peers, intake, bodies, execution, time, out, .. } = self;
         let (raft, leader) = (self.replica.raft(), self.leader.as_ref());
-        Report { config, raft, leader, election, peers, intake, bodies, execution, time, out }
+        let snapshot = self.snapshots().last().map_or(0, |info| info.index);
+        Report { snapshot, config, raft, leader, election, peers, intake, bodies, execution, time, out }
     }
 
     /// Everything that can accumulate in this node. The call is cheap, because all amounts are

@@ -1,5 +1,7 @@
 //! Reports about a node, put together from its parts. Nothing here changes the node.
 
+use std::sync::Arc;
+
 use network_roles::CounterValue;
 use r2p2::Instant;
 
@@ -12,10 +14,10 @@ use super::output::Outbox;
 use super::peers::Peers;
 use super::status::{LAG_MAX, Obstacle, StatusReport};
 use super::time::Timekeeper;
-use crate::admin::MembersReport;
+use crate::admin::{MembersReport, ServiceReport};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
-use crate::id::MemberId;
+use crate::id::{LogIndex, MemberId};
 
 /// The parts of a node that appear in its reports.
 pub(super) struct Report<'a> {
@@ -29,6 +31,8 @@ pub(super) struct Report<'a> {
     pub(super) execution: &'a Execution,
     pub(super) time: &'a Timekeeper,
     pub(super) out: &'a Outbox,
+    /// Index of the newest snapshot; 0 if there is none.
+    pub(super) snapshot: LogIndex,
 }
 
 impl Report<'_> {
@@ -49,7 +53,17 @@ impl Report<'_> {
             self.intake.server().counters().iter().map(|(name, value)| (format!("server.{name}"), value));
         let settings = log.settings_at(raft.commit());
         let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
+        let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
+        let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
+        let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
         StatusReport {
+            program_version: own.version(),
+            program_fingerprint: own.fingerprint(),
+            version_in_force: if is_alone { own.version() } else { settings.service_version() },
+            version_since: settings.version_since,
+            is_upgrade_held: settings.is_upgrade_held,
+            needs_previous_version: restarts_from < settings.version_since,
+            upgrade_waits: upgrade.filter(|upgrade| !upgrade.is_ready()).map(|upgrade| upgrade.to_string()),
             packet_max: self.out.packet_max() as u64,
             cluster: if self.peers.cluster().is_complete() { self.peers.cluster().0 } else { 0 },
             settings: if settings.is_complete() { values.into() } else { Vec::new() },
@@ -92,6 +106,14 @@ impl Report<'_> {
             is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
             awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
         }
+    }
+
+    /// The service in the latest settings. The commit index is no better guide, because it begins
+    /// far back after a restart.
+    pub(super) fn service(&self) -> ServiceReport {
+        let is_alone = self.config.mode == Mode::Unreplicated;
+        let service = if is_alone { self.config.service.own() } else { &self.raft.settings().service };
+        ServiceReport { in_force: (service.version() > 0).then(|| Arc::clone(service)) }
     }
 
     /// The time until which the node is ready, unless something changes.

@@ -150,9 +150,37 @@ pub struct StatusReport {
     /// clock. Absent if the node knows no agreed time.
     #[prost(sint64, optional, tag = "112")]
     pub agreed_ahead_s: Option<i64>,
+    /// Version of the service in this node's program.
+    #[prost(uint32, tag = "130")]
+    pub program_version: u32,
+    /// Fingerprint of the name, the version and the schemas of the service in this node's program.
+    #[prost(fixed64, tag = "131")]
+    pub program_fingerprint: u64,
+    /// Version of the service in the committed settings; 0 if the node knows none yet.
+    #[prost(uint32, tag = "132")]
+    pub version_in_force: u32,
+    /// Index of the entry that has changed to that version; 0 if the cluster began with it.
+    #[prost(uint64, tag = "133")]
+    pub version_since: u64,
+    /// Whether an operator holds the next change of the version back.
+    #[prost(bool, tag = "134")]
+    pub is_upgrade_held: bool,
+    /// Whether the node still needs the previous version of the service: it has not executed the
+    /// change, or it is durable and has no snapshot from behind the change.
+    #[prost(bool, tag = "135")]
+    pub needs_previous_version: bool,
+    /// Why the version does not change although a member has a newer program. Only a leader knows.
+    #[prost(string, optional, tag = "136")]
+    pub upgrade_waits: Option<String>,
 }
 
 impl StatusReport {
+    /// Whether the service has failed on this node at the entry that changes its version. An
+    /// operator cannot skip that entry.
+    pub fn has_upgrade_failed(&self) -> bool {
+        self.halted == Some(self.version_since)
+    }
+
     /// Whether the node refuses a time of day until an operator confirms it.
     pub fn refuses_clock(&self) -> bool {
         self.clock_jump_s.or(self.median_jump_s).is_some()

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::admin::{
-    AdminCommand, AdminReply, ChunkReport, MembersReport, Overview, Refusal, RefusalReason, SnapshotsReport,
-    StopVerdict,
+    AdminCommand, AdminReply, ChunkReport, MembersReport, Overview, Refusal, RefusalReason, ServiceReport,
+    SnapshotsReport, StopVerdict,
 };
 use hovercraft_core::id::{LogIndex, MemberId, NodeId, Term};
+use hovercraft_core::log::settings::SETTINGS_LEN_MAX;
 use hovercraft_core::node::StatusReport;
+use hovercraft_core::service::Descriptor;
 use hovercraft_core::snapshot::{Archive, Sealed, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use prost::Message as _;
@@ -73,7 +76,9 @@ impl Operator {
     /// # Errors
     /// Why no socket can be opened, and what to do about it.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { client: Connection::open(options)?, learnt: Vec::new() })
+        // The limit on the replies of the service must not keep an operator from reading reports.
+        let options = ClientOptions { reply_max: options.reply_max.max(SETTINGS_LEN_MAX), ..options.clone() };
+        Ok(Self { client: Connection::open(&options)?, learnt: Vec::new() })
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
@@ -147,6 +152,39 @@ impl Operator {
             }
             self.pause()?;
         }
+    }
+
+    /// Returns the service that the leader has in force: its name, version and schemas.
+    ///
+    /// # Errors
+    /// [`OperatorError::NoLeader`] if no leader has named it within `patience`,
+    /// [`OperatorError::NoAnswer`] if no node has answered.
+    pub fn service(&mut self, patience: Duration) -> Result<Arc<Descriptor>, OperatorError> {
+        let end = self.client.now() + patience;
+        loop {
+            let report = self.members_by_leader(end.since(self.client.now()).max(PATIENCE))?;
+            let leader = Vec::from_iter(report.leader().map(|(_, leader)| leader.addresses.requests));
+            if let Some(service) = self.service_of(&leader, PATIENCE)? {
+                return Ok(service);
+            }
+            if self.client.now() >= end {
+                return Err(OperatorError::NoLeader { epoch: report.membership.epoch });
+            }
+            self.pause()?;
+        }
+    }
+
+    /// Asks these nodes once for the service in force, and returns the newest version that one of
+    /// them names within `patience`.
+    pub(crate) fn service_of(
+        &mut self,
+        nodes: &[Address],
+        patience: Duration,
+    ) -> Result<Option<Arc<Descriptor>>, OperatorError> {
+        let is_answered = |answers: &Answers| answers.iter().any(|(_, answer)| answer.is_some());
+        let answers = self.ask_until(nodes, &AdminCommand::Service, patience, is_answered)?;
+        let services = answers.into_iter().filter_map(|(_, answer)| ServiceReport::decode(&answer?)?.in_force);
+        Ok(services.max_by_key(|service| service.version()))
     }
 
     /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it

@@ -162,6 +162,14 @@ r2p2::counters! {
     diverged,
     /// 1 while this node refuses a jump of the time of day.
     clock_refused,
+    /// Version of the service in the node's program.
+    program_version,
+    /// Version of the service that the cluster executes, or 0 if the node knows none yet.
+    version_in_force,
+    /// 1 while an operator holds the next change of the version back, otherwise 0.
+    upgrade_held,
+    /// 1 on a leader while a member has a newer program and the version cannot change, otherwise 0.
+    upgrade_waiting,
     /// Requests that were received but are not in the log yet.
     unordered_requests,
     /// Requests that the leader has not ordered yet.

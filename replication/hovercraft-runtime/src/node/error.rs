@@ -6,10 +6,11 @@ use fan_out::{JoinError, SenderError};
 use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
+use hovercraft_core::service::Misfit;
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::SetupError;
 
-use super::startup::BootMarkerError;
+use super::startup::{BootMarkerError, DataMisfit};
 use crate::client::{ConnectError, OperatorError};
 use crate::config::ConfigError;
 use crate::keys::KeyError;
@@ -47,6 +48,18 @@ pub enum StartError {
     /// The service cannot acquire its resources.
     #[error("{0}")]
     Service(String),
+    /// A type of the service cannot be encoded.
+    #[error("{0}")]
+    Types(String),
+    /// The program cannot execute the service that the running cluster has in force.
+    #[error("{0}")]
+    Misfit(Misfit),
+    /// The program cannot execute a version of the service that the node's stored data contains.
+    #[error(transparent)]
+    Data(#[from] DataMisfit),
+    /// The program is another one than at the last start, and cannot load the node's snapshot.
+    #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
+    Restore(RestoreError),
     /// The sockets cannot be configured.
     #[error(transparent)]
     Setup(SetupError),
@@ -65,6 +78,17 @@ pub enum StartError {
     /// The system does not permit another thread.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
     Thread(#[source] io::Error),
+}
+
+impl StartError {
+    /// Whether only another program can start the node, so that a repeated start fails again.
+    pub fn is_misfit(&self) -> bool {
+        match self {
+            Self::Types(_) | Self::Misfit(_) | Self::Data(_) => true,
+            Self::Restore(error) => !matches!(error, RestoreError::Read(_) | RestoreError::Snapshot(_)),
+            _ => false,
+        }
+    }
 }
 
 /// Reason why a node cannot join the group.

@@ -48,6 +48,8 @@
 //! no group, so it needs no marker. Any other node keeps its data in [`ClusterConfig::node_dir`]
 //! and continues from there. If that data is an old copy, the node marks it, joins as its next
 //! incarnation and keeps the copy aside.
+//!
+//! A node whose program does not fit its data or its cluster changes none of these files.
 
 mod driver;
 mod error;
@@ -71,11 +73,14 @@ pub use priority::may_be_realtime;
 pub use process::disk_space;
 pub use role_watch::RoleChanges;
 pub use running::{Pulse, RunningNode, Stopper};
-pub use startup::{BootMarkerError, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore};
+pub use startup::{
+    BootMarkerError, DataMisfit, RestoreNodeError, StoredState, TrialService, check_restore, rehearse, restore,
+};
 
 use driver::Driver;
 use group::Group;
 use process::{Endpoint, Process};
+use startup::Stamp;
 
 use crate::config::ClusterConfig;
 use crate::metrics::{MetricsListener, Subject};
@@ -84,7 +89,7 @@ use crate::metrics::{MetricsListener, Subject};
 ///
 /// `service` is the node's copy of the replicated service. It implements
 /// [`Service`](hovercraft_core::Service) or [`StateMachine`](hovercraft_core::StateMachine).
-/// `name` is the service's name in status reports ([`crate::client::status`]).
+/// `name` is the service's name. The cluster keeps it, and refuses a program with another one.
 ///
 /// The node's sockets are open when this function returns, so it receives everything that is sent
 /// to it from then on.
@@ -109,12 +114,17 @@ fn start_machine(
 ) -> Result<RunningNode, StartError> {
     // `rehearse` repeats the steps that can fail, so a new one belongs there too.
     let entry = startup::own_entry(config, node)?;
+    let versions = startup::versions_of(name, &*service)?;
+    let stamp = Stamp::new(config, node, &versions)?;
+    // No socket is open yet, so no datagram grows old during this check.
+    let service = startup::check_data(config, node, stamp.as_ref(), (service, &versions))?;
     let mut endpoint = Endpoint::open(config, entry)?;
     let metrics = entry.metrics.map(MetricsListener::bind).transpose()?;
     // This creates the boot marker, so it comes after everything else that may fail: a node that
     // did not start must be able to start later under the same identity.
-    let (startup, mut journal) = startup::determine(config, &entry, &endpoint.secrets())?;
+    let (startup, mut journal) = startup::determine(config, &entry, &versions, &endpoint.secrets())?;
     let data = startup::load(config, node, journal.as_mut())?;
+    stamp.iter().for_each(Stamp::write);
     let realtime = config.realtime;
     if realtime && !may_be_realtime() {
         tracing::warn!(
@@ -127,7 +137,7 @@ fn start_machine(
     let identity = (startup.member, startup.boot_id);
     let stopper = Stopper::new(endpoint.waker());
     let (publisher, role_watch) = role_watch::channel(endpoint.clock());
-    let group = Group::start(config, startup, data, (name, service), publisher, &mut endpoint)?;
+    let group = Group::start(config, startup, data, (service, versions, stamp), publisher, &mut endpoint)?;
     let process = Process::start(endpoint, config, identity, journal)?;
     let driver = Driver::new(process, group, stopper.clone());
     let thread = thread::Builder::new().name(format!("{node}-network")).spawn(move || driver.run(realtime));

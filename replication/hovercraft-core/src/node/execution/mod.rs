@@ -133,15 +133,10 @@ impl Execution {
         self.replay.next().is_none()
     }
 
-    /// The highest version of the service that this node agrees to put in force. An unverified
-    /// program agrees to no new one, so that the operator can still go back to the previous program.
-    pub(super) fn version_offered(&self, raft: &Consensus) -> u32 {
-        let own = self.config.program().version;
-        if self.is_verified() || mutated!(UnverifiedUpgrades) {
-            own
-        } else {
-            own.min(raft.settings().service_version())
-        }
+    /// Whether this node agrees to put the version of its program in force. An unverified program
+    /// does not, so that the operator can still go back to the previous program.
+    pub(super) fn agrees_to_upgrade(&self) -> bool {
+        self.is_verified() || mutated!(UnverifiedUpgrades)
     }
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of them this
@@ -351,12 +346,16 @@ impl Execution {
         out.apply(Work::Epoch(epoch));
     }
 
-    /// Continues from the snapshot in the archive after a restart, if this program can execute it.
+    /// Whether this program fits all versions of the service in a restored `log`, committed or not.
+    /// If not, the node stops.
+    pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
+        mutated!(StoredVersionsUnchecked) || log.services().iter().rev().all(|service| self.can_execute(service, out))
+    }
+
+    /// Continues from the snapshot in the archive after a restart.
     pub(super) fn resume(&mut self, info: SnapshotInfo, log: &Log, out: &mut Outbox) {
-        if self.can_execute(&log.settings_at(info.index).service, out) {
-            out.archive(ArchiveWork::RemoveBefore(info.index));
-            self.install(info, log, out);
-        }
+        out.archive(ArchiveWork::RemoveBefore(info.index));
+        self.install(info, log, out);
     }
 
     /// Notes that a received snapshot of `index` replaces the log. Returns the highest index that

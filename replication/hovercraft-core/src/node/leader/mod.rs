@@ -7,6 +7,7 @@
 //! | [`Replicator`] | what each follower is sent, and when it is sent again |
 //! | [`Aggregation`] | whether followers acknowledge through the aggregator |
 //! | [`Health`] | whether another node should lead |
+//! | [`Upgrade`] | whether the version of the service can change |
 //!
 //! The leader never steps Raft. It returns entries to propose, acknowledgements to count and
 //! members to transfer leadership to.
@@ -16,9 +17,11 @@ mod health;
 mod orderer;
 mod reach;
 mod replicator;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Digest, Instant};
@@ -27,6 +30,7 @@ use self::aggregation::Aggregation;
 use self::health::Health;
 use self::orderer::{Orderer, Position};
 use self::replicator::Replicator;
+use self::upgrade::{Offer, Upgrade};
 use super::bodies::Bodies;
 use super::election::Election;
 use super::intake::Intake;
@@ -41,6 +45,10 @@ use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
+
+/// Minimum time between two log lines about a change of the version that waits. It also gives a new
+/// leader the time to hear its followers.
+const UPGRADE_LOG_PAUSE: Duration = Duration::from_secs(1);
 
 /// State of a leader in its term.
 #[derive(Debug)]
@@ -57,6 +65,10 @@ pub(super) struct Leader {
     health: Health,
     /// Entries whose replier has failed. This leader answers them.
     inherited: BTreeMap<LogIndex, (RequestHead, Bytes)>,
+    /// The program of this node.
+    program: Offer,
+    /// The waiting change of the version that was logged last, and when that was.
+    logged_upgrade: (Option<Upgrade>, Instant),
 }
 
 /// The term and its members.
@@ -78,10 +90,12 @@ impl Leader {
             elected: now,
             log_time,
             orderer: Orderer::new(config, raft, applied, bodies),
-            replicator: Replicator::new(now, config, peers.members(), last),
+            replicator: Replicator::new(now, config, peers.members(), last, applied),
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
             inherited: BTreeMap::new(),
+            program: Offer::of(config.service.own()),
+            logged_upgrade: (None, now),
         }
     }
 
@@ -232,6 +246,7 @@ impl Leader {
     /// Notes that this node has executed the entries up to `index`, and has sent its answers.
     pub(super) fn handle_applied(&mut self, index: LogIndex) {
         self.orderer.repliers_mut().applied(self.config.me.node(), index);
+        self.replicator.handle_applied(index);
     }
 
     /// Handles a follower's report of requests that have not been ordered. The leader fetches those
@@ -387,10 +402,9 @@ impl Leader {
         raft: &Consensus,
         out: &mut Outbox,
     ) -> Option<AppendAck> {
-        let (applied, version) =
-            self.replicator.follower(from).map(|follower| (follower.applied(), follower.version()))?;
+        let applied = self.replicator.follower(from)?.applied();
         if raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
-            return Some(AppendAck { matched: installed.index, applied, version, ..AppendAck::default() });
+            return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
         }
         if installed.index < raft.log().first() {
             self.replicator.send_behind(from, raft, out);
@@ -428,6 +442,35 @@ impl Leader {
         };
         self.orderer.repliers_mut().applied(figures.id.node(), figures.applied);
         is_new
+    }
+}
+
+/// The version of the service.
+impl Leader {
+    /// The change of the version that the programs of the members offer; `None` if no member is
+    /// known to have a newer one than is in force. `agrees` says whether this node agrees to a change.
+    pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
+        let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
+        let fingerprint = if agrees { self.program.fingerprint } else { 0 };
+        let own = (self.config.me.node(), Some(Offer { fingerprint, ..self.program }));
+        let awaited = raft.membership().awaited.iter().filter(|_| !mutated!(AwaitedNodeLeftBehind));
+        let members = [own].into_iter().chain(self.replicator.programs(now)).chain(awaited.map(|node| (*node, None)));
+        Upgrade::find(settings.service_version(), settings.is_upgrade_held, members)
+    }
+
+    /// Returns whether the version can change now. Otherwise logs what the change waits for, if
+    /// that is news. The node calls this at every tick.
+    pub(super) fn watch_upgrade(&mut self, now: Instant, agrees: bool, raft: &Consensus) -> bool {
+        let Some(upgrade) = self.upgrade(now, agrees, raft) else { return false };
+        if upgrade.is_ready() || mutated!(VersionBeforeAllCan) && upgrade.version() == self.config.service.version() {
+            return true;
+        }
+        let (logged, at) = &self.logged_upgrade;
+        if now.since(*at) >= UPGRADE_LOG_PAUSE && logged.as_ref() != Some(&upgrade) {
+            tracing::info!(node = %self.config.me.node(), "{upgrade}");
+            self.logged_upgrade = (Some(upgrade), now);
+        }
+        false
     }
 }
 

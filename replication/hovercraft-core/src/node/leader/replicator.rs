@@ -16,6 +16,7 @@ use r2p2::{Digest, Instant, RttEstimator};
 
 use super::aggregation::Aggregation;
 use super::reach::Reach;
+use super::upgrade::Offer;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
@@ -42,6 +43,8 @@ pub(crate) struct Replicator {
     followers: Vec<Progress>,
     /// First index that has not been sent to the followers in step.
     next: LogIndex,
+    /// Highest index that this node has executed.
+    applied: LogIndex,
     /// Highest commit index that the followers in step were told.
     commit_told: LogIndex,
     /// Highest persisted index of this node that the followers in step were told.
@@ -75,10 +78,14 @@ impl Replicator {
         raft.membership().is_quorum(|id| id == self.config.me || self.follower(id).is_some_and(is_heard))
     }
 
-    /// The lowest service version of all followers; `None` until all have reported theirs.
-    pub(crate) fn lowest_version(&self) -> Option<u32> {
-        let versions = self.followers.iter().map(|follower| follower.version.ok_or(()));
-        versions.collect::<Result<Vec<u32>, ()>>().ok().map(|all| all.into_iter().min().unwrap_or(u32::MAX))
+    /// Each follower with its program; `None` if it has stated none within an election timeout. A
+    /// silent member may return with another program.
+    pub(super) fn programs(&self, now: Instant) -> impl Iterator<Item = (NodeId, Option<Offer>)> + Clone {
+        let within = self.config.timing.election_min();
+        self.followers.iter().map(move |follower| {
+            let is_fresh = follower.is_fresh(now, within) || mutated!(SilentProgramBelieved);
+            (follower.member.node(), follower.program.filter(|_| is_fresh))
+        })
     }
 
     /// Whether a follower is in step and at most one batch of entries behind `last`.
@@ -138,8 +145,15 @@ impl Replicator {
 
 /// Changes of the followers, and their acknowledgements.
 impl Replicator {
-    /// State after an election. `last` is the index of the first entry of the new term.
-    pub(crate) fn new(now: Instant, config: &Arc<NodeConfig>, members: &[MemberId], last: LogIndex) -> Self {
+    /// State after an election. `last` is the index of the first entry of the new term, and this
+    /// node has executed the log up to `applied`.
+    pub(crate) fn new(
+        now: Instant,
+        config: &Arc<NodeConfig>,
+        members: &[MemberId],
+        last: LogIndex,
+        applied: LogIndex,
+    ) -> Self {
         // Raft's own first Appends were dropped, because they came before this state existed. So
         // each follower is probed just before the new entry.
         let probed =
@@ -149,6 +163,7 @@ impl Replicator {
             elected: now,
             followers: members.iter().map(probed).collect(),
             next: last + 1,
+            applied,
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,
@@ -165,6 +180,11 @@ impl Replicator {
                 self.followers.push(Progress::new(*member, &self.config.timing));
             }
         }
+    }
+
+    /// Notes that this node has executed the entries up to `index`.
+    pub(crate) fn handle_applied(&mut self, index: LogIndex) {
+        self.applied = index;
     }
 
     /// Notes that the process of a follower has ended. Until that member is heard again, nothing is
@@ -187,7 +207,7 @@ impl Replicator {
         self.is_cut_off = election.is_quorum_silent(has_heard_quorum, replica);
     }
 
-    /// Notes a follower's applied index, clock and version from an acknowledgement, which arrives
+    /// Notes a follower's applied index, clock and program from an acknowledgement, which arrives
     /// at the log time `time`. Returns the acknowledgement that Raft must count; `None` if the
     /// sender is no follower.
     pub(crate) fn note_ack(
@@ -218,7 +238,9 @@ impl Replicator {
         // The applied index may go back: a restarted node executes its log again, and is not a good
         // replier meanwhile.
         follower.applied = ack.applied;
-        follower.version = Some(ack.version);
+        if ack.version > 0 {
+            follower.program = Some(Offer { version: ack.version, fingerprint: ack.fingerprint });
+        }
         // Once a follower's log is known to match up to some index, a rejection only means that
         // entries behind that index are missing. The leader repeats them from there. If Raft saw
         // the rejection, it would probe again, with one datagram per round trip.
@@ -241,10 +263,11 @@ impl Replicator {
         out: &mut Outbox,
     ) {
         let Some((matched, is_replicating)) = raft.peer(from) else { return };
-        let first = raft.log().first();
+        let next = raft.next(from);
+        let first = if next == Some(1) { self.snapshot_min(raft) + 1 } else { raft.log().first() };
         // The log no longer has the entries that the follower needs next, or that the next probe
         // would need.
-        let is_out_of_reach = raft.next(from).is_some_and(|next| next < first);
+        let is_out_of_reach = next.is_some_and(|next| next < first);
         let Some(follower) = self.follower_mut(from) else { return };
         follower.acknowledged(now, matched);
         let needed_snapshot = follower.needs_snapshot;
@@ -297,10 +320,23 @@ impl Replicator {
 
     /// Tells a follower that the log no longer has the entries that it needs.
     pub(crate) fn send_behind(&mut self, to: MemberId, raft: &Consensus, out: &mut Outbox) {
-        let min = raft.log().first() - 1;
+        let min = self.snapshot_min(raft);
         self.hold(to, min);
         out.counters_mut().snapshots_offered += 1;
         out.send(to.node(), raft.term(), &Message::Behind(Behind { min }));
+    }
+
+    /// The lowest index of a snapshot for a follower. A follower with an empty log needs one unless
+    /// this is 0.
+    ///
+    /// The snapshot is from behind the last change of the version, because the follower's program
+    /// may have dropped the previous version. A change counts only when this node has executed it:
+    /// after a failed migration no node can take such a snapshot.
+    fn snapshot_min(&self, raft: &Consensus) -> LogIndex {
+        let log = raft.log();
+        let executed = if mutated!(FailedChangeCounts) { raft.commit() } else { self.applied };
+        let changed = if mutated!(OldVersionReplayed) { 0 } else { log.settings_at(executed).version_since };
+        changed.max(log.first() - 1)
     }
 
     fn follower_mut(&mut self, member: MemberId) -> Option<&mut Progress> {
@@ -453,6 +489,9 @@ impl Replicator {
     fn send_probes(&mut self, raft: &Consensus, out: &mut Outbox) {
         for at in 0..self.followers.len() {
             let Some(prev) = self.followers[at].probe_due.take() else { continue };
+            if prev == 0 && self.snapshot_min(raft) > 0 {
+                continue;
+            }
             let appends = self.appends(prev + 1..=raft.log().last(), 1, None, raft, out);
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
             let follower = &mut self.followers[at];
@@ -689,8 +728,8 @@ pub(crate) struct Progress {
     acknowledged_less: bool,
     /// The clock that the follower has stated last.
     clock: Option<Reading>,
-    /// Version of the follower's service, once it has reported one.
-    version: Option<u32>,
+    /// The program that the follower has stated last.
+    program: Option<Offer>,
     /// The index at which Raft wants to probe the follower's log. The probe leaves with the next
     /// batch.
     probe_due: Option<LogIndex>,
@@ -705,11 +744,6 @@ impl Progress {
     /// Highest index that the follower has reported applied.
     pub(crate) fn applied(&self) -> LogIndex {
         self.applied
-    }
-
-    /// Version of the follower's service; 0 until it has reported one.
-    pub(crate) fn version(&self) -> u32 {
-        self.version.unwrap_or(0)
     }
 
     /// The clock that the follower has stated last.
@@ -749,7 +783,7 @@ impl Progress {
             hold: None,
             acknowledged_less: false,
             clock: None,
-            version: None,
+            program: None,
             probe_due: None,
         }
     }

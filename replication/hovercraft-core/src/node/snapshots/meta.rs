@@ -14,6 +14,7 @@
 //! Each sessionless request has the client's address (16) and port (2), its age in nanoseconds (8),
 //! and its identity (16).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -24,6 +25,7 @@ use crate::log::Log;
 use crate::log::settings::Settings;
 use crate::membership::Membership;
 use crate::requests::sessionless_dedup::{SessionlessDedup, SessionlessDedupLimits};
+use crate::service::Descriptor;
 use crate::session::{mix, mix_bytes};
 use crate::snapshot::SnapshotInfo;
 use crate::storage::StorageError;
@@ -171,6 +173,11 @@ pub fn for_new_group(meta: &[u8], membership: &dyn Fn(&Membership) -> Membership
 /// The cluster that has taken the snapshot with this metadata; `None` if it cannot be parsed.
 pub fn cluster_of_snapshot(meta: &[u8]) -> Option<ClusterId> {
     Meta::parse(meta).map(|meta| meta.settings.cluster)
+}
+
+/// The service whose state the snapshot with this metadata has; `None` if it cannot be parsed.
+pub fn service_of_snapshot(meta: &[u8]) -> Option<Arc<Descriptor>> {
+    Meta::parse(meta).map(|meta| meta.settings.service)
 }
 
 /// Whether metadata that begins with these bytes has the format version that this program reads.

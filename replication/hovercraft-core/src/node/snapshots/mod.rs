@@ -4,8 +4,10 @@
 //!
 //! A snapshot is taken at one index of the log, and nothing waits for it. When the archive has it,
 //! the journal may drop the entries that it covers. A durable node takes a snapshot when its
-//! journal has grown by a limit; every node takes one when another node needs a newer one than it
-//! has. If the disk has no room for a snapshot, nothing is lost: the node counts that, goes on, and
+//! journal has grown by a limit, and when the version of the service has changed. Every node takes
+//! one when another node needs a newer one than it has.
+//!
+//! If the disk has no room for a snapshot, nothing is lost: the node counts that, goes on, and
 //! tries again later. The group should not lose a member while its journal still has room. When the
 //! journal is full too, the node stops ([`crate::storage`]).
 //!
@@ -42,7 +44,7 @@ use crate::message::{Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::snapshot::{ArchiveWork, Chunk, Reader, SnapshotInfo, SnapshotWanted};
 
 pub(super) use self::meta::Meta;
-pub use self::meta::{cluster_of_snapshot, for_new_group};
+pub use self::meta::{cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
 
 /// Maximum number of snapshots that a node keeps, including the one that it is taking: the newest,
@@ -246,8 +248,8 @@ impl Snapshots {
         is_new
     }
 
-    /// Takes a snapshot if the journal has grown enough, or if another node or an operator wants
-    /// one.
+    /// Takes a snapshot if the journal has grown enough, if a restart would need the previous
+    /// version of the service, or if another node or an operator wants one.
     pub(super) fn take_if_due(
         &mut self,
         now: Instant,
@@ -262,7 +264,9 @@ impl Snapshots {
         self.wanted = self.wanted.filter(|wanted| *wanted > newest);
         let is_wanted = self.wanted.is_some_and(|wanted| wanted <= index);
         let times = if self.is_read(now, limits) { GROWTH_WHILE_READ } else { 1 };
-        let is_due = self.config.durable && self.written.reaches(limits, times);
+        let has_changed =
+            || (newest + 1..=index).contains(&log.settings().version_since) && !mutated!(NoSnapshotAtChange);
+        let is_due = self.config.durable && (self.written.reaches(limits, times) || has_changed());
         if !(is_wanted || is_due) || !self.may_take(now, log, execution) {
             return;
         }

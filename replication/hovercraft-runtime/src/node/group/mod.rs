@@ -16,8 +16,8 @@ use std::time::{Duration, SystemTime};
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
-use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport};
-use hovercraft_core::service::{Machine, UnixTime};
+use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
+use hovercraft_core::service::{Machine, UnixTime, Versions};
 use hovercraft_core::snapshot::Archive;
 use hovercraft_core::storage::Stored;
 use prost::Message as _;
@@ -34,7 +34,7 @@ use status_requests::StatusRequests;
 use super::error::{NodeError, StartError};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::Publisher;
-use super::startup::{OldCopyMark, Startup};
+use super::startup::{OldCopyMark, Stamp, Startup};
 use crate::config::{ClusterConfig, Durability, Threads};
 use crate::metrics::telemetry::{Recorder, Stopwatch};
 use crate::system::{build, entropy};
@@ -58,6 +58,8 @@ pub(super) struct Group {
     stopwatch: Stopwatch,
     /// Name of the service, for status reports.
     service: String,
+    /// Says that this program fits the data of a durable node.
+    stamp: Option<Stamp>,
     durability: Durability,
     /// Time that a stopping leader waits for another node to take over.
     resignation: Duration,
@@ -74,7 +76,7 @@ impl Group {
         config: &ClusterConfig,
         startup: Startup,
         (stored, archive): (Stored, Box<dyn Archive>),
-        (name, mut service): (&str, Box<dyn Machine>),
+        (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         endpoint: &mut Endpoint,
     ) -> Result<Self, StartError> {
@@ -89,7 +91,7 @@ impl Group {
         let mut node_config = NodeConfig {
             old_copy,
             build: build::id(),
-            service: Arc::new(service.versions(name).map_err(StartError::Service)?),
+            service: Arc::clone(&versions),
             has_partitions: service.partitions().is_some(),
             cluster_seed,
             feedback_epoch,
@@ -139,7 +141,8 @@ impl Group {
             destinations: Destinations::new(config),
             status_requests: StatusRequests::new(),
             stopwatch: Stopwatch::new(config.telemetry.trace_one_in),
-            service: name.to_owned(),
+            service: versions.own().name().to_owned(),
+            stamp,
             durability: config.durability,
             resignation,
             timeout: Instant::ZERO,
@@ -305,7 +308,12 @@ impl Group {
                     // turn.
                     self.report_persisted(now, process);
                 }
-                Output::Stop(reason) => return Err(reason.into()),
+                Output::Stop(reason) => {
+                    if let (StopReason::Misfit(_), Some(stamp)) = (&reason, &self.stamp) {
+                        stamp.remove();
+                    }
+                    return Err(reason.into());
+                }
                 Output::Timeout(at, _) => {
                     self.timeout = at;
                     self.stopwatch.note_log(now, self.node.consensus().log().last());

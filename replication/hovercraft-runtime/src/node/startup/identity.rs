@@ -23,10 +23,12 @@ use hovercraft_core::config::Mode;
 use hovercraft_core::config::OldCopy;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::{MemberRole, Membership};
+use hovercraft_core::service::Versions;
 use hovercraft_core::storage::{StorageError, io_error};
 use r2p2::Address;
 
 use super::boot_marker::BootMarkers;
+use super::fit::check_first_start;
 use super::old_copy;
 use super::survey::{Account, Answering, Evidence, Survey};
 use crate::client::{Operator, OperatorError};
@@ -40,6 +42,9 @@ use r2p2_udp::Clock;
 
 /// A store, and the cluster to which it belongs.
 type ClusterStore = (DiskStorage, ClusterId);
+
+/// The identity of a node without data, the membership with which its log begins, and its cluster.
+type Admission = (MemberId, Membership, ClusterId);
 
 /// Time to look for a leader before a node without state asks again whether the other members have
 /// lost theirs.
@@ -63,9 +68,12 @@ pub(crate) struct Startup {
 
 /// Determines the node's identity, and opens or creates its journal if it is durable. With
 /// `secrets`, other nodes have to prove that they belong to the cluster.
+///
+/// A node without data first checks that its program, which has `versions`, fits the cluster.
 pub(crate) fn determine(
     config: &ClusterConfig,
     entry: &NodeEntry,
+    versions: &Versions,
     secrets: &[Secret],
 ) -> Result<(Startup, Option<DiskStorage>), StartError> {
     let group = GroupId(config.group);
@@ -82,11 +90,11 @@ pub(crate) fn determine(
             let last = markers.last_incarnation();
             let boot_id = entropy::draw();
             let (member, membership, cluster) = match last {
-                None if !entry.join && !entry.new => (entry.member(), config.first_membership(), ClusterId::UNKNOWN),
+                None if !entry.join && !entry.new => initial_member(config, entry, versions)?,
                 last => {
                     let newest = markers.membership()?.unwrap_or_else(|| config.first_membership());
                     let account = Account { group, node, process: boot_id, new: entry.new, newest };
-                    join_or_start_empty(config, entry, last, &account, secrets)?
+                    join_or_start_empty(config, entry, versions, last, &account, secrets)?
                 }
             };
             markers.create(member.incarnation(), boot_id)?;
@@ -97,7 +105,7 @@ pub(crate) fn determine(
             let safety = if config.durability == Durability::Sync { Safety::Synced } else { Safety::Written };
             let path = config.node_dir(node)?;
             crate::storage::check_trusted(&path)?;
-            let (replaced, old_copy) = replace_old_copy(config, entry, &path, safety)?;
+            let (replaced, old_copy) = replace_old_copy(config, entry, versions, &path, safety)?;
             let opened = match replaced {
                 Some(replaced) => Some(replaced),
                 None => DiskStorage::open(&path, group, node, safety)?.map(|storage| (storage, ClusterId::UNKNOWN)),
@@ -106,8 +114,8 @@ pub(crate) fn determine(
                 Some(opened) => opened,
                 None => {
                     let (member, membership, cluster) = match entry.join {
-                        false => (entry.member(), config.first_membership(), ClusterId::UNKNOWN),
-                        true => join(config, entry)?,
+                        false => initial_member(config, entry, versions)?,
+                        true => join(config, entry, versions)?,
                     };
                     (DiskStorage::create(&path, group, member, &membership, safety)?, cluster)
                 }
@@ -120,6 +128,12 @@ pub(crate) fn determine(
             Ok((Startup { member, boot_id, membership, cluster, old_copy, markers: None }, Some(storage)))
         }
     }
+}
+
+/// The identity of a node that starts as an initial member, if its program fits the running nodes.
+fn initial_member(config: &ClusterConfig, entry: &NodeEntry, versions: &Versions) -> Result<Admission, StartError> {
+    check_first_start(config, entry.node(), versions)?;
+    Ok((entry.member(), config.first_membership(), ClusterId::UNKNOWN))
 }
 
 /// The boot markers of a node in memory mode.
@@ -151,10 +165,11 @@ fn with_configured_addresses(mut membership: Membership, config: &ClusterConfig)
 fn join_or_start_empty(
     config: &ClusterConfig,
     entry: &NodeEntry,
+    versions: &Versions,
     last: Option<Incarnation>,
     account: &Account,
     secrets: &[Secret],
-) -> Result<(MemberId, Membership, ClusterId), JoinGroupError> {
+) -> Result<Admission, StartError> {
     let node = entry.node();
     let why = reason(config, node, last);
     tracing::info!(%node, "{why}; asking the group to add it");
@@ -164,10 +179,10 @@ fn join_or_start_empty(
     let host_names = config.names.with_members(&account.newest, node);
     let (clock, mut evidence, mut announced) = (Clock::new(), Evidence::default(), None);
     let end = clock.now() + Duration::from_millis(config.timing.join_timeout_ms);
-    let mut operator = Operator::connect(&config.client_options())?;
+    let mut operator = Operator::connect(&config.client_options()).map_err(JoinGroupError::Connect)?;
     loop {
         let error = match operator.members_by_leader(ATTEMPT) {
-            Ok(report) => return add(config, entry, last, &why, &mut operator, report),
+            Ok(report) => return add(config, entry, versions, last, &why, &mut operator, report),
             Err(error) => error,
         };
         // Members that start at the same time may get their addresses only now.
@@ -195,14 +210,14 @@ fn join_or_start_empty(
         }
         let survey = evidence.confirmed().unwrap_or(&survey);
         let (unreachable, source) = (survey.unreachable(), Box::new(error));
-        return Err(if survey.running.is_empty() && !unreachable.is_empty() {
+        return Err(StartError::JoinGroup(if survey.running.is_empty() && !unreachable.is_empty() {
             JoinGroupError::Unreachable { why, unreachable: names(&unreachable) }
         } else if entry.new && !survey.running.is_empty() {
             let running: Vec<_> = survey.running.iter().map(ToString::to_string).collect();
             JoinGroupError::StillRunning { why, running: running.join(", "), source }
         } else {
             JoinGroupError::Refused { why, source }
-        });
+        }));
     }
 }
 
@@ -229,6 +244,7 @@ fn reason(config: &ClusterConfig, node: NodeId, last: Option<Incarnation>) -> St
 fn replace_old_copy(
     config: &ClusterConfig,
     entry: &NodeEntry,
+    versions: &Versions,
     path: &Path,
     safety: Safety,
 ) -> Result<(Option<ClusterStore>, Option<OldCopy>), StartError> {
@@ -250,11 +266,12 @@ fn replace_old_copy(
     tracing::info!(%node, "{why}; asking the group to add it");
     let mut operator = Operator::connect(&config.client_options()).map_err(JoinGroupError::Connect)?;
     let added = match operator.members_by_leader(ATTEMPT) {
-        Ok(report) => add(config, entry, Some(last), &why, &mut operator, report),
-        Err(source) => Err(JoinGroupError::Refused { why, source: Box::new(source) }),
+        Ok(report) => add(config, entry, versions, Some(last), &why, &mut operator, report),
+        Err(source) => Err(JoinGroupError::Refused { why, source: Box::new(source) }.into()),
     };
     let (member, membership, cluster) = match added {
         Ok(added) => added,
+        Err(error) if error.is_misfit() => return Err(error),
         Err(error) => {
             tracing::warn!(%node, %error, "the node waits until the group has a leader");
             return Ok((None, Some(proof)));
@@ -268,28 +285,32 @@ fn replace_old_copy(
 }
 
 /// Asks the group to add this node, which has no data on its disk.
-fn join(config: &ClusterConfig, entry: &NodeEntry) -> Result<(MemberId, Membership, ClusterId), JoinGroupError> {
+fn join(config: &ClusterConfig, entry: &NodeEntry, versions: &Versions) -> Result<Admission, StartError> {
     let why = reason(config, entry.node(), None);
     tracing::info!(node = %entry.node(), "{why}; asking the group to add it");
-    let mut operator = Operator::connect(&config.client_options())?;
+    let mut operator = Operator::connect(&config.client_options()).map_err(JoinGroupError::Connect)?;
     match operator.members_by_leader(Duration::from_millis(config.timing.join_timeout_ms)) {
-        Ok(report) => add(config, entry, None, &why, &mut operator, report),
-        Err(source) => Err(JoinGroupError::Refused { why, source: Box::new(source) }),
+        Ok(report) => add(config, entry, versions, None, &why, &mut operator, report),
+        Err(source) => Err(JoinGroupError::Refused { why, source: Box::new(source) }.into()),
     }
 }
 
-/// Has the leader, which sent `report`, add this node as an incarnation after `last`.
+/// Has the leader, which sent `report`, add this node as an incarnation after `last`. The
+/// membership stays as it is if the program does not fit the leader's service.
 fn add(
     config: &ClusterConfig,
     entry: &NodeEntry,
+    versions: &Versions,
     last: Option<Incarnation>,
     why: &str,
     operator: &mut Operator,
     report: MembersReport,
-) -> Result<(MemberId, Membership, ClusterId), JoinGroupError> {
+) -> Result<Admission, StartError> {
     let node = entry.node();
     let patience = Duration::from_millis(config.timing.join_timeout_ms);
     let refused = |source| JoinGroupError::Refused { why: why.to_owned(), source: Box::new(source) };
+    let in_force = operator.service(patience).map_err(refused)?;
+    versions.check(&in_force).map_err(StartError::Misfit)?;
     let MembersReport { membership, lived: started, .. } = report;
     // An operator may have added this node as a learner before its first start. Then it takes that
     // incarnation.

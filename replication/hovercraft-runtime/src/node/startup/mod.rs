@@ -1,7 +1,8 @@
-//! The start of a node: it determines its identity, and loads its data. Also the commands
-//! that try a start, and that prepare one from a backup.
+//! The start of a node: it checks its program, determines its identity, and loads its data. Also
+//! the commands that try a start, and that prepare one from a backup.
 
 mod boot_marker;
+mod fit;
 mod identity;
 mod old_copy;
 mod rehearsal;
@@ -14,6 +15,8 @@ use hovercraft_core::storage::{Storage, Stored};
 
 pub use boot_marker::BootMarkerError;
 pub(super) use boot_marker::BootMarkers;
+pub use fit::DataMisfit;
+pub(super) use fit::{Stamp, check_data, versions_of};
 pub(super) use identity::{Startup, determine};
 pub(super) use old_copy::OldCopyMark;
 pub use rehearsal::{StoredState, TrialService, rehearse};

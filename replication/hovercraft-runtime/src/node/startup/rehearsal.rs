@@ -1,7 +1,7 @@
 //! Tries the start of a node without starting it, and without changing a file.
 //!
-//! It calls the functions of the real start, except those that write and those that ask the group.
-//! Whether the group admits the node therefore shows only at the start.
+//! It calls the functions of the real start, except those that write and those that change the
+//! group. Whether the group admits the node therefore shows only at the start.
 
 use std::fs;
 use std::path::Path;
@@ -10,12 +10,13 @@ use std::sync::Arc;
 use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
-use hovercraft_core::node::Node;
-use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine};
-use hovercraft_core::snapshot::Archive as _;
+use hovercraft_core::node::{Node, service_of_snapshot};
+use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
+use hovercraft_core::snapshot::{Archive as _, Opened};
 use hovercraft_core::storage::StorageError;
 use r2p2_udp::Clock;
 
+use super::fit::{DataMisfit, service_of_others};
 use super::restore::SNAPSHOTS;
 use super::{identity, old_copy, own_entry, with_snapshot};
 use crate::config::{ClusterConfig, Durability, NodeEntry};
@@ -37,40 +38,104 @@ impl TrialService {
     }
 }
 
-/// The state that the service of a starting node has to load.
+/// The state that the service of a starting node has to load, and the versions that it has to
+/// execute.
 #[derive(Debug, Default)]
 pub struct StoredState {
     /// The node's snapshots, if it is durable. The node continues from the one with the highest
     /// index.
     snapshots: Option<FileArchive>,
-    /// Version of the service that the log after the snapshot needs.
-    in_force: Arc<Descriptor>,
+    /// The versions of the service in that snapshot and in the log behind it, the oldest first.
+    stored: Vec<Arc<Descriptor>>,
+    /// The service that the running cluster has in force, if a node has named it.
+    running: Option<Arc<Descriptor>>,
 }
 
 impl StoredState {
     /// The state of a node that is restored from this backup.
-    pub fn of_backup(backup: FileArchive) -> Self {
-        Self { snapshots: Some(backup), in_force: Arc::default() }
-    }
-
-    /// Loads the state into `service`, and drops both. This needs as much memory as a node does.
     ///
     /// # Errors
-    /// Why a node with this service would stop.
+    /// If the backup cannot be read.
+    pub fn of_backup(mut backup: FileArchive) -> Result<Self, StorageError> {
+        let stored = Vec::from_iter(open_newest(&mut backup)?.and_then(|opened| service_of_snapshot(&opened.meta)));
+        Ok(Self { snapshots: Some(backup), stored, running: None })
+    }
+
+    /// The state of a node without data that joins a cluster with the service `in_force`.
+    pub fn of_cluster(in_force: Arc<Descriptor>) -> Self {
+        Self { running: Some(in_force), ..Self::default() }
+    }
+
+    /// Reads the data of a durable node, and changes no file.
+    pub(super) fn of_node(config: &ClusterConfig, node: NodeId) -> Result<Self, StartError> {
+        let path = config.node_dir(node)?;
+        let Some((identity, stored)) = DiskStorage::inspect(&path, GroupId(config.group), node)? else {
+            return Ok(Self::default());
+        };
+        let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
+        let stored = with_snapshot(stored, &mut snapshots)?;
+        let membership = identity.membership.unwrap_or_else(|| config.first_membership());
+        let node_config = config.node_config(identity.member, identity.boot_id, membership);
+        // The core only restores its log. It gets no request, so it classifies none.
+        let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored)?;
+        Ok(Self { snapshots: Some(snapshots), stored: core.consensus().log().services(), running: None })
+    }
+
+    /// The latest version of the service; `None` if neither data nor a running cluster names one.
+    pub fn in_force(&self) -> Option<Arc<Descriptor>> {
+        self.running.as_ref().or(self.stored.last()).cloned()
+    }
+
+    /// Checks that `service`, under this `name`, fits all versions. Then loads the state into it,
+    /// changes the state to the service's own version, and drops both. This needs as much memory as
+    /// a node does. Returns the descriptor of `service`.
+    ///
+    /// # Errors
+    /// Why a node with this service would not start, would stop, or would halt at the change.
     pub fn try_with(
         &mut self,
         config: &ClusterConfig,
         node: NodeId,
-        service: TrialService,
-    ) -> Result<(), RestoreError> {
-        service.0.versions(self.in_force.name()).map_err(RestoreError::Service)?.check(&self.in_force)?;
-        let Some(snapshots) = &mut self.snapshots else { return Ok(()) };
-        let Some(newest) = snapshots.list().pop() else { return Ok(()) };
-        let opened = snapshots.open(newest.id).map_err(|error| RestoreError::Read(error.to_string()))?;
-        opened.map_or(Ok(()), |mut opened| {
-            Applier::new(service.0, config.applier_config(node)).restore(&mut opened.state)
-        })
+        name: &str,
+        TrialService(service): TrialService,
+    ) -> Result<Arc<Descriptor>, String> {
+        let versions = service.versions(name)?;
+        let own = Arc::clone(versions.own());
+        self.running.iter().try_for_each(|running| versions.check(running)).map_err(|misfit| misfit.to_string())?;
+        DataMisfit::find(&versions, &self.stored).map_err(|misfit| misfit.to_string())?;
+        if let Some(mut opened) = self.open().map_err(|error| error.to_string())? {
+            let mut applier = Applier::new(service, config.applier_config(node));
+            applier.restore(&mut opened.state).map_err(|error| error.to_string())?;
+            let failed = |error| format!("the change of the state to version {} fails: {error}", own.version());
+            applier.try_upgrade(&own).map_err(failed)?;
+        }
+        Ok(own)
     }
+
+    /// Checks that `service`, which has `versions`, fits the stored versions and can load the
+    /// state. Returns the service in its initial state.
+    pub(super) fn check_start(
+        &mut self,
+        config: &ClusterConfig,
+        node: NodeId,
+        service: Box<dyn Machine>,
+        versions: &Versions,
+    ) -> Result<Box<dyn Machine>, StartError> {
+        DataMisfit::find(versions, &self.stored)?;
+        let Some(mut opened) = self.open()? else { return Ok(service) };
+        tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
+        let mut applier = Applier::new(service, config.applier_config(node));
+        applier.restore(&mut opened.state).map_err(StartError::Restore)?;
+        applier.into_initial_service().map_err(|error| StartError::Restore(RestoreError::Service(error)))
+    }
+
+    fn open(&mut self) -> Result<Option<Opened>, StorageError> {
+        self.snapshots.as_mut().map_or(Ok(None), open_newest)
+    }
+}
+
+fn open_newest(archive: &mut FileArchive) -> Result<Option<Opened>, StorageError> {
+    archive.list().last().map_or(Ok(None), |newest| archive.open(newest.id))
 }
 
 /// Returns the state with which `node` would start, and all reasons why it would not.
@@ -81,7 +146,11 @@ pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<Start
     };
     let mut errors = Vec::from_iter(keys(config, &entry).err());
     errors.extend(ports(config, &entry).err());
-    let state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
+    let mut state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
+    // A client would create a missing key file.
+    if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
+        state.running = service_of_others(config, node);
+    }
     (state, errors)
 }
 
@@ -107,16 +176,7 @@ fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartE
     crate::storage::check_trusted(&path).or_else(only_untrusted)?;
     check_writable(&path)?;
     old_copy::read(&path)?;
-    let Some((identity, stored)) = DiskStorage::inspect(&path, GroupId(config.group), entry.node())? else {
-        return Ok(StoredState::default());
-    };
-    let mut snapshots = FileArchive::inspect(&path.join(SNAPSHOTS))?;
-    let stored = with_snapshot(stored, &mut snapshots)?;
-    let membership = identity.membership.unwrap_or_else(|| config.first_membership());
-    let node_config = config.node_config(identity.member, identity.boot_id, membership);
-    // The core gets no request, so it classifies none.
-    let core = Node::restart(Clock::new().now(), node_config, |_, _| Class::Write, stored)?;
-    Ok(StoredState { snapshots: Some(snapshots), in_force: Arc::clone(&core.consensus().settings().service) })
+    StoredState::of_node(config, entry.node())
 }
 
 /// Passes on an error only if it says that another user can change the data. [`check_writable`]

@@ -1,0 +1,170 @@
+//! `hovercraft cluster upgrade`: shows, holds and releases the change of the service's version.
+
+mod check;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use hovercraft_core::NodeId;
+use hovercraft_core::admin::{AdminCommand, Overview};
+use hovercraft_core::node::StatusReport;
+use serde_json::{Value, json};
+
+use super::contact::{Contact, Options, no_leader, parse_node};
+use crate::output::{Failure, Table};
+
+/// Describes a node on which the change of the version has failed, after the name of the node.
+pub(super) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the change of its \
+    version; read its log, and start it with a corrected program of the same version";
+
+/// Show, hold or release the change of the service's version; check a new program.
+///
+/// The version changes by itself, at one log entry, when all members run the same newer program.
+/// Until then each node can go back to the old program. Without a subcommand, this shows the
+/// version in force, the program of each member, and what the change waits for.
+#[derive(clap::Args, Debug)]
+#[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = "Exit code 1 if no node answers, or there is no leader.\n\n\
+    Examples:\n  \
+        hovercraft cluster upgrade\n  \
+        hovercraft cluster upgrade check                  with the new program, before the first restart\n  \
+        hovercraft cluster upgrade hold                   keep the way back open for a trial\n  \
+        hovercraft cluster upgrade release\n  \
+        hovercraft cluster upgrade release --without 3    n3 is down")]
+pub(super) struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Subcommand, Debug)]
+enum Command {
+    /// Show the version in force, the program of each member, and what the change waits for.
+    #[command(after_help = "Examples:\n  hovercraft cluster upgrade show --json")]
+    Show(Options),
+    /// Keep the version in force, even when all members run a newer program.
+    ///
+    /// Run this before the last node is restarted. The hold outlasts restarts and changes of the
+    /// leader, and ends with `release`. The next upgrade needs a new hold.
+    #[command(after_help = "Examples:\n  hovercraft cluster upgrade hold")]
+    Hold(Options),
+    Release(Release),
+    Check(check::Args),
+}
+
+/// End the hold, so that the version changes when all members run the same newer program.
+///
+/// After the change no node can go back to the old program.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:\n  \
+        hovercraft cluster upgrade release\n  \
+        hovercraft cluster upgrade release --without 3")]
+struct Release {
+    /// Change the version now, although this node is down. All other members must run the same
+    /// newer program, and be a majority. The node stays a member, and needs the new program when it
+    /// returns. Can be repeated, and needs no hold.
+    #[arg(long, value_name = "NODE", value_parser = parse_node, value_delimiter = ',')]
+    without: Vec<NodeId>,
+    #[command(flatten)]
+    options: Options,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let (options, command) = match &args.command {
+        None => (&args.options, None),
+        Some(Command::Show(options)) => (options, None),
+        Some(Command::Hold(options)) => (options, Some(AdminCommand::Hold)),
+        Some(Command::Release(Release { without, options })) => {
+            (options, Some(AdminCommand::Release { without: without.clone() }))
+        }
+        Some(Command::Check(args)) => return check::run(args),
+    };
+    let mut contact = Contact::new(options)?;
+    if let Some(command) = &command {
+        contact.operator.settle(command, contact.timeout, |leader| is_done(command, leader))?;
+    }
+    let overview = contact.operator.overview(contact.timeout)?;
+    options.print(to_json(&overview), to_text(&overview));
+    if command.is_none() && overview.members().leader.is_none() {
+        return Err(no_leader());
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Whether the status of the leader shows the whole effect of a hold or a release.
+fn is_done(command: &AdminCommand, leader: &StatusReport) -> bool {
+    let AdminCommand::Release { without } = command else { return leader.is_upgrade_held };
+    let has_changed = leader.version_in_force >= leader.program_version;
+    !leader.is_upgrade_held && (has_changed || without.is_empty() && leader.upgrade_waits.is_some())
+}
+
+/// All members and awaited nodes, each with its report if it has answered.
+fn nodes(overview: &Overview) -> impl Iterator<Item = (NodeId, Option<&StatusReport>)> {
+    let membership = &overview.members().membership;
+    let nodes = membership.members.keys().map(|id| id.node()).chain(membership.awaited.iter().copied());
+    nodes.map(|node| (node, overview.status(node)))
+}
+
+/// The report of the leader, or else of the member that has committed most.
+fn newest(overview: &Overview) -> Option<&StatusReport> {
+    overview
+        .leader()
+        .ok()
+        .or_else(|| nodes(overview).filter_map(|(_, status)| status).max_by_key(|status| status.commit))
+}
+
+/// Whether a member is known to need no version before the one in force, not even after a restart.
+fn has_left_previous(overview: &Overview, status: Option<&StatusReport>) -> bool {
+    status.zip(newest(overview)).is_some_and(|(status, newest)| {
+        status.version_in_force == newest.version_in_force && !status.needs_previous_version
+    })
+}
+
+fn to_text(overview: &Overview) -> String {
+    let mut table = Table::new(&["node", "program", "fingerprint", "in force"]);
+    for (node, status) in nodes(overview) {
+        let cells = status.map_or(vec!["unreachable".to_owned()], |status| {
+            let (program, in_force) = (status.program_version, status.version_in_force);
+            vec![format!("v{program}"), format!("#{:016x}", status.program_fingerprint), format!("v{in_force}")]
+        });
+        table.row([node.to_string()].into_iter().chain(cells));
+    }
+    let mut lines = Vec::from_iter(crate::status::version(newest(overview)));
+    lines.push(table.to_string());
+    let failed = nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
+    lines.extend(failed.map(|(node, _)| format!("{node} {UPGRADE_FAILED}")));
+    if newest(overview).is_some_and(|newest| newest.version_since > 0) {
+        let behind = nodes(overview).filter(|(_, status)| !has_left_previous(overview, *status));
+        let behind: Vec<String> = behind.map(|(node, _)| node.to_string()).collect();
+        lines.push(if behind.is_empty() {
+            "all members restart from a snapshot of this version, so the next program can drop the previous one".into()
+        } else {
+            format!("the next program must keep the previous version, which {} may still need", behind.join(", "))
+        });
+    }
+    lines.join("\n")
+}
+
+fn to_json(overview: &Overview) -> Value {
+    let member = |(node, status): (NodeId, Option<&StatusReport>)| {
+        json!({
+            "node": node.0,
+            "reachable": status.is_some(),
+            "program_version": status.map(|status| status.program_version),
+            "fingerprint": status.map(|status| format!("{:016x}", status.program_fingerprint)),
+            "version_in_force": status.map(|status| status.version_in_force),
+            "needs_previous_version": !has_left_previous(overview, status),
+        })
+    };
+    let newest = newest(overview);
+    json!({
+        "service": newest.map(|status| &status.service),
+        "version_in_force": newest.map(|status| status.version_in_force),
+        "since": newest.map(|status| status.version_since),
+        "held": newest.map(|status| status.is_upgrade_held),
+        "waits": newest.and_then(|status| status.upgrade_waits.as_ref()),
+        "needs_previous_version": !nodes(overview).all(|(_, status)| has_left_previous(overview, status)),
+        "members": nodes(overview).map(member).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,135 @@
+//! Whether the version of the service can change (protocol.md §7.11).
+//!
+//! Each acknowledgement states the program of its sender as an [`Offer`]. The version changes only when all
+//! members run the same newer program, so that each of them can execute the new version, and all
+//! mean the same schemas by its number.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::id::NodeId;
+use crate::service::Descriptor;
+
+/// The version of the service that the program of a member offers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Offer {
+    pub(crate) version: u32,
+    /// [`Descriptor::fingerprint`] of the service; 0 while the member checks the replay of its log,
+    /// and agrees to no change.
+    pub(crate) fingerprint: u64,
+}
+
+impl Offer {
+    pub(crate) fn of(service: &Descriptor) -> Self {
+        Self { version: service.version(), fingerprint: service.fingerprint() }
+    }
+}
+
+/// A change of the version that a member's program offers. It is displayed as a sentence that says
+/// what the change waits for.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Upgrade {
+    /// The first member with the newest program, and that program.
+    newest: (NodeId, Offer),
+    /// The members that lack that program, each with its own; `None` for a silent member.
+    lacking: BTreeMap<NodeId, Option<Offer>>,
+    is_held: bool,
+}
+
+impl Upgrade {
+    /// Compares the programs of all `members`; `None` if none is newer than the version `in_force`.
+    pub(super) fn find(
+        in_force: u32,
+        is_held: bool,
+        members: impl Iterator<Item = (NodeId, Option<Offer>)> + Clone,
+    ) -> Option<Self> {
+        let newer = members.clone().filter_map(|(node, program)| Some((node, program?)));
+        let newer = newer.filter(|(_, program)| program.version > in_force);
+        let newest = newer.min_by_key(|(_, program)| std::cmp::Reverse((program.version, program.fingerprint != 0)))?;
+        let is_same = |program: Offer| {
+            let has_schemas = program.fingerprint == newest.1.fingerprint || mutated!(SchemasNotCompared);
+            program.version == newest.1.version && program.fingerprint != 0 && has_schemas
+        };
+        let lacking = members.filter(|(_, program)| !program.is_some_and(is_same)).collect();
+        Some(Self { newest, lacking, is_held })
+    }
+
+    /// The version of the newest program.
+    pub(crate) fn version(&self) -> u32 {
+        self.newest.1.version
+    }
+
+    /// Whether the leader may propose the change. It has the newest program itself then.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.lacking.is_empty() && (!self.is_held || mutated!(HoldIgnored))
+    }
+
+    /// Whether a member lacks the newest program, or is silent.
+    pub(crate) fn waits_for(&self, node: NodeId) -> bool {
+        self.lacking.contains_key(&node)
+    }
+
+    /// This change without the hold, and without those of the nodes `without` that are silent.
+    pub(crate) fn released(mut self, without: &[NodeId]) -> Self {
+        self.lacking.retain(|node, program| program.is_some() || !without.contains(node));
+        Self { is_held: false, ..self }
+    }
+}
+
+impl fmt::Display for Upgrade {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (first, version) = (self.newest.0, self.version());
+        let members = self.lacking.iter().map(|(node, program)| match program {
+            None => format!("{node} does not answer"),
+            Some(other) if other.version == version && other.fingerprint == 0 => {
+                format!("{node} has not finished the replay of its log")
+            }
+            Some(other) if other.version == version => {
+                format!("{node} has a program of version {version} with other schemas than {first}")
+            }
+            Some(other) => format!("{node} has a program of version {}", other.version),
+        });
+        let reasons: Vec<String> =
+            self.is_held.then(|| "an operator holds it".to_owned()).into_iter().chain(members).collect();
+        write!(f, "the change to version {version} waits: {}", reasons.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const V1: Option<Offer> = Some(Offer { version: 1, fingerprint: 10 });
+    const V2: Option<Offer> = Some(Offer { version: 2, fingerprint: 20 });
+    const OTHER_V2: Option<Offer> = Some(Offer { version: 2, fingerprint: 21 });
+    const REPLAYING: Option<Offer> = Some(Offer { version: 2, fingerprint: 0 });
+    const V3: Option<Offer> = Some(Offer { version: 3, fingerprint: 30 });
+
+    fn find(programs: [Option<Offer>; 3], is_held: bool) -> Option<Upgrade> {
+        Upgrade::find(1, is_held, (1..).map(NodeId).zip(programs))
+    }
+
+    #[test]
+    fn the_version_changes_only_when_all_members_have_the_same_newer_program() {
+        assert_eq!(find([V1, V1, None], true), None);
+        assert!(find([V2; 3], false).unwrap().is_ready());
+        for (programs, is_held, reason) in [
+            ([V2; 3], true, "version 2 waits: an operator holds it"),
+            ([V1, V2, V2], false, "version 2 waits: n1 has a program of version 1"),
+            ([V2, V2, None], false, "version 2 waits: n3 does not answer"),
+            ([V2, OTHER_V2, V2], false, "version 2 waits: n2 has a program of version 2 with other schemas than n1"),
+            ([REPLAYING, V2, V2], false, "version 2 waits: n1 has not finished the replay of its log"),
+            ([V2, V3, V3], false, "version 3 waits: n1 has a program of version 2"),
+        ] {
+            let upgrade = find(programs, is_held).unwrap();
+            assert!(!upgrade.is_ready() && upgrade.to_string().ends_with(reason), "{upgrade}");
+        }
+    }
+
+    #[test]
+    fn a_release_leaves_out_only_silent_members_that_it_names() {
+        let is_ready = |programs, without| find(programs, true).unwrap().released(&[NodeId(without)]).is_ready();
+        assert!(is_ready([V2, V2, None], 3));
+        assert!(!is_ready([V2, V2, None], 2) && !is_ready([V2, V2, V1], 3));
+    }
+}
