@@ -75,7 +75,7 @@ pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_versio
     c.s.run_for(SECOND);
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
-        (settings.service_version, settings.service_delay) = (2, SECOND / 4);
+        (settings.program, settings.service_delay) = (1, SECOND / 4);
     }
     c.restart_all(2, None);
     c.s.stop(&lost);
@@ -89,7 +89,7 @@ pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_versio
     assert_eq!(answers.hits(), 0);
     for id in c.all() {
         let settings = c.s.host_mut(id).settings_mut();
-        (settings.service_version, settings.service_delay) = (1, Duration::ZERO);
+        (settings.program, settings.service_delay) = (0, Duration::ZERO);
     }
     c.restart_all(1, None);
     assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
@@ -156,7 +156,7 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     c.s.start(follower);
     c.s.until("the repair", |world| world.node(follower).unwrap().counters().states_repaired == 1);
     c.until_healthy();
-    assert_eq!(c.s.service::<Scaling>(follower).registers.value(CHANGED), 1);
+    assert_eq!(c.s.service::<Scaling<1>>(follower).registers.value(CHANGED), 1);
 
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
