@@ -46,6 +46,8 @@ pub(crate) const PIECES: &[Piece] = &[
     Piece { name: "histogram_record", make: histogram },
     Piece { name: "timer_set_100k_pending", make: timer_set },
     Piece { name: "typed_classify_apply", make: typed::write },
+    Piece { name: "typed_snapshot_100_jobs", make: || typed::snapshot(2) },
+    Piece { name: "typed_snapshot_in_upgrade", make: || typed::snapshot(1) },
     Piece { name: "unreplicated_64_writes", make: || group(Mode::Unreplicated, 1) },
     Piece { name: "raft_3_64_writes", make: || group(Mode::Raft, 3) },
     Piece { name: "hovercraft_3_64_writes", make: || group(Mode::Hovercraft, 3) },

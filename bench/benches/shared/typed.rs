@@ -1,9 +1,10 @@
-//! The cost of typed requests and replies, around a service that does nothing else.
+//! The cost of typed requests, replies and snapshots, around services that do nothing else.
 
+use std::collections::BTreeMap;
 use std::hint::black_box;
 
-use hovercraft_core::service::{Effects, Typed, encode};
-use hovercraft_core::{Class, Context, QueryContext, Reply, Service, StateMachine};
+use hovercraft_core::service::{Effects, Message, Typed, encode};
+use hovercraft_core::{Class, Context, IntoStateMachine, QueryContext, Reply, Service, StateMachine};
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]
@@ -36,4 +37,48 @@ pub(super) fn write() -> Box<dyn FnMut()> {
         black_box(Typed::<Echo>::classify(black_box(&request)));
         service.apply(&mut Context::new(QueryContext::at(1), &mut effects), black_box(&request), black_box(&mut reply));
     })
+}
+
+/// Jobs of the type `J`, in this version of their service.
+#[derive(Default, Serialize, Deserialize)]
+struct Jobs<J, const VERSION: u32>(BTreeMap<u64, J>);
+
+#[derive(Default, Serialize, Deserialize)]
+struct OldJob {
+    name: String,
+    due: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Job {
+    name: String,
+    due: u64,
+    #[serde(default)]
+    tries: u32,
+}
+
+impl<J: Message + Send, const VERSION: u32> Service for Jobs<J, VERSION> {
+    type Request = ();
+    type Reply = ();
+    type Event = ();
+
+    const VERSION: u32 = VERSION;
+
+    fn classify((): &()) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, (): (), _: &mut Context<'_>) {}
+
+    fn query(&self, (): (), _: &QueryContext) {}
+}
+
+/// Writes a snapshot of version 2 while `in_force` is in force. Version 1 lacks a field of each job.
+pub(super) fn snapshot(in_force: u32) -> Box<dyn FnMut()> {
+    let job = |id| (id, Job { name: format!("job {id}"), due: id << 20, tries: 1 });
+    let mut service = Jobs::<Job, 2>((0..100).map(job).collect()).into_state_machine();
+    if in_force == 1 {
+        service.follow(Typed::<Jobs<OldJob, 1>>::versions("jobs").expect("postcard carries the types").own());
+    }
+    Box::new(move || drop(black_box(service.snapshot())))
 }
