@@ -15,11 +15,10 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::Serialize;
 
 use super::codec::{decode, decode_first, decode_request, encode, encode_into};
 use super::idempotency::IdempotencyTable;
-use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older};
+use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
 use super::{
     Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
@@ -80,10 +79,10 @@ impl<S: Service> Typed<S> {
     /// Decodes a request and its idempotency key, if the version in force knows the request.
     #[inline]
     fn known<'a>(&self, request: &'a [u8]) -> Option<(S::Request, Option<&'a str>)> {
-        decode_request(request).filter(|(request, _)| match &self.2 {
-            InForce::Older(older) => older.knows(request),
-            InForce::Own | InForce::Previous(_) => true,
-        })
+        match &self.2 {
+            InForce::Older(older) if !older.knows::<S>(request) => None,
+            _ => decode_request(request),
+        }
     }
 
     /// Lets the service itself execute a version, which is its own or one that it extends.
@@ -114,12 +113,7 @@ impl<S: Service> Typed<S> {
     fn restrict_workers(&mut self) {
         let older = if let InForce::Older(older) = &self.2 { Some(Arc::clone(older)) } else { None };
         if let Some(partitions) = self.0.partitions() {
-            partitions.restrict(older.map(|older| {
-                let knows = move |request: &[u8]| {
-                    decode_request::<S::Request>(request).is_some_and(|(request, _)| older.knows(&request))
-                };
-                Arc::new(knows) as Arc<_>
-            }));
+            partitions.restrict(older.map(|older| Arc::new(move |request: &[u8]| older.knows::<S>(request)) as Arc<_>));
         }
     }
 
@@ -161,9 +155,10 @@ impl<S: Service> Typed<S> {
 }
 
 impl Older {
-    fn knows(&self, request: &impl Serialize) -> bool {
+    /// Whether a request is free of new variants.
+    fn knows<S: Service>(&self, request: &[u8]) -> bool {
         self.requests.added().is_none()
-            || encode_older(request, &self.requests, NewVariants::Refused, Vec::new()).is_ok()
+            || is_older::<S::Request>(request, &self.requests)
             || mutated!(UnknownRequestExecuted)
     }
 }

@@ -2,26 +2,25 @@
 //!
 //! A schema extends an older one if every old value means the same in it. Enums may have further
 //! variants at their end, and structs of a state further fields with defaults. Fields and variants
-//! are matched by name. The names of types do not matter, and neither do newtypes.
+//! are matched by name. The names of types do not matter, and a newtype equals its contents.
 //!
 //! A client chooses the schema in its introduction, so the work here is bounded for any input.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Field, Names, Schema, Shape, ShapeId, Variant};
+use super::{Field, Names, Primitive, Schema, Shape, ShapeId, UNIT, Variant};
 
 /// Maximum number of parts that one comparison looks at.
 const PARTS_MAX: usize = 1 << 16;
 
-/// The step of a unit variant. It does not exist, and so has no differences.
-const UNIT: usize = usize::MAX;
-
 /// The kind of value that two schemas describe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::service) enum Rules {
-    /// A request, reply or event. Its receiver does not know the sender's layout, so it cannot get
-    /// further fields.
+    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get further
+    /// fields.
     Message,
+    /// An event. The rules are those of a message, and a service without events may begin to have some.
+    Event,
     /// A state. A snapshot has the schema in which it was written.
     State,
 }
@@ -56,12 +55,22 @@ struct Part {
     step: Option<usize>,
 }
 
+/// The treatment of a variant that the older schema lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(in crate::service) enum NewVariants {
+    /// A value with such a variant is an error.
+    Refused,
+    /// The variant keeps its new layout. Only this program can read the result.
+    Kept,
+}
+
 /// A place in a [`Mapping`], which follows a value while it is encoded or decoded.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor<'a> {
     steps: &'a [Step],
     /// `None` if both schemas are equal from here on.
     step: Option<&'a Step>,
+    new_variants: NewVariants,
 }
 
 impl Mapping {
@@ -80,14 +89,14 @@ impl Mapping {
         self.unproven.as_deref()
     }
 
-    pub(super) fn root(&self) -> Cursor<'_> {
-        Cursor::at(&self.steps, 0)
+    pub(super) fn root(&self, new_variants: NewVariants) -> Cursor<'_> {
+        Cursor { steps: &self.steps, step: None, new_variants }.at(0)
     }
 }
 
 impl<'a> Cursor<'a> {
-    fn at(steps: &'a [Step], step: usize) -> Self {
-        Self { steps, step: steps.get(step).filter(|step| step.differs) }
+    fn at(self, step: usize) -> Self {
+        Self { step: self.steps.get(step).filter(|step| step.differs), ..self }
     }
 
     /// Whether both schemas are equal from here on.
@@ -98,7 +107,7 @@ impl<'a> Cursor<'a> {
     /// The part at `position` of the new shape; `None` if the old shape lacks it.
     pub(super) fn part(self, position: usize) -> Option<Self> {
         match self.parts().get(position) {
-            Some(part) => part.step.map(|step| Self::at(self.steps, step)),
+            Some(part) => part.step.map(|step| self.at(step)),
             None => Some(Self { step: None, ..self }),
         }
     }
@@ -106,6 +115,12 @@ impl<'a> Cursor<'a> {
     /// Like [`part`](Self::part), but a part that the old shape lacks keeps its new layout.
     pub(super) fn kept(self, position: usize) -> Self {
         self.part(position).unwrap_or(Self { step: None, ..self })
+    }
+
+    /// The contents of the variant with this index; `None` if it is refused.
+    pub(super) fn variant(self, index: u32) -> Option<Self> {
+        let position = index as usize;
+        if self.new_variants == NewVariants::Kept { Some(self.kept(position)) } else { self.part(position) }
     }
 
     /// Name of the field at `position`; `None` behind the last one.
@@ -128,7 +143,19 @@ impl<'a> Cursor<'a> {
 /// # Errors
 /// A sentence that names the first difference that changes the meaning of a value.
 pub(in crate::service) fn compare(old: &Schema, new: &Schema, rules: Rules) -> Result<Mapping, String> {
-    let mut walk = Walk { old, new, rules, pairs: Vec::new(), known: BTreeMap::new(), mapping: Mapping::default() };
+    let has_none = |schema: &Schema| *schema.shape(Schema::ROOT) == Shape::Primitive(Primitive::Unit);
+    if rules == Rules::Event && has_none(old) != has_none(new) {
+        // No bytes are both an event and `()`, so neither side can misread the other.
+        let only = |schema| (!has_none(schema)).then(|| format!("the type `{}`", schema.text(Schema::ROOT)));
+        return Ok(Mapping { added: only(new), removed: only(old), ..Mapping::default() });
+    }
+    let newtypes = new
+        .shapes
+        .iter()
+        .filter_map(|shape| if let Shape::Newtype(name, _) = shape { Some(name.as_str()) } else { None });
+    let newtypes = newtypes.collect();
+    let mut walk =
+        Walk { old, new, rules, newtypes, pairs: Vec::new(), known: BTreeMap::new(), mapping: Mapping::default() };
     walk.step_of(Schema::ROOT, Schema::ROOT, None);
     let mut parts_seen = 0;
     while let Some(&pair) = walk.pairs.get(walk.mapping.steps.len()) {
@@ -150,11 +177,7 @@ pub(in crate::service) fn compare(old: &Schema, new: &Schema, rules: Rules) -> R
 fn spread_differences(steps: &mut [Step]) {
     let mut holders = vec![Vec::new(); steps.len()];
     for (holder, step) in steps.iter().enumerate() {
-        step.parts
-            .iter()
-            .filter_map(|part| part.step)
-            .filter(|part| *part != UNIT)
-            .for_each(|part| holders[part].push(holder));
+        step.parts.iter().filter_map(|part| part.step).for_each(|part| holders[part].push(holder));
     }
     let mut marked: Vec<usize> = (0..steps.len()).filter(|step| steps[*step].differs).collect();
     while let Some(step) = marked.pop() {
@@ -175,6 +198,8 @@ struct Walk<'a> {
     old: &'a Schema,
     new: &'a Schema,
     rules: Rules,
+    /// Names of the newtypes in the new schema.
+    newtypes: BTreeSet<&'a str>,
     /// The pair of each step, including those that are still to be compared.
     pairs: Vec<Pair<'a>>,
     known: BTreeMap<(ShapeId, ShapeId), usize>,
@@ -191,20 +216,31 @@ impl<'a> Walk<'a> {
     }
 
     fn parts(&mut self, Pair { old, new, within }: Pair<'a>) -> Result<Vec<Part>, String> {
+        let changed = |old, new| {
+            let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
+            Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)))
+        };
+        // A newtype may get another name. But if both names are still in use, two ids were exchanged.
+        if let (Shape::Newtype(was, _), Shape::Newtype(is, _)) = (self.old.shape(old), self.new.shape(new))
+            && was != is
+            && self.newtypes.contains(was.as_str())
+        {
+            return changed(old, new);
+        }
         let (old, new) = (unwrapped(self.old, old), unwrapped(self.new, new));
         let (was, is) = (self.old.shape(old), self.new.shape(new));
         match (was, is) {
             (Shape::Unknown, _) | (_, Shape::Unknown) => return Ok(Vec::new()),
             (Shape::Struct(_, was), Shape::Struct(name, is)) => return self.fields(name, was, is),
+            (Shape::Primitive(Primitive::Unit), Shape::Struct(name, is)) => return self.fields(name, &[], is),
             (Shape::Enum(_, was), Shape::Enum(name, is)) => return self.variants(name, was, is),
             (Shape::Primitive(was), Shape::Primitive(is)) if was == is => {}
-            (Shape::Tuple(was), Shape::Tuple(is)) if was.len() == is.len() => {}
+            // The elements of a tuple may get names.
+            (Shape::Tuple(_) | Shape::Struct(..), Shape::Tuple(_) | Shape::Struct(..))
+                if was.parts().count() == is.parts().count() => {}
             (Shape::Option(_), Shape::Option(_)) | (Shape::Seq(_), Shape::Seq(_)) => {}
             (Shape::Map(..), Shape::Map(..)) => {}
-            _ => {
-                let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
-                return Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)));
-            }
+            _ => return changed(old, new),
         }
         let part = |(old, new)| Part { name: String::new(), step: Some(self.step_of(old, new, within)) };
         Ok(was.parts().zip(is.parts()).map(part).collect())
@@ -227,7 +263,7 @@ impl<'a> Walk<'a> {
             let old = was.next_if(|(_, kept_at)| *kept_at == at);
             let step = old.map(|(old, _)| self.step_of(old.shape, *shape, Some((name, names))));
             if step.is_none() {
-                if self.rules == Rules::Message {
+                if self.rules != Rules::State {
                     return Err(format!(
                         "the field `{name}::{names}` is new, and requests, replies and events cannot get new fields; \
                          append a new variant instead"
@@ -258,15 +294,7 @@ impl<'a> Walk<'a> {
                     ),
                 });
             }
-            let step = match (old.shape, new.shape) {
-                (Some(old), Some(shape)) => self.step_of(old, shape, Some((name, &new.names))),
-                (None, None) => UNIT,
-                _ => {
-                    return Err(format!(
-                        "the contents of `{name}::{names}` have changed; append a new variant instead"
-                    ));
-                }
-            };
+            let step = self.step_of(old.shape.unwrap_or(UNIT), new.shape.unwrap_or(UNIT), Some((name, &new.names)));
             parts.push(Part { name: String::new(), step: Some(step) });
         }
         let named = |variant: &Variant| format!("the variant `{name}::{}`", variant.names);

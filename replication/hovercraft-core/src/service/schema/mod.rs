@@ -20,15 +20,16 @@ mod tests;
 mod trace;
 mod write;
 
+use std::cell::Cell;
 use std::fmt;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Message;
-pub(super) use compare::{Mapping, Rules, compare};
-pub(super) use read::decode_older;
-pub(super) use write::{NewVariants, encode_older};
+pub(super) use compare::{Mapping, NewVariants, Rules, compare};
+pub(super) use read::{decode_older, is_older};
+pub(super) use write::encode_older;
 
 /// The structure of one serde type, as a graph of [`Shape`]s. A recursive type has a cycle.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -136,11 +137,14 @@ impl fmt::Display for Names {
     }
 }
 
+/// Stands for the contents of a unit variant.
+const UNIT: ShapeId = ShapeId::MAX;
+
 /// Maximum number of aliases of a field or variant. It bounds the time to compare two schemas.
 const NAMES_MAX: usize = 32;
 
-/// Depth from which the text of a type leaves its parts out.
-const TEXT_DEPTH_MAX: usize = 3;
+/// Number of shapes after which the text of a type leaves further ones out.
+const TEXT_SHAPES_MAX: usize = 12;
 
 impl Schema {
     /// The shape of the type itself.
@@ -164,7 +168,7 @@ impl Schema {
     /// # Panics
     /// If the id is not one of this schema.
     pub fn shape(&self, id: ShapeId) -> &Shape {
-        &self.shapes[id]
+        if id == UNIT { &Shape::Primitive(Primitive::Unit) } else { &self.shapes[id] }
     }
 
     /// Names the types that have a part that could not be examined, so that changes of that part go
@@ -186,12 +190,15 @@ impl Schema {
 
     /// Writes a type as Rust would, with named types by their names.
     pub(super) fn text(&self, id: ShapeId) -> String {
-        self.text_within(id, TEXT_DEPTH_MAX)
+        self.text_within(id, &Cell::new(TEXT_SHAPES_MAX))
     }
 
-    fn text_within(&self, id: ShapeId, depth: usize) -> String {
-        let part = |id: &ShapeId| depth.checked_sub(1).map_or("…".to_owned(), |depth| self.text_within(*id, depth));
-        match &self.shapes[id] {
+    fn text_within(&self, id: ShapeId, left: &Cell<usize>) -> String {
+        if left.replace(left.get().saturating_sub(1)) == 0 {
+            return "…".to_owned();
+        }
+        let part = |id: &ShapeId| self.text_within(*id, left);
+        match self.shape(id) {
             Shape::Unknown => "?".to_owned(),
             Shape::Primitive(Primitive::Unit) => "()".to_owned(),
             Shape::Primitive(Primitive::String) => "String".to_owned(),

@@ -12,8 +12,8 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-use super::Mapping;
 use super::compare::Cursor;
+use super::{Mapping, NewVariants};
 
 /// Decodes a value that must take up all bytes. Fields that the older schema lacks get their
 /// defaults.
@@ -31,11 +31,19 @@ pub(super) fn decode_seed<'de, T: DeserializeSeed<'de>>(
     seed: T,
 ) -> Result<T::Value, String> {
     let mut from = postcard::Deserializer::from_bytes(bytes);
-    let value = read(&mut from, mapping.root(), seed).map_err(|error| error.to_string())?;
+    let value = read(&mut from, mapping.root(NewVariants::Kept), seed).map_err(|error| error.to_string())?;
     match from.finalize().map_err(|error| error.to_string())? {
         [] => Ok(value),
         rest => Err(format!("{} bytes are left over", rest.len())),
     }
+}
+
+/// Whether `bytes` begin with a `T` that has no variant which the older schema lacks.
+///
+/// The bytes count, and not the decoded value: a map forgets the first value of a repeated key.
+pub(in crate::service) fn is_older<T: DeserializeOwned>(bytes: &[u8], mapping: &Mapping) -> bool {
+    let from = &mut postcard::Deserializer::from_bytes(bytes);
+    read(from, mapping.root(NewVariants::Refused), PhantomData::<T>).is_ok()
 }
 
 type Input<'de> = postcard::Deserializer<'de, Slice<'de>>;
@@ -144,7 +152,8 @@ impl<'de> EnumAccess<'de> for Reader<'_, 'de> {
 
     fn variant_seed<V: DeserializeSeed<'de>>(mut self, seed: V) -> Result<(V::Value, Self), Error> {
         let index: u32 = self.number()?;
-        Ok((seed.deserialize(U32Deserializer::new(index))?, Self { at: self.at.kept(index as usize), ..self }))
+        let at = self.at.variant(index).ok_or_else(|| Error::custom("a new variant"))?;
+        Ok((seed.deserialize(U32Deserializer::new(index))?, Self { at, ..self }))
     }
 }
 

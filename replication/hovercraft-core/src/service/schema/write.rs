@@ -4,17 +4,8 @@ use std::cell::Cell;
 
 use serde::ser::{self, Serialize, Serializer};
 
-use super::Mapping;
 use super::compare::Cursor;
-
-/// The treatment of a variant that the older schema lacks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::service) enum NewVariants {
-    /// The value cannot be encoded.
-    Refused,
-    /// The variant is written as it is. Only this program can read the result.
-    Kept,
-}
+use super::{Mapping, NewVariants};
 
 /// Appends `value` to `to` without the fields that the older schema lacks.
 ///
@@ -27,7 +18,7 @@ pub(in crate::service) fn encode_older<T: Serialize>(
     to: Vec<u8>,
 ) -> Result<Vec<u8>, String> {
     let refused = &Cell::new(None);
-    let at = Place { cursor: mapping.root(), new_variants, refused };
+    let at = Place { cursor: mapping.root(new_variants), refused };
     postcard::to_extend(&Older(value, at), to).map_err(|error| match refused.get() {
         Some((name, variant)) => format!("it contains the new variant `{name}::{variant}`"),
         None => error.to_string(),
@@ -38,7 +29,6 @@ pub(in crate::service) fn encode_older<T: Serialize>(
 #[derive(Clone, Copy)]
 struct Place<'a> {
     cursor: Cursor<'a>,
-    new_variants: NewVariants,
     /// Names of the enum and the variant that was refused. Postcard's errors carry no text.
     refused: &'a Cell<Option<(&'static str, &'static str)>>,
 }
@@ -55,11 +45,11 @@ impl Place<'_> {
     }
 
     fn variant<E: ser::Error>(self, name: &'static str, index: u32, variant: &'static str) -> Result<Self, E> {
-        if self.part(index as usize).is_none() && self.new_variants == NewVariants::Refused {
+        let Some(cursor) = self.cursor.variant(index) else {
             self.refused.set(Some((name, variant)));
             return Err(E::custom("a new variant"));
-        }
-        Ok(self.kept(index as usize))
+        };
+        Ok(Self { cursor, ..self })
     }
 }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Introduction;
-use crate::service::schema::Schema;
+use crate::service::schema::{Rules, Schema};
 use crate::service::{Service, decode, encode};
 use crate::session::mix_bytes;
 
@@ -27,6 +27,8 @@ pub struct Descriptor {
     version: u32,
     /// Number of partitions; 0 unless the service is a parallel one.
     partitions: usize,
+    /// Version of the previous service in the program's migration; 0 without one.
+    migrates_from: u32,
     schemas: Option<Schemas>,
 }
 
@@ -38,19 +40,21 @@ pub(in crate::service) struct Schemas {
     state: Schema,
 }
 
-/// The values that clients and a service exchange, as messages name them.
-pub(super) const MESSAGES: [&str; 3] = ["requests", "replies", "events"];
+/// The values that clients and a service exchange: their names, and how they may change.
+pub(super) const MESSAGES: [(&str, Rules); 3] =
+    [("requests", Rules::Message), ("replies", Rules::Message), ("events", Rules::Event)];
 
 impl Descriptor {
     /// Describes a [`StateMachine`](crate::StateMachine), which has no schemas.
     pub fn bytewise(name: &str, version: u32) -> Self {
-        Self { name: name.to_owned(), version, partitions: 0, schemas: None }
+        Self { name: name.to_owned(), version, ..Self::default() }
     }
 
     /// Describes a service. The error names a type that the encoding cannot carry.
     pub(in crate::service) fn of<S: Service>(name: &str) -> Result<Self, String> {
         let schemas = Some(Schemas::clone(&*Schemas::of::<S>()?));
-        Ok(Self { partitions: S::PARTITION_COUNT, schemas, ..Self::bytewise(name, S::VERSION) })
+        let migrates_from = S::migration().map_or(0, |migration| migration.version());
+        Ok(Self { partitions: S::PARTITION_COUNT, migrates_from, schemas, ..Self::bytewise(name, S::VERSION) })
     }
 
     /// This descriptor with another version.
@@ -76,6 +80,11 @@ impl Descriptor {
 
     pub(in crate::service) fn partitions(&self) -> usize {
         self.partitions
+    }
+
+    /// Whether a change from the version `from` to this one runs a migration.
+    pub(super) fn migrates(&self, from: u32) -> bool {
+        (1..=self.migrates_from).contains(&from)
     }
 
     pub(in crate::service) fn schemas(&self) -> Option<&Schemas> {
@@ -115,7 +124,7 @@ impl fmt::Display for Descriptor {
         if self.partitions > 0 {
             write!(f, ", {} partitions", self.partitions)?;
         }
-        self.schemas.iter().flat_map(Schemas::all).try_for_each(|(role, schema)| write!(f, "\n{role}: {schema}"))
+        self.schemas.iter().flat_map(Schemas::all).try_for_each(|((role, _), schema)| write!(f, "\n{role}: {schema}"))
     }
 }
 
@@ -133,7 +142,7 @@ impl Schemas {
         let of = |role: &str, traced: Result<Schema, String>| {
             traced.map_err(|why| format!("the {role} of the service cannot be encoded: {why}"))
         };
-        let [requests, replies, events] = MESSAGES;
+        let [requests, replies, events] = MESSAGES.map(|(role, _)| role);
         let messages = [
             of(requests, Schema::of::<S::Request>())?,
             of(replies, Schema::of::<S::Reply>())?,
@@ -158,8 +167,8 @@ impl Schemas {
         &self.state
     }
 
-    /// Iterates over the messages and then the state, each with its name.
-    pub(super) fn all(&self) -> impl Iterator<Item = (&'static str, &Schema)> {
-        MESSAGES.into_iter().zip(&self.messages).chain([("state", &self.state)])
+    /// Iterates over the messages and then the state, each with its name and its rules.
+    pub(super) fn all(&self) -> impl Iterator<Item = ((&'static str, Rules), &Schema)> {
+        MESSAGES.into_iter().zip(&self.messages).chain([(("state", Rules::State), &self.state)])
     }
 }

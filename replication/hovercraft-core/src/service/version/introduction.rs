@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::descriptor::MESSAGES;
 use super::{DESCRIPTOR_LEN_MAX, Descriptor, Schemas};
-use crate::service::schema::{Rules, Schema, compare};
+use crate::service::schema::{Schema, compare};
 use crate::service::{Service, decode, encode};
 use crate::session::mix_bytes;
 
@@ -72,8 +72,8 @@ impl Introduction {
             _ => return Fit::Covered,
         };
         let mut fit = Fit::Covered;
-        for (role, (ours, theirs)) in MESSAGES.into_iter().zip(ours.iter().zip(theirs)) {
-            match compare(ours, theirs, Rules::Message) {
+        for ((role, rules), (ours, theirs)) in MESSAGES.into_iter().zip(ours.iter().zip(theirs)) {
+            match compare(ours, theirs, rules) {
                 Ok(mapping) if mapping.removed().is_some() => fit = Fit::Ahead,
                 Ok(_) => {}
                 Err(difference) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{DESCRIPTOR_LEN_MAX, Descriptor};
 use crate::service::Service;
-use crate::service::schema::{Rules, compare};
+use crate::service::schema::compare;
 
 /// The versions of a service that a program contains: its own, and the previous ones that it has for
 /// [migrations](super::Migration).
@@ -67,6 +67,18 @@ pub enum Misfit {
         role: &'static str,
         /// The first difference, with a remedy if there is a simple one.
         difference: String,
+    },
+    /// The program has dropped a migration that the log still needs, or has one that the log lacks.
+    #[error(
+        "this node has yet to execute the change from version {from} to version {to} of the service, and this program \
+         does not have the same migration for it as the cluster had. Start the program of version {to} first, and \
+         wait until `cluster upgrade` shows its snapshot"
+    )]
+    Migration {
+        /// The version before the change.
+        from: u32,
+        /// The version after it.
+        to: u32,
     },
     /// The numbers of partitions differ.
     #[error(
@@ -173,8 +185,7 @@ impl Versions {
             _ => return Err(Misfit::OtherKind { version }),
         };
         let mut extended = None;
-        for ((role, old), (_, new)) in old.all().zip(new.all()) {
-            let rules = if role == "state" { Rules::State } else { Rules::Message };
+        for (((role, rules), old), (_, new)) in old.all().zip(new.all()) {
             let incompatible = |difference| Misfit::Incompatible { version, role, difference };
             let mapping = compare(old, new, rules).map_err(incompatible)?;
             if let Some(removed) = mapping.removed() {
@@ -188,11 +199,26 @@ impl Versions {
         }
     }
 
+    /// Decides whether the program can execute the entry that brings `to` into force, while the version
+    /// `from` is in force. It must run a migration there if and only if the program of `to` did.
+    ///
+    /// # Errors
+    /// The first reason why it cannot.
+    pub fn check_change(&self, from: u32, to: &Descriptor) -> Result<(), Misfit> {
+        self.check(to)?;
+        let executor = |version| self.contained.iter().position(|ours| ours.version() >= version);
+        let is_change = (1..to.version()).contains(&from);
+        if is_change && to.migrates(from) != (executor(from) != executor(to.version())) {
+            return Err(Misfit::Migration { from, to: to.version() });
+        }
+        Ok(())
+    }
+
     /// Sentences about the parts of the service's types whose changes [`check`](Self::check) cannot
     /// see. A node logs them when it starts.
     pub fn warnings(&self) -> Vec<String> {
         let schemas = self.own().schemas().into_iter().flat_map(|schemas| schemas.all());
-        let gaps = schemas.flat_map(|(role, schema)| schema.gaps().into_iter().map(move |gap| (role, gap)));
+        let gaps = schemas.flat_map(|((role, _), schema)| schema.gaps().into_iter().map(move |gap| (role, gap)));
         let warning = |(role, gap)| {
             format!(
                 "a part of `{gap}` in the {role} of the service cannot be examined, so a change of it would go \

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Sku, Uuid};
-use crate::service::schema::{Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older};
+use crate::service::schema::{Mapping, NewVariants, Rules, Schema, compare, decode_older, encode_older, is_older};
 use crate::service::{Message, encode};
 
 fn change<Old: Message, New: Message>(rules: Rules) -> Result<Mapping, String> {
@@ -96,7 +96,7 @@ fn each_incompatible_change_is_named_with_its_remedy() {
     refused!(Message, { Add { name: String, count: u32 }, Pop, Drop(u64) }, "the variant `Request::Take` is gone");
     refused!(Message, { Add { name: String, count: u64 }, Take, Drop(u64) },
         "in `Request::Add::count`, `u32` has become `u64`");
-    refused!(Message, { Add { name: String, count: u32 }, Take(u8), Drop(u64) }, "the contents of `Request::Take`");
+    refused!(Message, { Add { name: String, count: u32 }, Take(u8), Drop(u64) }, "in `Request::Take`, `()` has become `u8`");
     refused!(Message, { Add { name: String, count: u32, #[serde(default)] at: u8 }, Take, Drop(u64) },
         "the field `Request::Add::at` is new, and requests");
     refused!(State, { Add { name: String, count: u32, at: u8 }, Take, Drop(u64) },
@@ -108,7 +108,43 @@ fn each_incompatible_change_is_named_with_its_remedy() {
 }
 
 #[test]
-fn collections_of_one_kind_are_the_same() {
+fn a_newtype_may_get_another_name_but_not_the_place_of_another() {
+    version!(ids { pub(super) struct User(u64); pub(super) struct Order(u64); pub(super) struct Customer(u64); });
+    use ids::{Customer, Order, User};
+    assert!(change::<(User, Order), (Customer, Order)>(Rules::Message).is_ok());
+    assert_eq!(change::<(User, Order), (Order, User)>(Rules::Message).unwrap_err(), "`User` has become `Order`");
+}
+
+#[test]
+fn elements_may_get_names_and_a_unit_variant_of_the_state_fields() {
+    version!(old { pub(super) enum State { Waiting, Taken(u8, u8) } });
+    version!(new { pub(super) enum State { Waiting { #[serde(default)] since: u8 }, Taken { by: u8, at: u8 } } });
+    let mapping = change::<[old::State; 2], [new::State; 2]>(Rules::State).unwrap();
+    let bytes = encode(&[old::State::Waiting, old::State::Taken(1, 2)]);
+    let new = [new::State::Waiting { since: 0 }, new::State::Taken { by: 1, at: 2 }];
+    assert_eq!(encode_older(&new, &mapping, NewVariants::Refused, Vec::new()).unwrap(), bytes);
+    assert_eq!(decode_older(&bytes, &mapping), Ok(new));
+    assert!(change::<old::State, new::State>(Rules::Message).is_err());
+}
+
+#[test]
+fn a_service_without_events_may_begin_to_have_some() {
+    assert!(change::<(), v1::State>(Rules::Event).unwrap().added().is_some());
+    assert!(change::<v1::State, ()>(Rules::Event).unwrap().removed().is_some());
+    assert!(change::<(), v1::State>(Rules::Message).is_err());
+}
+
+#[test]
+fn a_new_variant_counts_even_if_a_repeated_key_replaces_it() {
+    version!(old { pub(super) enum Level { Low } });
+    version!(new { pub(super) enum Level { Low, High } });
+    let mapping = change::<BTreeMap<u8, old::Level>, BTreeMap<u8, new::Level>>(Rules::Message).unwrap();
+    let is_old = |bytes: &[u8]| is_older::<BTreeMap<u8, new::Level>>(bytes, &mapping);
+    assert!(is_old(&[2, 7, 0, 7, 0]) && !is_old(&[2, 7, 1, 7, 0]));
+}
+
+#[test]
+fn collections_with_one_encoding_are_the_same() {
     use std::collections::{BTreeSet, HashMap, VecDeque};
     let mapping = change::<(Vec<u8>, HashMap<u8, Vec<u8>>), (VecDeque<u8>, BTreeMap<u8, BTreeSet<u8>>)>(Rules::Message);
     assert!(mapping.is_ok_and(|mapping| mapping.added().is_none() && mapping.removed().is_none()));

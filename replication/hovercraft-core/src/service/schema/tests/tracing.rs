@@ -72,8 +72,48 @@ fn recursive_types_end() {
         text::<Term>(),
         "Term; enum Term { Sum(Term, Other, bool), Number(i64) }; enum Other { Term(Term, u8) }"
     );
-    assert_eq!(text::<Forest>(), "Vec<Vec<Vec<Vec<…>>>>");
+    assert!(text::<Forest>().contains("Vec<Vec<…>>"));
     assert_eq!(text::<Endless>(), "Endless; struct Endless(Endless)");
+}
+
+#[test]
+fn many_recursive_variants_take_few_passes() {
+    macro_rules! expression {
+        ($($operator:ident)*) => {
+            #[derive(Serialize, Deserialize)]
+            enum Expression { $($operator(Box<Self>, Box<Self>),)* Number(u8) }
+        };
+    }
+    expression!(A B C D E F G H I J K L M N O P Q R S T U V W X Y Z);
+    assert!(text::<(Expression, bool)>().starts_with("(Expression, bool)"));
+}
+
+#[test]
+fn a_type_that_validates_the_whole_does_not_hide_its_parts() {
+    #[derive(Serialize, Deserialize)]
+    struct Job {
+        id: Uuid,
+        #[serde(default)]
+        tries: u32,
+        due: u64,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(try_from = "Vec<(Uuid, Job)>")]
+    struct Never(Vec<(Uuid, Job)>);
+    impl TryFrom<Vec<(Uuid, Job)>> for Never {
+        type Error = &'static str;
+        fn try_from(_: Vec<(Uuid, Job)>) -> Result<Self, Self::Error> {
+            Err("never")
+        }
+    }
+    assert_eq!(defaults::<Never>(), [Some(false), Some(true), Some(false)]);
+}
+
+/// Whether each field of the first struct in `T` has a default.
+fn defaults<T: Message>() -> Vec<Option<bool>> {
+    let shapes = Vec::from(Schema::of::<T>().unwrap());
+    let fields = shapes.iter().find_map(|shape| if let Shape::Struct(_, fields) = shape { Some(fields) } else { None });
+    fields.unwrap().iter().map(|field| field.has_default).collect()
 }
 
 #[test]
@@ -165,10 +205,7 @@ fn defaults_are_found_unless_an_earlier_field_accepts_nothing() {
         #[serde(default)]
         late: u8,
     }
-    let schema = Schema::of::<Job>().unwrap();
-    let Shape::Struct(_, fields) = schema.shape(Schema::ROOT) else { panic!("{schema}") };
-    let defaults: Vec<_> = fields.iter().map(|field| field.has_default).collect();
-    assert_eq!(defaults, [Some(false), Some(true), Some(true), Some(false), None]);
+    assert_eq!(defaults::<Job>(), [Some(false), Some(true), Some(true), Some(false), None]);
 }
 
 #[test]
@@ -196,7 +233,7 @@ fn types_that_postcard_cannot_carry_are_named() {
     }
     #[derive(Serialize, Deserialize)]
     enum Outer<T> {
-        Plain,
+        Add(Sku, u32),
         With { id: Uuid, parts: Vec<T> },
     }
     for error in [Schema::of::<Outer<Tagged>>(), Schema::of::<Outer<Untagged>>(), Schema::of::<Outer<Flat>>()] {

@@ -202,13 +202,11 @@ impl Parts<'_> {
     /// Number of the items of an option, a list or a map. They are empty unless the route or a
     /// variation needs an item.
     fn items(&mut self) -> usize {
-        let is_cheap = |at| self.tracer.slot(self.id, at).is_none_or(|slot| self.tracer.cost(slot) == (false, 0));
-        let varied = if self.way.variation == 0 || !is_cheap(0) || !is_cheap(1) {
-            0
-        } else if self.tracer.validates(self.way.slot) {
-            self.tracer.sample(self.way).len()
-        } else {
-            1
+        let sample = self.tracer.sample(self.way);
+        let varied = match self.tracer.can_be_filled(self.id) {
+            false => 0,
+            true if self.tracer.validates(self.way.slot) => sample.len(),
+            true => sample.choice().min(1),
         };
         varied.max(self.on_route().is_some().into())
     }
@@ -218,10 +216,10 @@ impl Parts<'_> {
         let goal = self.goal();
         let positions = match goal {
             Some(Goal::Identify(_)) => vec![0],
-            Some(Goal::Omit(omitted)) if takes_names => {
-                let can_be_made = |at| self.tracer.slot(id, at).is_some_and(|slot| !self.tracer.cost(slot).0);
-                (0..self.tracer.len(id)).rev().filter(|at| *at != omitted && can_be_made(*at)).collect()
-            }
+            Some(Goal::Omit(omitted)) if takes_names => (0..self.tracer.len(id))
+                .rev()
+                .filter(|at| *at != omitted && !self.tracer.is_hopeless(id, *at))
+                .collect(),
             Some(Goal::Omit(_)) => return Err(self.tracer.stop()),
             _ if takes_names && self.is_passed() => self.on_route().into_iter().collect(),
             _ => return visitor.visit_seq(Parts { left: fields.len(), ..self }),
@@ -298,10 +296,8 @@ impl<'de> EnumAccess<'de> for Parts<'_> {
         if let Some(Goal::Identify(name)) = self.goal() {
             return Err(self.identify(name, seed));
         }
-        let len = self.tracer.len(self.id);
-        let rotated = (0..len).map(|at| (at + self.way.variation as usize) % len);
-        let cheapest = rotated.min_by_key(|at| self.tracer.slot(self.id, *at).map(|slot| self.tracer.cost(slot)));
-        self.next = self.on_route().or(cheapest).ok_or(Refused::VALUE)?;
+        let start = self.tracer.sample(self.way).choice();
+        self.next = self.on_route().or_else(|| self.tracer.easiest_variant(self.id, start)).ok_or(Refused::VALUE)?;
         let variant = match self.tracer.names(self.id).get(self.next) {
             Some([name, ..]) if self.tracer.is_text() => seed.deserialize(StrDeserializer::new(name)),
             _ => seed.deserialize(U32Deserializer::new(self.next as u32)),

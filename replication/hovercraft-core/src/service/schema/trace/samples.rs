@@ -44,7 +44,8 @@ const TEXTS: &[&str] = &[
     "0101010101010101010101010101010101010101010101010101010101010101",
 ];
 
-const NUMBERS: &[u64] = &[0, 1, 2, 7, 10, 18, 64, 100, 200, 1000, 1024, 2001, 8080, 1 << 16, 1 << 20, 1 << 30, 1 << 40];
+/// None is large, because a type may allocate that much memory.
+const NUMBERS: &[u64] = &[0, 1, 2, 7, 10, 18, 64, 100, 200, 1000, 1024, 2001, 8080, 1 << 16];
 
 /// Number of variations after which a type counts as one that accepts no made-up value.
 pub(super) const VARIATIONS_MAX: u32 = 200;
@@ -81,6 +82,11 @@ impl Sample {
 
     pub(super) fn bytes(self) -> Vec<u8> {
         vec![1; self.len()]
+    }
+
+    /// A number that chooses variants, and fills lists and options. It is 0 for odd variations.
+    pub(super) fn choice(self) -> usize {
+        if self.variation.is_multiple_of(2) { self.variation as usize / 2 } else { 0 }
     }
 
     /// Length of a list that its own type validates.

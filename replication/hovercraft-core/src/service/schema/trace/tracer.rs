@@ -11,6 +11,12 @@ use crate::service::schema::{Field, NAMES_MAX, Names, Primitive, Schema, Shape, 
 /// Maximum nesting of a pass. A type without a finite value exceeds it.
 const DEPTH_MAX: u32 = 200;
 
+/// Maximum number of values without parts that one pass makes.
+const VALUES_MAX: u32 = 100_000;
+
+/// Number of panics after which a slot is hopeless. Each one prints a message.
+const PANICS_MAX: u32 = 4;
+
 /// Index of a [`Slot`].
 pub(super) type SlotId = usize;
 
@@ -43,6 +49,10 @@ struct Slot {
     variation: u32,
     /// Whether no made-up value is accepted here.
     is_hopeless: bool,
+    /// How often the type here has panicked on a made-up value.
+    panics: u32,
+    /// Whether this variant has led back to its enum.
+    is_recursive: bool,
     /// How often the present pass is inside this slot.
     entered: u32,
 }
@@ -184,25 +194,29 @@ impl Tracer {
     ) -> Result<T, Refused> {
         let inner = self.begin(way)?;
         // A conversion may panic on a made-up value instead of returning an error.
-        let value = catch_unwind(AssertUnwindSafe(|| run(At::new(self, inner)))).unwrap_or(Err(Refused::VALUE));
+        let value = catch_unwind(AssertUnwindSafe(|| run(At::new(self, inner))));
+        self.slots[way.slot].panics += u32::from(value.is_err());
+        let value = value.unwrap_or(Err(Refused::VALUE));
         self.finish(way, value.is_ok())?;
         value
     }
 
     fn begin<'a>(&mut self, way: Way<'a>) -> Result<Way<'a>, Refused> {
         let slot = &self.slots[way.slot];
-        if self.pass.depth >= DEPTH_MAX || (slot.is_hopeless && self.makes_value(way)) {
+        let makes_value = self.makes_value(way);
+        if self.pass.depth >= DEPTH_MAX || self.pass.serial >= VALUES_MAX || (slot.is_hopeless && makes_value) {
             self.pass.end.get_or_insert(End::Hopeless);
             return Err(Refused::VALUE);
         }
-        let variation = if slot.variation > 0 { slot.variation } else { way.variation };
+        let variation = if slot.variation > 0 && makes_value { slot.variation } else { way.variation };
         self.pass.depth += 1;
         self.slots[way.slot].entered += 1;
         Ok(Way { variation, ..way })
     }
 
     fn finish(&mut self, way: Way<'_>, is_accepted: bool) -> Result<(), Refused> {
-        let makes_value = self.makes_value(way);
+        // A value whose route was prescribed says nothing about other values of its slot.
+        let is_free = self.makes_value(way) && way.route.is_none_or(<[usize]>::is_empty);
         let slot = &mut self.slots[way.slot];
         self.pass.depth -= 1;
         slot.entered -= 1;
@@ -210,16 +224,14 @@ impl Tracer {
             Some(end @ (End::Finished | End::Retry)) => Some(end),
             _ if is_accepted && self.pass.goal == Goal::Reach && way.route.is_some() => Some(End::Finished),
             _ if is_accepted => None,
-            _ if !makes_value => Some(End::Finished),
+            _ if !is_free => Some(End::Finished),
             Some(End::Hopeless) => {
                 slot.is_hopeless = true;
                 Some(End::Retry)
             }
-            // The slot has only passed on the variation of an enclosing one, which gets the blame.
-            None if slot.variation == 0 && way.variation > 0 => None,
             None => {
                 slot.variation += 1;
-                slot.is_hopeless |= slot.variation > VARIATIONS_MAX;
+                slot.is_hopeless |= slot.variation > VARIATIONS_MAX || slot.panics >= PANICS_MAX;
                 Some(End::Retry)
             }
         };
@@ -260,10 +272,24 @@ impl Tracer {
         self.slots[slot].variation > 0
     }
 
-    /// The cost of making a value in a slot: lowest if the slot is not hopeless, and the pass is not
-    /// inside it already. So the choice of the cheapest variant ends a recursion.
-    pub(super) fn cost(&self, slot: SlotId) -> (bool, u32) {
-        (self.slots[slot].is_hopeless, self.slots[slot].entered)
+    /// Whether the part at `position` accepts no made-up value.
+    pub(super) fn is_hopeless(&self, id: CompoundId, position: usize) -> bool {
+        self.slot(id, position).is_some_and(|slot| self.slots[slot].is_hopeless)
+    }
+
+    /// Whether a value can be made for each part, without entering one of them once more.
+    pub(super) fn can_be_filled(&self, id: CompoundId) -> bool {
+        self.slots[self.compounds[id].slots.clone()].iter().all(|slot| !slot.is_hopeless && slot.entered == 0)
+    }
+
+    /// Chooses a variant whose value is likely to be accepted, and ends a recursion. Of equally good
+    /// ones it takes the first from `start` on.
+    pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
+        let len = self.len(id);
+        let slots = &mut self.slots[self.compounds[id].slots.clone()];
+        slots.iter_mut().for_each(|slot| slot.is_recursive |= slot.entered > 0);
+        let rotated = (0..len).map(|at| (at + start) % len);
+        rotated.min_by_key(|at| (slots[*at].is_hopeless, slots[*at].is_recursive, slots[*at].entered))
     }
 }
 
