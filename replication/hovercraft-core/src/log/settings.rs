@@ -414,7 +414,7 @@ mod tests {
     #[test]
     fn the_longest_settings_stay_within_their_bound() {
         let skipped: Vec<LogIndex> = (u64::MAX - SKIPPED_MAX as u64..u64::MAX).collect();
-        let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 6), 1));
+        let service = Arc::new(Descriptor::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 7), 1));
         let (spared, revoked) = (skipped.clone(), (1..=REVOKED_MAX as u32).collect());
         let longest = Settings { service, skipped, spared, revoked, ..sample() }.emit();
         assert!(Settings::parse(&longest).is_some() && longest.len() <= SETTINGS_LEN_MAX, "{}", longest.len());

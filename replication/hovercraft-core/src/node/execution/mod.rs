@@ -30,7 +30,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind};
 use crate::message::StateHash;
-use crate::service::Descriptor;
+use crate::service::{Descriptor, Misfit};
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
 use crate::storage::hashes::ConfirmedHashes;
 
@@ -246,7 +246,7 @@ impl Execution {
             let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
             let committed = Committed { index, entry: record.entry, body: record.body.clone(), replayed };
             if record.entry.kind == EntryKind::Settings
-                && !(self.can_execute(&log.settings_at(index).service, out) && self.agrees_with_skips(index, log, out))
+                && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
             {
                 return;
             }
@@ -332,7 +332,13 @@ impl Execution {
 
     /// Whether this program fits a version of the service. If not, the node stops.
     pub(super) fn can_execute(&self, in_force: &Descriptor, out: &mut Outbox) -> bool {
-        self.config.service.check(in_force).map_err(|misfit| out.stop(StopReason::Misfit(misfit))).is_ok()
+        stop_unless(self.config.service.check(in_force), out)
+    }
+
+    /// Whether this program can execute the settings entry at `index`. If not, the node stops.
+    fn can_change_at(&self, index: LogIndex, log: &Log, out: &mut Outbox) -> bool {
+        let from = log.settings_at(index - 1).service_version();
+        stop_unless(self.config.service.check_change(from, &log.settings_at(index).service), out)
     }
 
     /// Lets the applier continue from a snapshot.
@@ -349,7 +355,7 @@ impl Execution {
     /// Whether this program fits all versions of the service in a restored `log`, committed or not.
     /// If not, the node stops.
     pub(super) fn can_execute_all(&self, log: &Log, out: &mut Outbox) -> bool {
-        mutated!(StoredVersionsUnchecked) || log.services().iter().rev().all(|service| self.can_execute(service, out))
+        mutated!(StoredVersionsUnchecked) || stop_unless(self.config.service.check_log(&log.services()), out)
     }
 
     /// Continues from the snapshot in the archive after a restart.
@@ -547,6 +553,11 @@ fn mutate_dispatch(mut committed: Committed, applicable: LogIndex, me: MemberId,
         }
     }
     committed
+}
+
+/// Stops the node if its program does not fit, and returns whether it does.
+fn stop_unless(fits: Result<(), Misfit>, out: &mut Outbox) -> bool {
+    fits.map_err(|misfit| out.stop(StopReason::Misfit(misfit))).is_ok()
 }
 
 #[cfg(test)]

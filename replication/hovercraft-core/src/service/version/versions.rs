@@ -214,6 +214,15 @@ impl Versions {
         Ok(())
     }
 
+    /// Decides whether the program can execute a log that has these versions, the oldest first.
+    ///
+    /// # Errors
+    /// The first reason why it cannot, for the latest version that has one.
+    pub fn check_log(&self, stored: &[Arc<Descriptor>]) -> Result<(), Misfit> {
+        stored.iter().rev().try_for_each(|in_force| self.check(in_force))?;
+        stored.windows(2).try_for_each(|pair| self.check_change(pair[0].version(), &pair[1]))
+    }
+
     /// Sentences about the parts of the service's types whose changes [`check`](Self::check) cannot
     /// see. A node logs them when it starts.
     pub fn warnings(&self) -> Vec<String> {

@@ -60,7 +60,8 @@ impl DataMisfit {
         earlier.iter().try_for_each(|earlier| {
             let numbers = (latest.version(), earlier.version());
             versions.check(earlier).map_err(|misfit| Self::Earlier { latest: numbers.0, earlier: numbers.1, misfit })
-        })
+        })?;
+        versions.check_log(stored).map_err(Self::Latest)
     }
 }
 
