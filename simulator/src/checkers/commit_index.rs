@@ -14,8 +14,8 @@ pub struct CommitIndex {
 }
 
 impl CommitIndex {
-    /// Records that a process starts as this node. The commit index is not stored: the node learns
-    /// it again.
+    /// Records that a process starts as this node. Its commit index begins at its snapshot or at
+    /// its last stored hash.
     pub fn started(&mut self, node: NodeId) {
         self.known.remove(&node);
     }

@@ -5,6 +5,7 @@ mod chaos;
 mod cluster;
 mod commands;
 mod demo;
+mod disputes;
 mod documents;
 mod durable;
 mod errors;

@@ -179,8 +179,9 @@ impl Node {
     ///
     /// The applier must begin with an empty service. If there is a snapshot, the first work for it
     /// is to install that ([`Work::Install`]). Then the applier executes the entries of the log
-    /// again, as soon as the node learns that they are committed. The node answers no client before
-    /// that has given the stored hashes, and otherwise stops with [`StopReason::ChangedReplies`].
+    /// again: at once up to the last stored hash, and the others when the node learns that they are
+    /// committed. The node answers no client before the replay has given the stored hashes, and
+    /// otherwise stops with [`StopReason::ChangedReplies`].
     ///
     /// If the program does not fit a version of the service in the snapshot or in the log, the
     /// first output is [`Output::Stop`]. The node has then neither voted nor stored anything.
@@ -1126,7 +1127,7 @@ impl Node {
     fn judge_state(&mut self, now: Instant) {
         let newest = self.snapshots.newest_begun();
         if let Some(hash) = self.execution.judge_state(now, newest, self.replica.raft(), &mut self.out) {
-            self.replica.store_hash(hash);
+            self.replica.store_hash(hash, &self.peers.take_storage_news());
         }
     }
 

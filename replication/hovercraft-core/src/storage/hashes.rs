@@ -33,8 +33,7 @@ impl ConfirmedHashes {
         self.0.drain(..self.0.partition_point(|hash| hash.index <= index));
     }
 
-    /// Removes the hashes from `index` on, because other entries replace theirs. That happens only
-    /// after a majority has lost acknowledged entries.
+    /// Removes the hashes from `index` on.
     pub fn remove_from(&mut self, index: LogIndex) {
         while self.0.pop_if(|hash| hash.index >= index).is_some() {}
     }

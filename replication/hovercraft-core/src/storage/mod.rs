@@ -93,8 +93,8 @@ pub struct Persist {
     /// The starts of this node, which replace the stored ones. They are empty except in the first
     /// batch of a process.
     pub starts: Starts,
-    /// Hashes that a quorum has confirmed since the last batch (§7.13). A hash is removed with its
-    /// entry.
+    /// Hashes that a quorum has confirmed since the last batch (§7.13). A hash is removed when
+    /// its entry is compacted.
     pub hashes: ConfirmedHashes,
     /// Index and term of the last entry of a snapshot that is safe. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
@@ -167,7 +167,6 @@ impl Stored {
         let at = at.filter(|at| *at <= self.records.len());
         let last = self.base.0 + self.records.len() as u64;
         let at = at.unwrap_or_else(|| panic!("record {index} must follow the records {} to {last}", self.base.0));
-        self.hashes.remove_from(index);
         self.records.truncate(at);
         self.records.push(record);
     }

@@ -530,7 +530,6 @@ impl DiskStorage {
         }
         self.log.put(batch.first, batch.records.iter().map(|record| record.term));
         if !batch.records.is_empty() {
-            self.hashes.remove_from(batch.first);
             self.highest = self.highest.max(self.log.last());
         }
     }

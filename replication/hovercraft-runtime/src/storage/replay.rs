@@ -54,9 +54,6 @@ impl Replay {
             self.hashes.remove_up_to(compacted.0);
             self.compact(compacted);
         }
-        if !records.is_empty() {
-            self.hashes.remove_from(first);
-        }
         let highest = if records.is_empty() { 0 } else { first + records.len() as u64 - 1 };
         for (record, index) in records.into_iter().zip(first..) {
             self.put(index, record, number)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
 use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Program;
 use simulator::{Party, Registers, Scenario, World, WorldConfig};
@@ -50,6 +51,15 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
 }
 
 #[test]
+fn a_changed_program_stops_also_while_no_other_node_runs() {
+    let mut c = Cluster::new(3, |_| {});
+    c.write(CHANGED);
+    c.all().for_each(|id| c.s.kill(id));
+    c.restart(1, 2, None);
+    c.until_one_stops();
+}
+
+#[test]
 fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
     let mut c = Cluster::new(3, |_| {});
     let [leader, ..] = c.s.cast::<3>();
@@ -79,7 +89,11 @@ pub(super) fn an_unverified_state_causes_no_answer_no_snapshot_and_no_new_versio
     }
     c.restart_all(2, None);
     c.s.stop(&lost);
+    // The nodes also answer the client's questions about the members.
     let answers = c.s.watch("response").to(Party::Client(1));
+    let answers = answers.which(|flight| {
+        !Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet)).unwrap().extensions.admin
+    });
     c.s.run_for(SECOND);
     for id in c.all() {
         assert!(c.s.take_snapshot(id));
@@ -185,9 +199,11 @@ pub(super) fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_s
 #[test]
 fn a_node_that_continues_alone_still_compares_its_replay() {
     for (build, stops) in [(1, false), (2, true)] {
-        let mut c = Cluster::new(3, |_| {});
+        // The replay is so slow that the operator is faster.
+        let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 2);
         c.write(CHANGED);
         c.all().for_each(|id| c.s.kill(id));
+        c.s.host_mut(1).settings_mut().service_delay = SECOND / 10;
         c.restart(1, build, None);
         c.s.recover(1).unwrap();
         c.s.run_for(SECOND);
@@ -205,7 +221,7 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let factor = Rc::new(Cell::new(1));
-        let setup = Scenario::cluster(nodes).clients(2).patient_clients().with(change);
+        let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.give_up = 60 * SECOND).with(change);
         let setup = setup.with(|config| config.node.durable = true);
         let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };

@@ -188,10 +188,9 @@ impl Execution {
 
     /// Notes that another leader's entries replace the log from `first` on. They are new on this
     /// node, so their replier answers them.
-    pub(super) fn replace_from(&mut self, first: LogIndex, out: &mut Outbox) {
+    pub(super) fn replace_from(&mut self, first: LogIndex) {
         assert!(first > self.dispatched, "a committed entry is never replaced");
         self.restored = self.restored.min(first - 1);
-        self.replay.replace_from(first, out);
     }
 
     /// Lets the applier execute the entries up to `last` without answers or messages to clients.

@@ -97,12 +97,6 @@ impl Replay {
         self.withhold(out);
     }
 
-    /// Notes that other entries replace the log from `first` on.
-    pub(super) fn replace_from(&mut self, first: LogIndex, out: &mut Outbox) {
-        self.expected.remove_from(first);
-        self.withhold(out);
-    }
-
     fn withhold(&self, out: &mut Outbox) {
         out.withhold_answers(!self.expected.is_empty() && !mutated!(UnverifiedAnswers));
     }
@@ -153,11 +147,11 @@ mod tests {
     }
 
     #[test]
-    fn hashes_of_entries_that_a_snapshot_or_another_leader_replaces_are_not_awaited() {
+    fn hashes_of_entries_that_a_snapshot_covers_are_not_awaited() {
         let (mut replay, mut parts) = replay(None);
         replay.pass(10, &mut parts.out);
         assert_eq!(replay.next(), Some(20));
-        replay.replace_from(20, &mut parts.out);
+        replay.pass(35, &mut parts.out);
         assert_eq!(replay.next(), None);
     }
 }

@@ -782,6 +782,11 @@ impl Peers {
         self.old_copies.may_stand(now)
     }
 
+    /// Returns the progress of other members' storage that is not on its way to the disk yet.
+    pub(super) fn take_storage_news(&mut self) -> Vec<PeerStorage> {
+        self.roster.take_news()
+    }
+
     /// Periodically tells the other members how much this node has stored, and stores how much they
     /// have. The messages of a leader reach all members anyway.
     fn exchange_storage_news(&mut self, now: Instant, replica: &mut Replica, out: &mut Outbox) {

@@ -131,7 +131,7 @@ impl Replica {
         out: &mut Outbox,
     ) {
         if first <= self.raft.log().last() && !mutated!(TruncationSkipped) {
-            execution.replace_from(first, out);
+            execution.replace_from(first);
             for record in self.raft.log_mut().truncate(first) {
                 out.counters_mut().entries_replaced += 1;
                 bodies.put_back(record);
@@ -355,8 +355,11 @@ impl Replica {
 
     /// Stores a hash that a quorum has confirmed. It waits for a batch with other contents, at most
     /// until the next [`Self::store_news`] or [`Self::hurry_hashes`].
-    pub(super) fn store_hash(&mut self, hash: StateHash) {
-        self.persistence.note_hash(hash);
+    ///
+    /// The hash makes its entry committed after a restart. So `news` about the storage of the
+    /// members go with it, by which this node recognises a member that has lost that entry.
+    pub(super) fn store_hash(&mut self, hash: StateHash, news: &[PeerStorage]) {
+        self.persistence.note_hash(hash, news);
     }
 
     /// Writes the waiting hashes with the next batch, even if it has nothing else.

@@ -153,9 +153,11 @@ impl Persistence {
         }
     }
 
-    /// Notes a hash that a quorum has confirmed. It waits for a batch with other contents.
-    pub(super) fn note_hash(&mut self, hash: StateHash) {
+    /// Notes a hash that a quorum has confirmed, and news about the storage of other members. Both
+    /// wait for a batch with other contents.
+    pub(super) fn note_hash(&mut self, hash: StateHash, news: &[PeerStorage]) {
         if self.durable {
+            PeerStorage::update(&mut self.peers, news);
             self.hashes.push(hash);
         }
     }
@@ -369,7 +371,7 @@ mod tests {
         for is_busy in [false, true] {
             let mut parts = Parts::new(|_| {});
             let mut persistence = in_new_term(&mut parts);
-            persistence.note_hash(StateHash { index: 1, ..StateHash::default() });
+            persistence.note_hash(StateHash { index: 1, ..StateHash::default() }, &[]);
             if is_busy {
                 persistence.hard_state_is(HardState { term: 2, vote: None });
             }

@@ -40,7 +40,6 @@ pub(crate) fn restore(now: Instant, config: &NodeConfig, stored: &Stored) -> Res
             format!("the journal begins after entry {base} of term {base_term}, but no snapshot reaches that entry");
         return Err(StorageError::Damaged(gap));
     }
-    restored.log.resume_from(hard_state, 0);
     // The entries behind the snapshot belong to the same log only if the journal has the last entry
     // of the snapshot too.
     let is_continuous = stored.term_at(snapshot_end) == restored.log.term_at(snapshot_end);
@@ -70,5 +69,9 @@ pub(crate) fn restore(now: Instant, config: &NodeConfig, stored: &Stored) -> Res
         }
         restored.log.append(LogRecord { term, entry, body: Bytes::clone(body), at: now });
     }
+    // A quorum has executed the entry of each hash. So the node can compare its replay without a
+    // leader (protocol.md §7.13).
+    let confirmed = stored.hashes.iter().map(|hash| hash.index).rfind(|index| *index <= restored.log.last());
+    restored.log.resume_from(hard_state, confirmed.unwrap_or(0));
     Ok(restored)
 }

@@ -1,0 +1,60 @@
+//! Replicas with three different states, and the operator's choice between them.
+
+use hovercraft::service::{Bytes, Reply, StateMachine};
+use hovercraft::{Class, Context, QueryContext};
+use hovercraft_runtime::client::{Client, Outcome};
+use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
+use hovercraft_runtime::node;
+use system_tests::nodes::Nodes;
+use system_tests::{run, until};
+
+#[test]
+fn an_operator_chooses_the_state_if_no_majority_agrees() {
+    let nodes = Nodes::new(ClusterConfig::local(3, &LocalPorts::free(3).expect("there are free ports")));
+    let start = |id| node::start(&nodes.config, id, "stamp", Stamp { own: id.0 as u8, state: 0 }).unwrap();
+    let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
+    nodes.cluster(&["wait", "--timeout", "60"]).good();
+    assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no dispute"));
+
+    let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
+    assert!(matches!(client.write(&Bytes::from_static(b"write")), Outcome::Ok(_)));
+    let path = nodes.path();
+    until("doctor reports the dispute of n2", || {
+        let said = run(["doctor", "--json", "--watch", "0.2", "--config", path.to_str().unwrap()]).stdout;
+        ["n2 finds no majority", "may be affected", "accept-state"].iter().all(|part| said.contains(part))
+    });
+    nodes.cluster(&["accept-state", "2", "--timeout", "60"]).good();
+    for _ in 0..10 {
+        assert_eq!(client.read(&Bytes::from_static(b"read")), Outcome::Ok(Bytes::from_static(&[2])));
+    }
+}
+
+/// A service whose writes store a number that differs on each node.
+struct Stamp {
+    own: u8,
+    state: u8,
+}
+
+impl StateMachine for Stamp {
+    fn classify(request: &[u8]) -> Class {
+        if request == b"read" { Class::Read } else { Class::Write }
+    }
+
+    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+        self.state = self.own;
+        reply.write(&[self.state]);
+    }
+
+    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+        reply.write(&[self.state]);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        vec![self.state]
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.state = *snapshot.first().ok_or("the snapshot is empty")?;
+        Ok(())
+    }
+}
