@@ -225,14 +225,16 @@ fn entry(index: u64, operation: Option<Operation>) -> Work {
     let word = operation.map_or(0, |of| (of.cost.as_nanos() as u64) << 8 | u64::from(of.partition));
     let session =
         operation.map(|_| Session { client: 1, seq: index, first_unacked: index.saturating_sub(IN_FLIGHT_MAX) });
+    let body = operation.map_or_else(Bytes::new, |_| Bytes::copy_from_slice(&word.to_be_bytes()));
+    let body_len = body.len() as u32;
     let entry = Entry {
         kind: if operation.is_some() { EntryKind::Request } else { EntryKind::SessionOpen },
         read_only: operation.is_some_and(|of| of.class == Class::Read),
         replier: NodeId(1),
-        request: RequestHead { client: Address::v4(Ipv4Addr::LOCALHOST, 1), session, body_len: 8, ..RequestHead::NONE },
+        request: RequestHead { client: Address::v4(Ipv4Addr::LOCALHOST, 1), session, body_len, ..RequestHead::NONE },
         time: Instant::ZERO,
     };
-    Work::Apply(Committed { index, entry, body: Bytes::copy_from_slice(&word.to_be_bytes()), replayed: false })
+    Work::Apply(Committed { index, entry, body, replayed: false })
 }
 
 fn last_word(bytes: &[u8]) -> u64 {

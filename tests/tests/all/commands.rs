@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use system_tests::nodes::{Nodes, number};
-use system_tests::{Finished, run};
+use system_tests::{Finished, Up, run, run_with_input};
 
 fn config(nodes: usize, durability: Durability) -> ClusterConfig {
     let ports = LocalPorts::free(nodes).expect("there are free ports");
@@ -29,6 +29,23 @@ fn kv(cluster: &Nodes, arguments: &[&str]) -> String {
 
 fn roles(members: &serde_json::Value) -> Vec<&str> {
     members["members"].as_array().unwrap().iter().map(|member| member["role"].as_str().unwrap()).collect()
+}
+
+#[test]
+fn a_client_of_another_service_is_refused_and_changes_nothing() {
+    let call = |up: &Up, app: &str, request: &[u8]| {
+        let config = up.config_path();
+        run_with_input(["call", "--timeout", "55", "--app", app, "--config", config.to_str().unwrap(), "-"], request)
+    };
+    let (counter, store) = (Up::start(&["--app", "counter"]), Up::start(&[]));
+    // The counter would read the first two bytes as `Add(5)`.
+    for refused in [call(&counter, "kv", b"\x01\x05"), counter.kv(&["set", "a", "1"]), call(&store, "counter", b"Get")]
+    {
+        let message = refused.bad(1);
+        assert!(["not executed", "`counter`", "`kv`"].iter().all(|part| message.contains(part)), "{message}");
+    }
+    assert_eq!(call(&counter, "counter", b"Get").good().trim(), "0");
+    assert!(call(&store, "kv", b"\xff").bad(1).contains("no request of the key-value store"));
 }
 
 #[test]

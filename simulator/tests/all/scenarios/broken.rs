@@ -6,9 +6,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, client_keys, clients, clusters, divergence, elections, forgetful, leaders,
-    leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads, recordings, replay,
-    routers, timers_and_messages,
+    aggregator, bodies, callers, changes, client_keys, clients, clusters, divergence, elections, forgetful,
+    introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads,
+    recordings, replay, routers, timers_and_messages,
 };
 use crate::{durability, normal_path};
 
@@ -125,6 +125,11 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::PlainHintIgnored, plain::the_same_bytes_are_a_new_request_later_at_every_node),
     (Mutation::SessionsOfOthersUsed, client_keys::a_client_cannot_use_the_session_of_another),
     (Mutation::ReadersWrite, client_keys::a_key_without_that_right_cannot_write),
+    (Mutation::IntroductionIgnored, introductions::a_client_of_another_service_is_refused_in_every_mode),
+    (Mutation::RefusedReadForgotten, introductions::a_delayed_refusal_stays_the_reply_after_the_version_has_changed),
+    (Mutation::SessionsNotJudgedAgain, introductions::an_old_client_is_refused_after_a_migration),
+    (Mutation::DirectReadTrusted, introductions::a_direct_read_of_a_client_of_another_service_is_refused_in_the_log),
+    (Mutation::DirectReadRefused, introductions::only_an_entry_refuses_a_read),
     (Mutation::RevocationIgnored, client_keys::a_revoked_key_loses_its_sessions_and_gets_no_new_ones),
     (Mutation::FirstComeFirstServed, client_keys::a_greedy_client_delays_only_itself),
     (Mutation::OneClientBelieved, client_keys::one_client_cannot_change_the_leader),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Work};
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::log::upkeep::{SessionUpdate, Upkeep};
-use hovercraft_core::service::{Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
+use hovercraft_core::service::{Introduction, Needs, Parallel, ParallelService, Parts, Typed, encode, with_key};
 use hovercraft_core::{Class, ClientId, Context, NodeId, QueryContext, Reply, Service, SessionEnd, StateMachine};
 use r2p2::wire::Session;
 use r2p2::{Address, Instant};
@@ -75,8 +75,8 @@ fn compare<M: StateMachine + Default>(seed: u64, flaw: Option<Flaw>) -> (bool, u
     (halted.is_some(), twin.applier().counters().requests_on_workers)
 }
 
-/// Returns a log with copies, fenced requests, sessions that begin and end, direct reads and
-/// checkpoints.
+/// Returns a log with copies, fenced and refused requests, sessions that begin and end, direct
+/// reads and checkpoints.
 fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
     let (mut log, mut clients, mut time) = (Vec::new(), vec![1], Instant::ZERO);
     for index in 1..200_u64 {
@@ -98,12 +98,13 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
         let session = Session { client, seq, first_unacked: seq.saturating_sub(rng.random_range(0..30)) };
         let (address, rid) = (client_address(0), index as u16);
         let session = rng.random_ratio(4, 5).then_some(session);
-        let mut head = RequestHead { client: address, rid, session, ..RequestHead::NONE };
+        let mut head = RequestHead { client: address, rid, session, only_reads: index % 29 == 0, ..RequestHead::NONE };
         let mut kind = EntryKind::Request;
         match if index == 1 { 0 } else { rng.random_range(0..60) } {
             0..3 => {
                 (kind, head.session) =
                     (EntryKind::SessionOpen, Some(Session { client: 0, seq, first_unacked: index % 2 }));
+                body = if index % 16 == 0 { Introduction::default().named("another").emit() } else { Bytes::new() };
                 clients = [&clients[clients.len().saturating_sub(2)..], &[index]].concat();
             }
             3..5 => {

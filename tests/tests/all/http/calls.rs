@@ -61,6 +61,15 @@ fn a_repeated_key_is_executed_once_whichever_server_and_leader_gets_it() {
 }
 
 #[test]
+fn a_cluster_of_another_service_refuses_the_calls() {
+    let up = Up::start(&[]);
+    let (status, body) = Server::start(&up, "counter").call(&json!({ "Add": 5 }));
+    let problem: Value = serde_json::from_str(&body).expect("a problem is JSON");
+    assert_eq!((status, &problem["executed"]), (409, &json!("no")), "{problem}");
+    assert!(problem["detail"].as_str().is_some_and(|detail| detail.contains("`kv`")), "{problem}");
+}
+
+#[test]
 fn the_python_client_in_the_documentation_works() {
     const PAGE: &str = include_str!("../../../../docs/http.md");
     let (_, rest) = PAGE.split_once("```python\n").expect("the page has a Python client");
