@@ -4,6 +4,7 @@
 //! must switch to the new behaviour at one log entry, when every member supports it.
 
 mod harness;
+mod operating;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -300,9 +301,22 @@ fn a_peer_with_another_message_version_is_reported_once() {
 
 /// The mistakes that the tests of this file find.
 #[cfg(feature = "mutations")]
-pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 3] = {
+pub(crate) const ABOUT_VERSIONS: [hovercraft_core::mutation::Mutation; 12] = {
     use hovercraft_core::mutation::Mutation;
-    [Mutation::VersionBeforeAllCan, Mutation::VersionOfProgram, Mutation::SnapshotWithoutVersion]
+    [
+        Mutation::VersionBeforeAllCan,
+        Mutation::VersionOfProgram,
+        Mutation::SnapshotWithoutVersion,
+        Mutation::SilentProgramBelieved,
+        Mutation::SchemasNotCompared,
+        Mutation::AwaitedNodeLeftBehind,
+        Mutation::HoldIgnored,
+        Mutation::StoredVersionsUnchecked,
+        Mutation::NoSnapshotAtChange,
+        Mutation::OldVersionReplayed,
+        Mutation::FailedChangeCounts,
+        Mutation::ChangeSkipped,
+    ]
 };
 
 #[cfg(feature = "mutations")]
@@ -324,5 +338,18 @@ mod mutations {
         assert!(is_found(Mutation::VersionBeforeAllCan, roll));
         assert!(is_found(Mutation::VersionOfProgram, roll));
         assert!(is_found(Mutation::SnapshotWithoutVersion, restart_from_snapshots));
+    }
+
+    #[test]
+    fn every_mutation_about_operating_an_upgrade_is_found() {
+        assert!(is_found(Mutation::SilentProgramBelieved, operating::silent_member));
+        assert!(is_found(Mutation::SchemasNotCompared, operating::other_schemas));
+        assert!(is_found(Mutation::AwaitedNodeLeftBehind, operating::awaited_node));
+        assert!(is_found(Mutation::HoldIgnored, operating::hold));
+        assert!(is_found(Mutation::StoredVersionsUnchecked, operating::release_without));
+        assert!(is_found(Mutation::NoSnapshotAtChange, operating::restart_without_previous));
+        assert!(is_found(Mutation::OldVersionReplayed, operating::join_without_previous));
+        assert!(is_found(Mutation::FailedChangeCounts, operating::failed_migration));
+        assert!(is_found(Mutation::ChangeSkipped, operating::failed_migration));
     }
 }

@@ -1,0 +1,390 @@
+//! What the change of the version waits for, how an operator holds and releases it, and how the
+//! members leave the previous version behind (protocol.md §7.11).
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::node::{CommandError, StatusReport, StopReason};
+use hovercraft_core::service::{DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
+use hovercraft_core::{Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine};
+use r2p2::client::{Kind, Outcome};
+use serde::{Deserialize, Serialize};
+use simulator::world::Program;
+use simulator::{Party, Registers, World};
+
+use crate::common::{call_pair, config_of, converge, drain, read_pairs_at_once};
+
+/// Version 1: a sum. A request is the number to add, and its reply is the sum.
+#[derive(Default, Serialize, Deserialize)]
+struct Sum(u64);
+
+impl Service for Sum {
+    type Request = u64;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(_: &u64) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, amount: u64, _: &mut Context<'_>) -> u64 {
+        self.0 += amount;
+        self.0
+    }
+
+    fn query(&self, _: u64, _: &QueryContext) -> u64 {
+        self.0
+    }
+}
+
+/// Later versions keep the amounts. Version 2 migrates from [`Sum`], and version 3 has dropped it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(bound = "")]
+struct Amounts<const VERSION: u32, const MIGRATION_FAILS: bool = false, Event = ()> {
+    amounts: Vec<u64>,
+    #[serde(skip)]
+    event: PhantomData<fn() -> Event>,
+}
+
+impl<const VERSION: u32, const FAILS: bool, Event: Message> Service for Amounts<VERSION, FAILS, Event> {
+    type Request = u64;
+    type Reply = u64;
+    type Event = Event;
+
+    const VERSION: u32 = VERSION;
+
+    fn classify(_: &u64) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, amount: u64, _: &mut Context<'_, Event>) -> u64 {
+        self.amounts.push(amount);
+        self.amounts.iter().sum()
+    }
+
+    fn query(&self, _: u64, _: &QueryContext) -> u64 {
+        self.amounts.iter().sum()
+    }
+
+    fn migration() -> Option<Migration<Self>> {
+        let migrate = |Sum(sum)| {
+            assert!(!FAILS, "this migration fails");
+            Self { amounts: vec![sum], event: PhantomData }
+        };
+        (VERSION == 2).then(|| Migration::new(Sum::default, migrate))
+    }
+}
+
+// The numbers of the programs.
+const V1: usize = 0;
+const V2_WITH_OTHER_EVENTS: usize = 1;
+const V2_THAT_FAILS: usize = 2;
+const V2: usize = 3;
+const V3: usize = 4;
+
+/// Several election timeouts, and many ticks in which a leader could change the version.
+const A_WHILE: Duration = Duration::from_millis(100);
+const LIMIT: Duration = Duration::from_secs(5);
+
+/// Three nodes that have begun with version 1, and the sum of the amounts that they have added.
+struct Cluster {
+    world: World,
+    durable: bool,
+    sum: u64,
+}
+
+impl Cluster {
+    fn new(seed: u64, durable: bool) -> Self {
+        fn program<S: Service + Default>() -> Program {
+            Program::new(|| S::default().into_state_machine())
+        }
+        let mut config = config_of(seed, 3);
+        config.node.durable = durable;
+        let programs = vec![
+            program::<Sum>(),
+            program::<Amounts<2, false, u8>>(),
+            program::<Amounts<2, true>>(),
+            program::<Amounts<2>>(),
+            program::<Amounts<3>>(),
+        ];
+        let mut cluster = Self { world: World::with_programs(config, programs), durable, sum: 0 };
+        cluster.world.elect();
+        cluster.add();
+        cluster
+    }
+
+    /// Executes a write, and checks its reply.
+    fn add(&mut self) {
+        self.sum += 7;
+        self.world.submit(0, Kind::Write, encode(&7_u64));
+        let Outcome::Ok(reply) = drain(&mut self.world, 0, 1).remove(0).outcome else { panic!("{:?}", self.world) };
+        assert_eq!(decode(&reply), Ok(self.sum));
+    }
+
+    #[track_caller]
+    fn wait_until(&mut self, done: impl FnMut(&mut World) -> bool) {
+        assert!(self.world.run_until(LIMIT, done), "{:?}", self.world);
+    }
+
+    /// Repeats a command until a leader accepts it, and lets it take effect.
+    fn command(&mut self, command: impl Fn(&mut hovercraft_core::Node, r2p2::Instant) -> Result<(), CommandError>) {
+        self.wait_until(|world| world.command(&command).is_ok());
+        self.world.run_for(A_WHILE);
+    }
+
+    /// Restarts nodes with a program, one after the other. A node without a disk joins again.
+    fn install(&mut self, nodes: &[u16], program: usize) {
+        for &id in nodes {
+            if self.durable {
+                self.world.restart_with(id, program);
+                self.world.run_for(A_WHILE);
+            } else {
+                self.rejoin(id, program);
+            }
+            self.world.elect();
+        }
+    }
+
+    /// Replaces a node by its next incarnation, which has no data.
+    fn rejoin(&mut self, id: u16, program: usize) {
+        self.world.kill(id);
+        self.world.host_mut(id).settings_mut().program = program;
+        self.wait_until(|world| matches!(world.admit(id, true), Ok(Some(_))));
+        self.world.run_for(A_WHILE);
+    }
+
+    fn status(&self, id: u16) -> StatusReport {
+        self.world.node(id).expect("the node runs").status(self.world.local_now(Party::Node(id)))
+    }
+
+    fn leader(&mut self) -> StatusReport {
+        let id = self.world.elect();
+        self.status(id)
+    }
+
+    /// Requires that version 1 stays in force, and that the leader names this reason.
+    #[track_caller]
+    fn assert_waits(&mut self, reason: &str) {
+        self.world.run_for(A_WHILE);
+        let status = self.leader();
+        assert_eq!(status.version_in_force, 1);
+        assert!(status.upgrade_waits.as_ref().is_some_and(|text| text.contains(reason)), "{:?}", status.upgrade_waits);
+        self.add();
+    }
+
+    /// Requires that all running nodes reach this version with the right state.
+    #[track_caller]
+    fn assert_reaches(&mut self, version: u32) {
+        let has_reached = |world: &World, id| world.applier(id).unwrap().settings().service_version() == version;
+        self.wait_until(|world| world.running().into_iter().all(|id| has_reached(world, id)));
+        self.add();
+        converge(&mut self.world);
+        assert_eq!(self.world.hosts_stopped(), [0_u16; 0]);
+    }
+
+    fn has_misfit(&self, id: u16) -> bool {
+        matches!(self.world.host(id).stopped(), Some(StopReason::Misfit(_)))
+    }
+}
+
+/// Two builds claim version 2.
+pub(super) fn other_schemas(seed: u64) {
+    let mut cluster = Cluster::new(seed, true);
+    cluster.install(&[1, 2], V2);
+    cluster.assert_waits("n3 has a program of version 1");
+    cluster.install(&[3], V2_WITH_OTHER_EVENTS);
+    cluster.assert_waits("with other schemas");
+    cluster.install(&[3], V2);
+    cluster.assert_reaches(2);
+}
+
+#[test]
+fn the_change_waits_until_all_members_have_the_same_schemas() {
+    (0..2).for_each(other_schemas);
+}
+
+/// A follower has stated version 2, and is stopped to go back. Then the last node is upgraded.
+pub(super) fn silent_member(seed: u64) {
+    let mut cluster = Cluster::new(seed, true);
+    cluster.install(&[1, 2], V2);
+    cluster.command(|node, now| node.request_transfer(now, Some(NodeId(1))));
+    assert_eq!(cluster.world.leader(), Some(1));
+    cluster.world.kill(2);
+    cluster.world.run_for(A_WHILE);
+    cluster.install(&[3], V2);
+    cluster.assert_waits("n2 does not answer");
+    cluster.install(&[2], V1);
+    cluster.assert_waits("n2 has a program of version 1");
+}
+
+#[test]
+fn a_member_that_was_stopped_to_go_back_can_do_so() {
+    (0..2).for_each(silent_member);
+}
+
+/// The last node with the old program has lost its state, and its incarnation is removed.
+pub(super) fn awaited_node(seed: u64) {
+    let mut cluster = Cluster::new(seed, false);
+    cluster.install(&[1, 2], V2);
+    cluster.world.kill(3);
+    cluster.wait_until(|world| world.admit(3, true).is_ok());
+    cluster.assert_waits("n3 does not answer");
+    assert_eq!(cluster.world.members().map(|members| members.members.len()), Some(2));
+    cluster.rejoin(3, V2);
+    cluster.assert_reaches(2);
+}
+
+#[test]
+fn the_change_waits_for_a_node_that_joins_again() {
+    (0..2).for_each(awaited_node);
+}
+
+/// The hold outlasts restarts from snapshots, and ends with the release.
+pub(super) fn hold(seed: u64) {
+    let mut cluster = Cluster::new(seed, true);
+    cluster.command(|node, now| node.hold_upgrade(now));
+    (1..=3).for_each(|id| assert!(cluster.world.take_snapshot(id)));
+    cluster.world.run_for(A_WHILE);
+    cluster.install(&[1, 2, 3], V2);
+    cluster.assert_waits("an operator holds it");
+    cluster.install(&[2], V1);
+    cluster.command(|node, now| node.release_upgrade(now, &[]));
+    cluster.assert_waits("waits: n2 has a program of version 1");
+    cluster.install(&[2], V2);
+    cluster.assert_reaches(2);
+    assert!(!cluster.leader().is_upgrade_held);
+}
+
+#[test]
+fn a_hold_keeps_the_version_until_it_is_released() {
+    (0..2).for_each(hold);
+}
+
+/// The member that was left out stops with the old program, and then does not start with it.
+pub(super) fn release_without(seed: u64) {
+    let mut cluster = Cluster::new(seed, true);
+    let release = |cluster: &mut Cluster| cluster.world.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    cluster.install(&[1, 2], V2);
+    assert!(matches!(release(&mut cluster), Err(CommandError::CannotRelease(_))), "n3 runs");
+    cluster.world.kill(3);
+    cluster.assert_waits("n3 does not answer");
+    assert_eq!(release(&mut cluster), Ok(()));
+    cluster.assert_reaches(2);
+    assert_eq!(release(&mut cluster), Ok(()), "a repeated command is accepted");
+    cluster.install(&[3], V1);
+    assert!(cluster.has_misfit(3));
+    cluster.world.start(3);
+    assert!(cluster.has_misfit(3), "the node stops before it has heard or sent anything");
+    cluster.install(&[3], V2);
+    cluster.assert_reaches(2);
+    assert_eq!(cluster.world.node(3).unwrap().counters().snapshots_installed, 0, "n3 lacked only a few entries");
+}
+
+#[test]
+fn an_operator_releases_the_change_without_a_member_that_is_down() {
+    (0..2).for_each(release_without);
+}
+
+/// Version 3 lacks version 1, and starts on the data of all nodes.
+pub(super) fn restart_without_previous(seed: u64) {
+    let mut cluster = Cluster::new(seed, true);
+    cluster.install(&[1, 2, 3], V2);
+    cluster.assert_reaches(2);
+    cluster.world.run_for(A_WHILE);
+    let needed_snapshot = (1..=3).any(|id| cluster.status(id).needs_previous_version);
+    cluster.install(&[1, 2, 3], V3);
+    cluster.assert_reaches(3);
+    assert!(!needed_snapshot);
+}
+
+#[test]
+fn the_next_program_restarts_without_the_previous_service() {
+    (0..2).for_each(restart_without_previous);
+}
+
+/// Version 3 lacks version 1, and joins a leader that has the whole log, or an old snapshot.
+pub(super) fn join_without_previous(seed: u64) {
+    let mut cluster = Cluster::new(seed, seed % 2 == 1);
+    cluster.command(|node, now| node.hold_upgrade(now));
+    cluster.install(&[1, 2, 3], V2);
+    (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
+    cluster.command(|node, now| node.release_upgrade(now, &[]));
+    cluster.assert_reaches(2);
+    let leader = cluster.leader();
+    assert_eq!(leader.first, 1);
+    cluster.rejoin(leader.node as u16 % 3 + 1, V3);
+    cluster.assert_reaches(2);
+}
+
+#[test]
+fn the_next_program_joins_without_the_previous_service() {
+    (0..4).for_each(join_without_previous);
+}
+
+/// The migration fails on all nodes, which keep their logs in memory.
+pub(super) fn failed_migration(seed: u64) {
+    let mut cluster = Cluster::new(seed, false);
+    cluster.install(&[1, 2, 3], V2_THAT_FAILS);
+    assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
+    let index = cluster.leader().version_since;
+    let refused = cluster.world.command(|node, now| node.skip_entry(now, index));
+    assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("a corrected program")), "{refused:?}");
+    cluster.install(&[1, 2, 3], V2);
+    cluster.assert_reaches(2);
+}
+
+#[test]
+fn a_failed_migration_is_not_skipped_and_a_corrected_program_continues() {
+    (0..2).for_each(failed_migration);
+}
+
+/// Registers with a descriptor of the greatest length.
+#[derive(Default)]
+struct Verbose(Registers);
+
+impl StateMachine for Verbose {
+    fn versions(_: &str) -> Result<Versions, String> {
+        Ok(Versions::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 6), 1))
+    }
+
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.0.apply(context, request, reply);
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        self.0.query(context, request, reply);
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.0.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), String> {
+        self.0.restore(snapshot)
+    }
+}
+
+#[test]
+fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
+    for mode in [Mode::Raft, Mode::HovercraftPlusPlus] {
+        let mut config = config_of(1, 3);
+        read_pairs_at_once(&mut config);
+        (config.node.mode, config.node.durable) = (mode, true);
+        (config.node.limits.request_max, config.node.limits.window_bytes_max) = (100, 100);
+        let mut world = World::new(config, Verbose::default);
+        let leader = world.elect();
+        assert_eq!(call_pair(&mut world, 0, simulator::registers::Request::Add(1, 1)), 1);
+        assert_eq!(world.command(|node, now| node.hold_upgrade(now)), Ok(()));
+        converge(&mut world);
+        let follower = leader % 3 + 1;
+        assert!(world.take_snapshot(follower));
+        world.run_for(A_WHILE);
+        world.restart_with(follower, 0);
+        assert!(world.node(follower).unwrap().consensus().settings().is_upgrade_held);
+    }
+}
