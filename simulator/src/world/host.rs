@@ -105,6 +105,9 @@ pub struct HostSettings {
     pub build: u64,
     /// The changed replies that the node accepts at its next start.
     pub accept_changed_replies: Option<LogIndex>,
+    /// Whether a panic of the service halts the applier of the next process until that process
+    /// ends. Otherwise the panic ends the run.
+    pub may_halt: bool,
     /// Limits of sessions, which the node reads at its next start. `None` for those of the world.
     pub sessions: Option<SessionLimits>,
     /// Processing time for each datagram. `None` for that of the
@@ -387,7 +390,8 @@ impl Host {
             ..ApplierConfig::new(NodeId(self.id))
         };
         let twin = new_twin(number, &config, world, program);
-        self.process = Some(Process::new(node, Applier::new(program.make(self.id), config), twin));
+        self.process =
+            Some(Process::new(node, Applier::new(program.make(self.id), config), twin, self.settings.may_halt));
 
         self.is_gone &= self.member() == Some(me);
         self.identity = Some((me, first));

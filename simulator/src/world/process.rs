@@ -73,12 +73,14 @@ pub(super) struct Process {
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
     self_check: SelfCheck,
+    /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
+    may_halt: bool,
 }
 
 impl Process {
-    pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>) -> Self {
+    pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>, may_halt: bool) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
-        Self { node, applier, twin, self_check }
+        Self { node, applier, twin, self_check, may_halt }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -121,6 +123,7 @@ impl Process {
     ) {
         let mut entry = None;
         match work {
+            _ if self.applier.halted().is_some() => return,
             Work::Snapshot(wanted) => {
                 let wait = archive.push(Job::Take(wanted, Box::new(self.applier.freeze())));
                 drained.archive = drained.archive.or(wait);
@@ -132,10 +135,11 @@ impl Process {
             _ => {}
         }
         let (twin, earlier) = (self.twin.as_mut().map(|twin| (twin, work.clone())), drained.replies.len());
-        let effect = self
-            .applier
-            .handle(work, &mut |to, packet| drained.replies.push((to, packet)))
-            .expect("simulated services do not panic");
+        let handled = self.applier.handle(work, &mut |to, packet| drained.replies.push((to, packet)));
+        if handled.is_err() && self.may_halt {
+            return self.node.handle_halted(self.applier.halt());
+        }
+        let effect = handled.expect("simulated services do not panic");
         self.applier.flush_feedback(&mut |to, packet| drained.feedback.push((to, packet)));
         let checkpoint = self.applier.take_checkpoint();
         if let Some(checkpoint) = checkpoint {

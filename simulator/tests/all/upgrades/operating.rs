@@ -142,7 +142,7 @@ impl Cluster {
             } else {
                 self.rejoin(id, program);
             }
-            self.world.elect();
+            self.leader();
         }
     }
 
@@ -158,9 +158,10 @@ impl Cluster {
         self.world.node(id).expect("the node runs").status(self.world.local_now(Party::Node(id)))
     }
 
+    /// Waits for a leader, which may have halted, and returns its status.
     fn leader(&mut self) -> StatusReport {
-        let id = self.world.elect();
-        self.status(id)
+        self.wait_until(|world| world.leader().is_some());
+        self.status(self.world.leader().expect("a node leads"))
     }
 
     /// Requires that version 1 stays in force, and that the leader names this reason.
@@ -325,6 +326,7 @@ fn the_next_program_joins_without_the_previous_service() {
 /// The migration fails on all nodes, which keep their logs in memory.
 pub(super) fn failed_migration(seed: u64) {
     let mut cluster = Cluster::new(seed, false);
+    (1..=3).for_each(|id| cluster.world.host_mut(id).settings_mut().may_halt = true);
     cluster.install(&[1, 2, 3], V2_THAT_FAILS);
     assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
     let index = cluster.leader().version_since;
@@ -345,7 +347,7 @@ struct Verbose(Registers);
 
 impl StateMachine for Verbose {
     fn versions(_: &str) -> Result<Versions, String> {
-        Ok(Versions::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 6), 1))
+        Ok(Versions::bytewise(&"x".repeat(DESCRIPTOR_LEN_MAX - 7), 1))
     }
 
     fn classify(request: &[u8]) -> Class {
