@@ -353,7 +353,9 @@ impl Snapshots {
         let SnapshotFetch { id, min, first, count } = *fetch;
         let reads_max = self.config.limits.snapshots.reads_in_flight_max;
         let Some(kept) = self.find(fetch, execution).map(|at| &mut self.kept[at]) else {
-            let soon = id == 0 && execution.divergence().diverged_at().is_none() && self.can_take_soon(min, raft);
+            // A halted or diverged node takes no snapshot, so the other node must not wait for one.
+            let is_sound = execution.halted().is_none() && execution.divergence().diverged_at().is_none();
+            let soon = id == 0 && is_sound && self.can_take_soon(min, raft);
             if soon {
                 self.wanted = self.wanted.max(Some(min));
             }
