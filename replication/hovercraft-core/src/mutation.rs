@@ -415,6 +415,8 @@ mutations! {
     RefusedReadForgotten "refused-read-forgotten" "§3.3" "A session does not keep the refusal of what looks like a read";
     SessionsNotJudgedAgain "sessions-not-judged-again" "§3.3" "A session keeps its verdict when the version changes";
     DirectReadTrusted "direct-read-trusted" "§3.3" "A node executes a direct read of a client of another service";
+    RefusedReadRepeated "refused-read-repeated" "§3.3"
+        "A follower executes a retransmitted read, although the session keeps its refusal";
     DirectReadRefused "direct-read-refused" "§3.3" "A node refuses a direct read, although no session keeps that";
     ExpiryByLocalClock "expiry-by-local-clock" "§6.8" "Each node expires sessions by its own clock";
     // Keys of clients.
@@ -530,9 +532,8 @@ impl FromStr for Mutation {
 impl Mutation {
     /// Whether runs of the swarm find the mutation quickly.
     ///
-    /// The swarm runs all nodes with one version of the service. Some mistakes need a
-    /// schedule that is very unlikely at random, or only cost time. Scenario tests cover
-    /// those.
+    /// The service of the swarm has no schemas. Some mistakes need a schedule that is very
+    /// unlikely at random, or only cost time. Other tests cover those.
     pub const fn shows_in_swarm(self) -> bool {
         !matches!(
             self,
@@ -577,6 +578,7 @@ impl Mutation {
                 | Self::SessionsNotJudgedAgain
                 | Self::DirectReadTrusted
                 | Self::DirectReadRefused
+                | Self::RefusedReadRepeated
                 | Self::ReadersWrite
                 | Self::AnonymousSessionShown
                 | Self::AbandonedClosed

@@ -513,9 +513,15 @@ impl SessionTable {
     /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its session
     /// is checked here: the service may grant access by client id, and only the session shows that
     /// the bytes are meant for this service.
+    ///
+    /// The session may also keep a refusal of this operation, from a version that its client did not
+    /// fit. That refusal stays the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
-        let fits = |handle| self.sessions.get(handle).standing.fits() || mutated!(DirectReadTrusted);
-        request.session.is_none_or(|session| self.find(session.client, request.key).is_some_and(fits))
+        let Some(Session { client, seq, .. }) = request.session else { return true };
+        self.find(client, request.key).map(|handle| self.sessions.get(handle)).is_some_and(|session| {
+            (session.standing.fits() || mutated!(DirectReadTrusted))
+                && (!session.window.contains(seq) || mutated!(RefusedReadRepeated))
+        })
     }
 
     /// Whether this session is open, and its client has asked to hide it from the service.

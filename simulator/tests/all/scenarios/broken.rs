@@ -126,6 +126,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::SessionsOfOthersUsed, client_keys::a_client_cannot_use_the_session_of_another),
     (Mutation::ReadersWrite, client_keys::a_key_without_that_right_cannot_write),
     (Mutation::IntroductionIgnored, introductions::a_client_of_another_service_is_refused_in_every_mode),
+    (Mutation::RefusedReadRepeated, introductions::a_follower_repeats_a_refusal_after_the_version_has_changed),
     (Mutation::RefusedReadForgotten, introductions::a_delayed_refusal_stays_the_reply_after_the_version_has_changed),
     (Mutation::SessionsNotJudgedAgain, introductions::an_old_client_is_refused_after_a_migration),
     (Mutation::DirectReadTrusted, introductions::a_direct_read_of_a_client_of_another_service_is_refused_in_the_log),

@@ -1,6 +1,8 @@
 //! Clients that introduce themselves, and refusals that outlast a change of the version
 //! (protocol.md §3.3).
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +12,7 @@ use r2p2::client::{Kind, NotExecuted, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::registers::Request::{Add, Get};
 use simulator::scenario::Setup;
-use simulator::world::{Nat, Program};
+use simulator::world::{Nat, Program, client_address, request_address};
 use simulator::{Party, Scenario};
 
 /// Declares a version of a sum. `Add` changes it, and `Preview` only returns the result.
@@ -160,6 +162,31 @@ pub(crate) fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() 
     s.release(&refusals);
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
     assert_eq!(call(&mut s, &new::Request::Add(5)), Outcome::Ok(5), "only the caller's second attempt counts");
+}
+
+/// A follower answers a retransmission to itself alone, and executes it again if its entry is a read.
+#[test]
+pub(crate) fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
+    let mut s = old_cluster_for::<new::Sum>();
+    reason(call(&mut s, &new::Request::Preview(1)));
+    s.run_for(Duration::from_millis(10));
+    let request = Rc::new(Cell::new(None));
+    let sent = Rc::clone(&request);
+    let losing = s.lose_when(move |flight| {
+        if (flight.from, flight.what) == (Party::Client(0), "request") {
+            sent.set(sent.take().or_else(|| Some(flight.packet.clone())));
+        }
+        flight.to == Party::Client(0)
+    });
+    s.client(0).begin((Kind::Write, encode(&new::Request::Add(5))));
+    s.run_for(Duration::from_millis(10));
+    s.lose("request").from(Party::Client(0));
+    upgrade(&mut s);
+    s.run_for(Duration::from_millis(10));
+    s.remove_rule(losing);
+    let [_, follower, _] = s.cast();
+    s.send_raw(client_address(0), request_address(follower), request.take().expect("the client has sent it"));
+    assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
 }
 
 #[test]
