@@ -183,7 +183,10 @@ fn executed_too_often(plan: &Plan, log: &Executed, operations: &[Operation]) -> 
         }
     }
     submitted.into_iter().find_map(|((request, version), submitted)| {
-        let is_other = |index| log.answers(index, request).any(|(call, _)| meaning(call.context.version()) != version);
+        // A late copy of a former version's read changes nothing either.
+        let differs =
+            |call: &Call| meaning(call.context.version()) != version || matches!(call.action, Action::Read(_));
+        let is_other = |index| changes_interface && log.answers(index, request).all(|(call, _)| differs(call));
         let (submitted, indices) =
             (submitted?, log.indices(request).filter(|index| !is_other(*index)).collect::<Vec<_>>());
         (indices.len() > submitted).then(|| {

@@ -130,7 +130,7 @@ pub struct Checkers {
     mode: Mode,
     limits: Limits,
     digest_key: DigestKey,
-    classifiers: Vec<Classifier>,
+    classifiers: Vec<(u32, Classifier)>,
     votes: votes::Votes,
     pre_vote: pre_vote::PreVote,
     elected: elected::Elected,
@@ -163,8 +163,8 @@ pub struct Checkers {
 
 impl Checkers {
     /// Creates checkers for a group that starts with the membership `first`. All its nodes share
-    /// `config`, and each of their programs classifies requests with one of `classifiers`.
-    pub fn new(config: &NodeConfig, first: &Membership, classifiers: Vec<Classifier>) -> Self {
+    /// `config`, and `classifiers` has the version and the classifier of each program.
+    pub fn new(config: &NodeConfig, first: &Membership, classifiers: Vec<(u32, Classifier)>) -> Self {
         Self {
             mode: config.mode,
             limits: config.limits,
@@ -524,7 +524,8 @@ impl Checkers {
             let version = log.settings_at(index).service_version();
             let marked =
                 |classify: &Classifier| read_only::marked(id, index, &record.entry, classify(version, &record.body));
-            self.classifiers.iter().map(marked).reduce(Result::or).unwrap_or(Ok(()))?;
+            let leaders = self.classifiers.iter().filter(|(program, _)| *program >= version);
+            leaders.map(|(_, classify)| marked(classify)).reduce(Result::or).unwrap_or(Ok(()))?;
             if record.entry.kind == EntryKind::Membership && log.membership_at(index).was_removed(node.me()) {
                 return Err(Violation::OwnRemovalStored { node: id, index });
             }

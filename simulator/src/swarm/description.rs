@@ -107,6 +107,7 @@ impl fmt::Display for Options {
             ("settings", self.settings),
             ("upgrades", self.upgrades()),
             ("downgrades", self.upgrades() && self.downgrades),
+            ("holds", self.upgrades() && self.holds),
             ("upgrade-at-once", self.upgrades() && self.upgrade_at_once && self.disk.is_some()),
             ("cluster-ids", self.names_cluster()),
             ("neighbour", self.neighbour && self.names_cluster()),

@@ -153,7 +153,9 @@ impl Drill<'_> {
         let before = self.workload.operations.len();
         self.call(world, world.clients().count() - 1, Kind::Write)?;
         self.workload.check_sessions(self.options, world);
-        let context = self.workload.sessions.last_context().filter(|_| self.workload.operations.len() > before);
+        // The service never sees the write of a client with another interface.
+        let is_executed = self.workload.operations[before..].last().is_some_and(|write| !write.is_refused());
+        let context = self.workload.sessions.last_context().filter(|_| is_executed);
         let (Some(context), Some(members)) = (context, world.members()) else { return Ok(()) };
         // The leader may still count the clock of a dead voter, as it was long ago.
         let clocks = members

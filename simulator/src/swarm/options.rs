@@ -103,6 +103,8 @@ pub struct Options {
     pub upgrade: bool,
     /// Whether nodes go back to the old program during an upgrade.
     pub downgrades: bool,
+    /// Whether the operator holds the change of the version back, and releases it later.
+    pub holds: bool,
     /// Whether durable nodes may get the new program all at once.
     pub upgrade_at_once: bool,
     /// Whether requests must name their cluster; see [`Options::names_cluster`].
@@ -466,6 +468,7 @@ impl Options {
             settings: draw.chance("settings", 0.25),
             upgrade: draw.chance("upgrade", if durable { 0.3 } else { 0.15 }),
             downgrades: draw.chance("downgrades", 0.6),
+            holds: draw.chance("holds", 0.3),
             upgrade_at_once: draw.chance("upgrade at once", 0.25),
             cluster_ids: draw.chance("cluster ids", 0.5),
             neighbour: draw.chance("neighbour", 0.25),

@@ -47,6 +47,7 @@ pub const FEATURES: &[Feature] = &[
     feature("settings", |o| o.settings = false),
     feature("upgrades", |o| o.upgrade = false),
     feature("downgrades", |o| o.downgrades = false),
+    feature("holds", |o| o.holds = false),
     feature("upgrade-at-once", |o| o.upgrade_at_once = false),
     feature("cluster-ids", |o| o.cluster_ids = false),
     feature("neighbour", |o| o.neighbour = false),

@@ -2,13 +2,14 @@
 //!
 //! The cluster begins with the old program. Its nodes get the new one in random order, and some go
 //! back. A durable node restarts from its disk, and a node without a disk is replaced. A node that
-//! goes back too late refuses to run, and gets the new program again. After the faults, all members
-//! must run the new program, and its version must be in force.
+//! goes back too late refuses to run, and gets the new program again. The operator may hold the
+//! change back for a while, or release it without dead members. After the faults, all members must
+//! run the new program, and its version must be in force.
 
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
-use hovercraft_core::{MemberId, Node};
+use hovercraft_core::{MemberId, Node, NodeId};
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -32,6 +33,9 @@ const BACK: f64 = 0.3;
 /// Share of the steps that restart all nodes at once.
 const AT_ONCE: f64 = 0.25;
 
+/// Share of the steps that end a hold, once all members run the new program.
+const RELEASES: f64 = 0.4;
+
 /// The state of a rolling upgrade.
 #[derive(Debug)]
 pub(super) struct Rollout {
@@ -43,8 +47,10 @@ pub(super) struct Rollout {
     raised: Option<u32>,
     /// Whether the log of any node has had the entry that changes the version.
     is_proposed: bool,
-    /// Members that have run the new program at some time.
-    upgraded: Vec<MemberId>,
+    /// Whether the operator holds the change back, or is about to.
+    holds: bool,
+    /// Members that have run the new program at some time, or without which the change was released.
+    ready: Vec<MemberId>,
     /// The host that has got the old program on purpose, and has not started it yet.
     gone_back: Option<u16>,
     /// Whether further nodes go back to the old program.
@@ -68,7 +74,8 @@ impl Rollout {
             pace,
             raised: (new > old).then_some(new),
             is_proposed: false,
-            upgraded: Vec::new(),
+            holds: options.holds,
+            ready: Vec::new(),
             gone_back: None,
             goes_back: options.downgrades,
             is_healed: false,
@@ -77,7 +84,7 @@ impl Rollout {
 
     /// Ends the fault phase. The remaining nodes get the new program without delay.
     pub(super) fn heal(&mut self, world: &World) {
-        (self.is_healed, self.step_at) = (true, world.now());
+        (self.is_healed, self.holds, self.step_at) = (true, false, world.now());
     }
 
     /// Describes the part of the upgrade that is not finished, if any.
@@ -117,38 +124,55 @@ impl Rollout {
         let Some(version) = self.raised.filter(|_| !self.is_proposed) else { return };
         let hosts = || (1..=world.hosts()).map(|id| world.host(id));
         for member in hosts().filter(|host| host.program() == NEW).filter_map(|host| host.member()) {
-            if !self.upgraded.contains(&member) {
-                self.upgraded.push(member);
+            if !self.ready.contains(&member) {
+                self.ready.push(member);
             }
         }
         let Some(node) = hosts().filter_map(|host| host.node()).find(|node| node.service_version() == version) else {
             return;
         };
         self.is_proposed = true;
+        if self.holds {
+            let what = format!("{:?} has version {version} in its log, although the operator holds it back", node.me());
+            return world.report(Violation::WrongVersion { what });
+        }
         let log = node.consensus().log();
         let is_change = |index: &u64| {
             log.settings_at(*index).service_version() == version
                 && log.settings_at(index - 1).service_version() < version
         };
         let Some(index) = (log.first()..=log.last()).find(is_change) else { return };
-        if let Some(&member) = log.membership_at(index).members.keys().find(|id| !self.upgraded.contains(id)) {
+        if let Some(&member) = log.membership_at(index).members.keys().find(|id| !self.ready.contains(id)) {
             world.report(Violation::VersionTooEarly { index, version, member });
         }
     }
 
-    /// Changes the program of one node, or of all.
+    /// Changes the program of one node or of all, or gives a command.
     fn step(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
         let members: Vec<u16> = members(leader).collect();
         let (upgraded, waiting): (Vec<u16>, Vec<u16>) = members.iter().partition(|id| runs(world, **id, NEW));
-        if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
+        let log = leader.consensus().log();
+        if self.holds && !log.settings_at(leader.consensus().commit()).is_upgrade_held {
+            // The leader may refuse, or lose the entry. The next step then tries again.
+            _ = world.command(Node::hold_upgrade);
+        } else if !self.holds && log.settings().is_upgrade_held {
+            _ = world.command(|node, now| node.release_upgrade(now, &[]));
+        } else if self.holds && waiting.is_empty() && self.rng.random_bool(RELEASES) {
+            self.holds = false;
+        } else if !waiting.is_empty() && waiting.iter().all(|id| operator.is_dead(*id)) && self.rng.random() {
+            self.holds = false;
+            self.ready.extend(waiting.iter().filter_map(|id| world.host(*id).member()));
+            let dead: Vec<NodeId> = waiting.into_iter().map(NodeId).collect();
+            _ = world.command(|node, now| node.release_upgrade(now, &dead));
+        } else if self.goes_back && (self.is_proposed || !self.is_healed && self.rng.random_bool(BACK)) {
             let Some(&id) = upgraded.choose(&mut self.rng) else { return };
             if install(options, world, operator, id, OLD) {
                 // One refusal is enough. More would keep the cluster from using the new version.
                 (self.gone_back, self.goes_back) = (Some(id), !self.is_proposed);
             }
         } else if options.upgrade_at_once && options.disk.is_some() && self.rng.random_bool(AT_ONCE) {
-            if !waiting.is_empty() {
+            if !waiting.is_empty() && !self.is_proposed {
                 let running: Vec<u16> = members.into_iter().filter(|id| world.node(*id).is_some()).collect();
                 let all: Vec<u16> = running.into_iter().filter(|id| operator.may_restart(world, *id)).collect();
                 all.iter().for_each(|id| world.kill(*id));
@@ -158,7 +182,11 @@ impl Rollout {
                 }
             }
         } else if let Some(&id) = waiting.choose(&mut self.rng) {
-            // A dead member blocks the change until it returns or is removed.
+            // A node that is too old must stop by itself.
+            if world.node(id).is_some() && is_outdated(world, id) {
+                return;
+            }
+            // A dead member blocks the change until it returns, is removed, or is left out.
             if !(operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id)) {
                 install(options, world, operator, id, NEW);
             }

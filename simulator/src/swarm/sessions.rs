@@ -42,6 +42,8 @@ struct Session {
     sent: Vec<Bytes>,
     /// Number of messages that the application has taken or missed.
     taken: usize,
+    /// Whether the service knows it. A client may use it earlier, if it does not fit the version.
+    is_opened: bool,
     has_ended: bool,
 }
 
@@ -97,14 +99,17 @@ impl Sessions {
             return Err(Violation::TimeDecreases { index });
         }
         let (client, ends) = match (action, context.client()) {
-            (Action::SessionOpened(client), _) if self.all.insert(client.0, Session::default()).is_some() => {
+            (Action::SessionOpened(client), _)
+                if std::mem::replace(&mut self.all.entry(client.0).or_default().is_opened, true) =>
+            {
                 return Err(Violation::WrongSession { what: format!("{client} is opened again at index {index}") });
             }
             (Action::SessionClosed(client, _), _) => (*client, true),
             (Action::Write(_), Some(client)) => (client, false),
             _ => return Ok(()),
         };
-        let Some(session) = self.all.get_mut(&client.0).filter(|session| !session.has_ended) else {
+        let Some(session) = self.all.get_mut(&client.0).filter(|session| session.is_opened && !session.has_ended)
+        else {
             return Err(Violation::WrongSession { what: format!("{client} acts at index {index}, but is not open") });
         };
         session.has_ended = ends;

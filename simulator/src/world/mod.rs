@@ -168,7 +168,8 @@ impl World {
 
     /// Returns checkers for a new group.
     fn new_checkers(&self) -> Checkers {
-        let classifiers = self.programs.iter().map(Program::classifier).collect();
+        let classifiers =
+            self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
         Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers)
     }
 

@@ -80,6 +80,11 @@ fn state_machines_that_read_each_others_snapshots_pass() {
 }
 
 #[test]
+fn the_service_of_the_projects_own_swarm_passes() {
+    assert_clean(simulator::swarm::registers(), true);
+}
+
+#[test]
 fn an_equal_program_of_the_same_version_passes() {
     assert_clean(check(Old::default).upgrade_from(Old::default), false);
 }
