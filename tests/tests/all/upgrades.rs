@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hovercraft::config::ReplierChoice;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use serde_json::{Value, json};
 use system_tests::nodes::Nodes;
@@ -325,6 +326,8 @@ impl Cluster {
     fn stopped(durability: Durability) -> Self {
         let ports = LocalPorts::free(3).expect("there are free ports");
         let mut config = ClusterConfig { durability, fan_out: FanOut::Unicast, ..ClusterConfig::local(3, &ports) };
+        // Otherwise the leader of an idle cluster gives all replies.
+        config.replier_choice = ReplierChoice::Random;
         // Only a busy machine makes a join take this long.
         config.timing.join_timeout_ms = 60_000;
         Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
@@ -392,7 +395,9 @@ impl Cluster {
         let before = files(&self.data(id));
         let log = self.failed_start(id, program);
         assert!(log.contains(why), "{program}: {log}");
-        assert!(files(&self.data(id)) == before, "{program} has changed the files of node {id}");
+        let after = files(&self.data(id));
+        let changed = before.keys().chain(after.keys()).find(|path| before.get(*path) != after.get(*path));
+        assert_eq!(changed, None, "{program} has changed a file");
     }
 
     #[track_caller]
