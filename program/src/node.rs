@@ -114,8 +114,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Ok(()) => return Ok(ExitCode::SUCCESS),
             // The next start joins as a new member.
             Err(NodeError::Stopped(StopReason::OldCopy { .. })) => {}
-            Err(NodeError::Stopped(StopReason::Misfit(misfit))) => {
-                return Err(Failure::misfit(format!("node {id} stopped: {misfit}")));
+            Err(NodeError::Stopped(reason @ (StopReason::Misfit(_) | StopReason::ChangedReplies(_)))) => {
+                return Err(Failure::misfit(format!("node {id} stopped: {reason}")));
             }
             Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
         }
