@@ -537,8 +537,7 @@ impl Mutation {
     pub const fn shows_in_swarm(self) -> bool {
         !matches!(
             self,
-            Self::SnapshotWithoutVersion
-                | Self::CopiesBegun
+            Self::CopiesBegun
                 | Self::CopiesOvertake
                 | Self::WaitingReadsOvertaken
                 | Self::TimersAcrossOvertaken
@@ -555,8 +554,6 @@ impl Mutation {
                 | Self::AnswerAtLoggedAddress
                 | Self::ProbesIgnored
                 | Self::MovesNotRecorded
-                | Self::VersionBeforeAllCan
-                | Self::VersionOfProgram
                 | Self::NewFieldsKept
                 | Self::UnknownRequestExecuted
                 | Self::UndecodableIsRead

@@ -4,7 +4,7 @@
 //! | check | finds |
 //! |---|---|
 //! | every answer is that of an execution | mixed up, damaged or invented replies |
-//! | every refusal has a reason, and no client of another interface is served | requests that are misread or turned away during an upgrade |
+//! | exactly the requests that the version lacks are refused | misread or rejected requests |
 //! | operations do not take effect more often than clients have submitted them | lost deduplication |
 //! | the log agrees with real time | stale reads |
 //! | new copies of the service give the same replies and states | wrong execution, non-determinism |
