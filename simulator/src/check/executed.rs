@@ -6,7 +6,8 @@
 //! bug, and the [checkers](crate::checkers) report it.
 //!
 //! During an upgrade the replicas run two programs. Their results must be the same all the same. So
-//! must the snapshots of a `Service`, because both programs write the layout of the version in force.
+//! must the snapshots of a `Service`, because both programs write the layout of the version in
+//! force.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -112,7 +113,8 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the cluster.
+    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the
+    /// cluster.
     pub(super) fn new(plan: &Plan, node: u16, age: Age) -> Self {
         Self { node, is_restored: false, program: plan.old.as_ref().map(|_| age), shares_layout: plan.new.is_typed() }
     }

@@ -132,8 +132,8 @@ pub(super) fn explain(plan: &Plan, log: &Executed, finding: &Finding) -> Violati
     }
 }
 
-/// Adds the probable cause to the description of a difference. `copies_differ` says whether copies of
-/// one program differ too. `of_upgrade` returns the cause if the two programs are to blame.
+/// Adds the probable cause to the description of a difference. `copies_differ` says whether copies
+/// of one program differ too. `of_upgrade` returns the cause if the two programs are to blame.
 fn with_cause(
     what: String,
     by: [Replica; 2],
@@ -208,9 +208,9 @@ fn needs_more_than_snapshot(plan: &Plan, log: &Executed, call: &Call, age: Age) 
     restored.is_ok_and(|mut restored| (restored.call(call), restored.state()) != (copy.call(call), copy.state()))
 }
 
-/// Lets copies of the programs of two replicas execute the last calls up to a place. They begin with
-/// the last state that all replicas had. Returns the first call with which copies of one program
-/// differ.
+/// Lets copies of the programs of two replicas execute the last calls up to a place. They begin
+/// with the last state that all replicas had. Returns the first call with which copies of one
+/// program differ.
 fn first_difference(plan: &Plan, log: &Executed, end: Place, by: [Replica; 2]) -> Option<Place> {
     let start = log.states.range(..end).rfind(|(at, _)| at.0 < end.0);
     let first = start.map_or((0, 0), |((index, _), _)| (index + 1, 0));

@@ -200,8 +200,8 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Adds a condition that must hold after every write. A panic counts as a violation too, so the
     /// function may contain assertions.
     ///
-    /// During an upgrade it is tested on nodes with the new program. With a migration, these have the
-    /// state of the previous service until the version changes, and it is not tested on that.
+    /// During an upgrade it is tested on nodes with the new program. With a migration, these have
+    /// the state of the previous service until the version changes, and it is not tested on that.
     #[track_caller]
     pub fn invariant(mut self, holds: impl Fn(&S) -> bool + Send + Sync + 'static) -> Self {
         let place = Location::caller();
@@ -215,14 +215,14 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Tests a rolling upgrade from the program that `old` creates.
     ///
     /// Each run begins with the old program. While all faults happen, the nodes get the new program
-    /// in random order or all at once, and some go back. In the end the new version must be in force.
-    /// About half of the clients are old ones, and send random values of the old request type. Old
-    /// clients of a `StateMachine` draw their requests like the new ones.
+    /// in random order or all at once, and some go back. In the end the new version must be in
+    /// force. About half of the clients are old ones, and send random values of the old request
+    /// type. Old clients of a `StateMachine` draw their requests like the new ones.
     ///
     /// Until the version changes, both programs must classify requests alike, give the same replies
     /// and messages, and read each other's snapshots. If `VERSION` was not raised, that holds for
-    /// ever. A [model](Self::model) must describe both versions. It is ignored if a migration changes
-    /// the types of requests or replies incompatibly.
+    /// ever. A [model](Self::model) must describe both versions. It is ignored if a migration
+    /// changes the types of requests or replies incompatibly.
     ///
     /// # Panics
     /// If the new program would refuse to start in a cluster of the old one. The message shows the

@@ -1,8 +1,8 @@
 //! Execution of a committed log by new copies of the service, outside the cluster.
 //!
 //! That needs no model: the service itself, executed by a single process, says what is right. With
-//! an upgrade, each of the two programs executes all calls before the change. So a difference between
-//! them shows, whichever nodes have executed these calls in the cluster.
+//! an upgrade, each of the two programs executes all calls before the change. So a difference
+//! between them shows, whichever nodes have executed these calls in the cluster.
 
 use hovercraft_core::service::{Effects, Machine};
 use hovercraft_core::{Context, LogIndex, Reply};
@@ -63,7 +63,8 @@ impl<'a> ServiceCopy<'a> {
         Done { answer, messages: std::mem::take(&mut self.effects.messages) }
     }
 
-    /// Replaces the copy by one of the program `age`, which is restored from a snapshot of this one.
+    /// Replaces the copy by one of the program `age`, which is restored from a snapshot of this
+    /// one.
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
         let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));

@@ -352,7 +352,8 @@ impl Checkers {
             self.leader_completeness.committed(id, index, term, node.consensus().term())?;
         }
         let hash = applier.service().state_hash();
-        // Timers and callbacks of sessions may change the state at any entry, and so does a migration.
+        // Timers and callbacks of sessions may change the state at any entry, and so does a
+        // migration.
         let counters = applier.counters();
         let callbacks = counters.timers_fired + counters.sessions_opened + counters.sessions_ended;
         let callbacks = (callbacks, applier.settings().service_version());

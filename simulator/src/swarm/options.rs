@@ -288,8 +288,8 @@ impl Options {
         self.joins || self.leaves || self.replaces || self.rolls_back() || self.upgrades()
     }
 
-    /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes to
-    /// replace one. A service without an old program ignores it.
+    /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes
+    /// to replace one. A service without an old program ignores it.
     pub fn upgrades(&self) -> bool {
         self.upgrade && self.mode != Mode::Unreplicated && (self.disk.is_some() || self.nodes >= REPLACEABLE_MIN)
     }

@@ -49,7 +49,8 @@ pub(super) struct Rollout {
     is_proposed: bool,
     /// Whether the operator holds the change back, or is about to.
     holds: bool,
-    /// Members that have run the new program at some time, or without which the change was released.
+    /// Members that have run the new program at some time, or without which the change was
+    /// released.
     ready: Vec<MemberId>,
     /// The host that has got the old program on purpose, and has not started it yet.
     gone_back: Option<u16>,
@@ -119,7 +120,8 @@ impl Rollout {
         }
     }
 
-    /// Notes which members run the new program, and checks the first entry that changes the version.
+    /// Notes which members run the new program, and checks the first entry that changes the
+    /// version.
     fn observe(&mut self, world: &mut World) {
         let Some(version) = self.raised.filter(|_| !self.is_proposed) else { return };
         let hosts = || (1..=world.hosts()).map(|id| world.host(id));

@@ -33,7 +33,8 @@ pub(super) struct Sessions {
     /// The last call of the service that was checked.
     last: Option<(Place, QueryContext)>,
     bytes: usize,
-    /// Clients whose interface the new version of the service does not have. They miss its messages.
+    /// Clients whose interface the new version of the service does not have. They miss its
+    /// messages.
     outdated: Vec<usize>,
 }
 

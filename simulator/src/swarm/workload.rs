@@ -38,8 +38,8 @@ pub(super) struct Workload {
     pub(super) operations: Vec<Operation>,
     /// The highest version of the service that a replica has put into force.
     version: u32,
-    /// Whether sessionless clients send nothing. Nodes cannot tell for which interface their requests
-    /// are meant.
+    /// Whether sessionless clients send nothing. Nodes cannot tell for which interface their
+    /// requests are meant.
     needs_sessions: bool,
     /// Number of operations that were answered.
     pub(super) answered: u64,

@@ -112,7 +112,8 @@ pub struct World {
     checkers: Vec<Checkers>,
     observer: Observer,
     failovers: Failovers,
-    /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have got.
+    /// Counters of the nodes and aggregators that have ended, and of the programs that hosts have
+    /// got.
     ended_totals: CounterTotals,
 }
 
@@ -127,8 +128,8 @@ impl World {
         Self::with_programs(config, vec![Program::by_node(make_service)])
     }
 
-    /// Creates a world like [`World::new`] with several programs, from the oldest to the newest. All
-    /// hosts begin with the first; see [`HostSettings::program`].
+    /// Creates a world like [`World::new`] with several programs, from the oldest to the newest.
+    /// All hosts begin with the first; see [`HostSettings::program`].
     ///
     /// # Panics
     /// If there is no program.

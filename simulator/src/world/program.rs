@@ -26,8 +26,8 @@ impl Program {
         Self::by_node(move |_| make())
     }
 
-    /// Creates a program like [`Program::new`]. `make` gets the id of the node that starts, or 0 for
-    /// a copy of the service that is not a node.
+    /// Creates a program like [`Program::new`]. `make` gets the id of the node that starts, or 0
+    /// for a copy of the service that is not a node.
     ///
     /// # Panics
     /// If the encoding cannot carry a type of the service.

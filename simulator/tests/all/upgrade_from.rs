@@ -1,5 +1,5 @@
-//! Tests of a user's upgrade with `upgrade_from`. Correct pairs of programs must pass. A few runs must
-//! find each typical mistake, and say what to do.
+//! Tests of a user's upgrade with `upgrade_from`. Correct pairs of programs must pass. A few runs
+//! must find each typical mistake, and say what to do.
 
 mod programs;
 

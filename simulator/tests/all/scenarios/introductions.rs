@@ -164,7 +164,8 @@ pub(crate) fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() 
     assert_eq!(call(&mut s, &new::Request::Add(5)), Outcome::Ok(5), "only the caller's second attempt counts");
 }
 
-/// A follower answers a retransmission to itself alone, and executes it again if its entry is a read.
+/// A follower answers a retransmission to itself alone, and executes it again if its entry is a
+/// read.
 #[test]
 pub(crate) fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
