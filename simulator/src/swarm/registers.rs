@@ -243,7 +243,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
     }
 
     fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().map(|hash| hash.rotate_left(VERSION))
+        self.registers.state_hash().map(|hash| hash ^ u64::from(VERSION))
     }
 
     fn snapshot(&self) -> Vec<u8> {

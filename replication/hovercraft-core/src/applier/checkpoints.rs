@@ -20,7 +20,7 @@ const KEPT_MAX: usize = 16;
 pub struct Checkpoint {
     /// Index of the entry.
     pub index: LogIndex,
-    /// Version of the service that is in force after the entry.
+    /// Version of the service that is in force after the entry; 0 before the first settings.
     pub version: u32,
     /// Hash of all replies to writes and all messages since the first entry, and of the sessions,
     /// timers and settings. It is equal in all programs that can execute `version`.

@@ -414,10 +414,9 @@ impl Replicated {
 
     /// The hashes that replicas compare.
     pub(super) fn checkpoint(&self) -> Checkpoint {
-        let version = self.context(self.applied, Instant::ZERO, Caller::NONE).version;
         Checkpoint {
             index: self.applied,
-            version,
+            version: self.settings.service_version(),
             replies: self.hash_without_service(),
             state: self.service.state_hash(),
         }

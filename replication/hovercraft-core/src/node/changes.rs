@@ -447,6 +447,12 @@ impl Changes<'_> {
         if self.execution.applied() >= index && !mutated!(ExecutedSkipped) {
             return refused(format!("{} has executed it", self.config.me.node()));
         }
+        if self.execution.was_executed_before(index) && !mutated!(ExecutedSkipped) {
+            return refused(format!(
+                "a majority executed it before the nodes were restarted, so its client may have got a reply. Start the \
+                 previous program, or to lose that write, start all nodes with `--accept-changed-replies {index}` first"
+            ));
+        }
         if self.execution.halted().is_none_or(|at| at > index) && !mutated!(ExecutedSkipped) {
             return refused("the service has not panicked on it, or before it".to_owned());
         }

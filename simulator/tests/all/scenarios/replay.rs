@@ -15,6 +15,9 @@ use simulator::{Party, Registers, Scenario, World, WorldConfig};
 /// The register whose behaviour the programs change.
 const CHANGED: u64 = 9;
 
+/// The build that panics on an addition to that register.
+const PANICKING: u64 = 13;
+
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
@@ -48,6 +51,19 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     c.write(CHANGED);
     c.until_healthy();
     assert_eq!(c.all().map(|id| c.s.counters(id).states_diverged).sum::<u64>(), 0);
+}
+
+#[test]
+fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
+    let mut c = Cluster::new(3, |_| {});
+    let index = c.write(CHANGED);
+    c.all().for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
+    c.restart_all(PANICKING, None);
+    c.s.run_for(2 * SECOND);
+    let refused = c.s.command(|node, now| node.skip_entry(now, index)).unwrap_err().to_string();
+    assert!(refused.contains("a majority executed it"), "{refused}");
+    c.restart_all(1, None);
+    assert_eq!(c.s.client(0).value(Get(CHANGED)), 1);
 }
 
 #[test]
@@ -310,6 +326,7 @@ impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
 
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let is_changed = *request == Add(CHANGED, 1).encode();
+        assert!(!is_changed || self.factor != PANICKING, "a mistake of the new program");
         let request = if is_changed { Add(CHANGED, self.factor).encode() } else { request.clone() };
         self.registers.apply(context, &request, reply);
     }

@@ -174,9 +174,11 @@ impl Divergence {
         term: Term,
         out: &mut Outbox,
     ) {
+        // The applier of a diverged replica gets no work, so it would never deliver the hash.
+        let is_unhashed = |of: &Self| dispatched > of.requested && of.diverged_at.is_none();
         // A member that stops waits for this hash.
         let is_awaited = |member: &MemberId| self.checkpoints.newest(*member).is_some_and(|of| of.index == dispatched);
-        if dispatched > self.requested && members.iter().any(is_awaited) {
+        if is_unhashed(self) && members.iter().any(is_awaited) {
             self.request_checkpoint(dispatched, out);
         }
         let (due, dispatched_then) = self.round;
@@ -184,7 +186,7 @@ impl Divergence {
             return;
         }
         // An idle group has no entry that would begin the next period.
-        if dispatched_then == dispatched && dispatched > self.requested {
+        if dispatched_then == dispatched && is_unhashed(self) {
             self.request_checkpoint(dispatched, out);
         }
         self.send_hash(now, dispatched, members, term, out);

@@ -133,6 +133,12 @@ impl Execution {
         self.replay.next().is_none()
     }
 
+    /// Whether a quorum had executed the entry at `index` before this node restarted, and the replay
+    /// has not passed it yet.
+    pub(super) fn was_executed_before(&self, index: LogIndex) -> bool {
+        self.replay.covers(index)
+    }
+
     /// Whether this node agrees to put the version of its program in force. An unverified program
     /// does not, so that the operator can still go back to the previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
