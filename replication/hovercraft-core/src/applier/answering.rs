@@ -75,6 +75,9 @@ impl<'a> Answer<'a> {
             Remembered::Reply(CachedReply { index, status, body }) => {
                 Self { index: Some(*index), status: *status, body }
             }
+            Remembered::Refused => {
+                Self { index: None, status: Some(ReplyStatus::Refused), body: b"the nodes no longer know the reason" }
+            }
             Remembered::Gone => {
                 counters.replies_gone += 1;
                 Self::empty(None, Some(ReplyStatus::ReplyGone))

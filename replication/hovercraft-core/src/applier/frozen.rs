@@ -28,7 +28,7 @@ use crate::session::{SessionTable, SnapshotError};
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
 
 /// Version of the snapshot format.
-const VERSION: u16 = 5;
+const VERSION: u16 = 6;
 
 const SECTION_END: u16 = 0;
 const SECTION_SETTINGS: u16 = 1;

@@ -592,12 +592,18 @@ impl Applier {
         self.replicated.change_version(to)
     }
 
-    /// Returns the service in its initial state, after a trial of a snapshot.
+    /// Tries to restore a snapshot, and returns the service in its initial state. The applier must be
+    /// new. There is no trial if the service cannot return to that state, as when a validating field
+    /// refuses its own default.
     ///
     /// # Errors
-    /// Why the service cannot return to that state.
-    pub fn into_initial_service(mut self) -> Result<Box<dyn Machine>, String> {
-        self.replicated.reset().map(|()| self.replicated.into_service())
+    /// Why the snapshot cannot be restored.
+    pub fn try_snapshot(mut self, from: &mut dyn Read) -> Result<Box<dyn Machine>, RestoreError> {
+        if self.replicated.reset().is_ok() {
+            self.restore(from)?;
+            self.replicated.reset().map_err(RestoreError::Service)?;
+        }
+        Ok(self.replicated.into_service())
     }
 
     /// Returns to the state before the first entry.

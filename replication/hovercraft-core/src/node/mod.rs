@@ -433,6 +433,7 @@ impl Node {
             let time = self.time.begin_to_lead(now, raft.log(), applied);
             let leader =
                 self.leader.insert(Leader::new(now, &self.config, time, raft, applied, &self.peers, &self.bodies));
+            leader.set_halted(self.execution.halted().is_some());
             if let Some(gone) = self.election.suspected_leader() {
                 leader.inherit_from(gone, raft.log());
             }
@@ -1103,6 +1104,9 @@ impl Node {
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         if self.execution.handle_halted(halt, &mut self.out) {
             self.is_unsettled = true;
+            if let Some(leader) = &mut self.leader {
+                leader.set_halted(halt.is_some());
+            }
             if halt.is_some() {
                 self.snapshots.forget_taking();
             }

@@ -31,6 +31,8 @@ pub enum Remembered {
     Reply(CachedReply),
     /// The reply has been evicted. The client gets the status REPLY GONE.
     Gone,
+    /// The write was refused, and the reason has been evicted.
+    Refused,
 }
 
 /// The original reply to a write.

@@ -72,7 +72,7 @@ const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);
 const LOOKED_AT_MAX: usize = 64;
 
 /// Version of the format of [`SessionTable::snapshot`].
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 
 /// Counters of a table. They are not replicated: a table restored from a snapshot starts at 0.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -134,6 +134,9 @@ struct SessionState {
     /// Expiry time that the client has chosen; zero for that of the cluster.
     own_expiry: Duration,
     window: Window,
+    /// The seqs in `window` that were refused. The refusal may leave the cache, and the client must
+    /// not take it for an executed write then. Most sessions never need this window.
+    refused: Option<Box<Window>>,
     /// Seqs and handles of the cached replies, ordered by seq.
     replies: VecDeque<(u64, Handle)>,
     /// Hash of the fields above, except the executed seqs and the replies.
@@ -380,14 +383,20 @@ impl SessionTable {
         let handle = self.sessions.back().expect("a reply is recorded right after the write was admitted");
         let session = self.sessions.get(handle);
         assert!(session.client == client && session.window.contains(seq), "({client}, {seq}) has not been admitted");
-        if mutated!(DuplicatesExecuted) && session.place_of_reply(seq).is_ok() {
+        if mutated!(DuplicatesExecuted)
+            && (session.place_of_reply(seq).is_ok() || session.refused().any(|of| of == seq))
+        {
             return None;
+        }
+        let owner = session.owner;
+        if status == Some(ReplyStatus::Refused) {
+            self.sessions.get_mut(handle).note_refused(seq, self.limits.seq_window);
+            self.sum = self.sum.wrapping_add(refused_hash(client, seq));
         }
         if cost(body) > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
             return None;
         }
-        let owner = session.owner;
         while self.cache.bytes() + cost(body) > self.limits.cache_bytes_max {
             self.counters.replies_evicted += 1;
             self.evict_reply(self.cache.victim(owner)?);
@@ -419,7 +428,10 @@ impl SessionTable {
     /// The reply to a write that the session has executed.
     fn remembered(&self, handle: Handle, seq: u64) -> Remembered {
         let session = self.sessions.get(handle);
-        let Ok(place) = session.place_of_reply(seq) else { return Remembered::Gone };
+        let Ok(place) = session.place_of_reply(seq) else {
+            let is_refused = session.refused.as_ref().is_some_and(|refused| refused.contains(seq));
+            return if is_refused { Remembered::Refused } else { Remembered::Gone };
+        };
         let place = if mutated!(ReplyOfAnotherSeq) { place.saturating_sub(1) } else { place };
         Remembered::Reply(self.cache.get(session.replies[place].1))
     }
@@ -631,6 +643,9 @@ impl SessionTable {
         session.window.advance(first_unacked, |seq| {
             self.sum = self.sum.wrapping_sub(executed_hash(client, seq));
         });
+        if let Some(refused) = &mut session.refused {
+            refused.advance(first_unacked, |seq| self.sum = self.sum.wrapping_sub(refused_hash(client, seq)));
+        }
         session.rehash(&mut self.sum);
         while let Some(&(seq, reply)) = session.replies.front()
             && seq < first_unacked
@@ -652,9 +667,7 @@ impl SessionTable {
         self.by_client.remove(&session.client);
         self.owners.remove(session.owner, session.client);
         self.sum = self.sum.wrapping_sub(session.hash).wrapping_sub(session.standing.hash(session.client));
-        for seq in session.window.iter() {
-            self.sum = self.sum.wrapping_sub(executed_hash(session.client, seq));
-        }
+        self.sum = self.sum.wrapping_sub(session.hash_of_seqs());
         for (_, reply) in session.replies {
             self.cache.remove(reply);
         }
@@ -669,7 +682,8 @@ impl SessionTable {
     /// 2. Sessions: their number; each session, least recently used first: client id, key of its
     ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
     ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the fingerprint
-    ///    of that client, first unacknowledged seq, number of executed seqs, the executed seqs.
+    ///    of that client, first unacknowledged seq, number of executed seqs, the executed seqs, and
+    ///    likewise those of them that were refused.
     /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
     ///    of the body, the body.
     /// 4. Tail: [`SessionTable::hash`].
@@ -692,6 +706,8 @@ impl SessionTable {
             to.put_u64(session.window.first());
             to.put_u64(session.window.len());
             session.window.iter().for_each(|seq| to.put_u64(seq));
+            to.put_u64(session.refused().count() as u64);
+            session.refused().for_each(|seq| to.put_u64(seq));
         }
         self.cache.emit(&mut to);
         to.put_u64(self.hash());
@@ -765,7 +781,16 @@ impl SessionTable {
             window.insert(seq);
             above = Some(seq);
         }
-        let session = SessionState { standing, ..SessionState::new((client, owner), used, address, opened, window) };
+        let mut session =
+            SessionState { standing, ..SessionState::new((client, owner), used, address, opened, window) };
+        let mut above = None;
+        for _ in 0..from.try_get_u64()? {
+            let seq = from.try_get_u64()?;
+            if above.replace(seq).is_some_and(|above| seq <= above) || !session.window.contains(seq) {
+                return Err(SnapshotError::Damaged("a refused seq is out of order or was not admitted"));
+            }
+            session.note_refused(seq, self.limits.seq_window);
+        }
         if self.by_client.insert(client, self.sessions.push_back(session)).is_some() {
             return Err(SnapshotError::Damaged("a session occurs twice"));
         }
@@ -823,8 +848,7 @@ impl SessionTable {
     /// Computes `sum` from the contents of the table.
     fn sum_from_scratch(&self) -> u64 {
         let sessions = self.sessions.iter().map(|session| {
-            let executed = session.window.iter().map(|seq| executed_hash(session.client, seq));
-            executed.chain([session.standing.hash(session.client)]).fold(session.hash_now(), u64::wrapping_add)
+            session.hash_now().wrapping_add(session.hash_of_seqs()).wrapping_add(session.standing.hash(session.client))
         });
         let anonymous = self.anonymous.iter().copied().map(anonymous_hash);
         sessions.chain(anonymous).fold(0, u64::wrapping_add)
@@ -841,10 +865,41 @@ impl SessionState {
         window: Window,
     ) -> Self {
         let (own_expiry, replies, hash, standing) = (Duration::ZERO, VecDeque::new(), 0, Standing::default());
-        let mut session =
-            Self { client, used_index, used_time, owner, address, opened, own_expiry, window, replies, hash, standing };
+        let mut session = Self {
+            client,
+            used_index,
+            used_time,
+            owner,
+            address,
+            opened,
+            own_expiry,
+            window,
+            refused: None,
+            replies,
+            hash,
+            standing,
+        };
         session.hash = session.hash_now();
         session
+    }
+
+    /// Marks an admitted seq as refused. `width` is that of the session's window.
+    #[cold]
+    fn note_refused(&mut self, seq: u64, width: u64) {
+        let refused = self.refused.get_or_insert_with(|| Box::new(Window::new(width)));
+        refused.advance(self.window.first(), |_| ());
+        refused.insert(seq);
+    }
+
+    /// The refused seqs in ascending order.
+    fn refused(&self) -> impl Iterator<Item = u64> {
+        self.refused.iter().flat_map(|refused| refused.iter())
+    }
+
+    /// Sum of the hashes of the executed and the refused seqs.
+    fn hash_of_seqs(&self) -> u64 {
+        let executed = self.window.iter().map(|seq| executed_hash(self.client, seq));
+        executed.chain(self.refused().map(|seq| refused_hash(self.client, seq))).fold(0, u64::wrapping_add)
     }
 
     /// Position of the reply to the write `seq` in `replies`. The error is the position at which
@@ -883,6 +938,10 @@ pub(crate) fn excludes(earlier: &Session, later: &Session) -> bool {
 
 fn anonymous_hash(client: u64) -> u64 {
     mix(&[4, client])
+}
+
+fn refused_hash(client: u64, seq: u64) -> u64 {
+    mix(&[8, client, seq])
 }
 
 fn executed_hash(client: u64, seq: u64) -> u64 {

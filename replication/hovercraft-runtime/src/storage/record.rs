@@ -33,7 +33,7 @@ use hovercraft_core::storage::{Persist, StorageError};
 use super::codec;
 
 /// The only version of the format that this program writes and reads.
-pub(super) const VERSION: u16 = 6;
+pub(super) const VERSION: u16 = 7;
 
 /// Number of a safety marker. Such a record only states which batches are safe, until the next
 /// batch overwrites it.

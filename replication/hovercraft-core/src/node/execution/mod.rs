@@ -139,10 +139,11 @@ impl Execution {
         self.replay.covers(index)
     }
 
-    /// Whether this node agrees to put the version of its program in force. An unverified program
-    /// does not, so that the operator can still go back to the previous program.
+    /// Whether this node agrees to put the version of its program in force. It does not while its state
+    /// is unverified, halted or diverged, so that the operator can still go back to the previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
-        self.is_verified() || mutated!(UnverifiedUpgrades)
+        let is_sound = self.halted.is_none() && self.divergence.diverged_at().is_none();
+        is_sound && self.is_verified() || mutated!(UnverifiedUpgrades)
     }
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of them this

@@ -249,6 +249,11 @@ impl Leader {
         self.replicator.handle_applied(index);
     }
 
+    /// Notes whether the service has panicked on this node.
+    pub(super) fn set_halted(&mut self, is_halted: bool) {
+        self.replicator.set_halted(is_halted);
+    }
+
     /// Handles a follower's report of requests that have not been ordered. The leader fetches those
     /// that it does not know: they were lost on their way to this node alone.
     pub(super) fn handle_hint(

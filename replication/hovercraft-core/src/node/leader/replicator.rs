@@ -45,6 +45,8 @@ pub(crate) struct Replicator {
     next: LogIndex,
     /// Highest index that this node has executed.
     applied: LogIndex,
+    /// Whether the service has panicked on this node, which then takes no snapshot.
+    is_halted: bool,
     /// Highest commit index that the followers in step were told.
     commit_told: LogIndex,
     /// Highest persisted index of this node that the followers in step were told.
@@ -164,6 +166,7 @@ impl Replicator {
             followers: members.iter().map(probed).collect(),
             next: last + 1,
             applied,
+            is_halted: false,
             commit_told: 0,
             persisted_told: 0,
             heartbeat_due: true,
@@ -185,6 +188,11 @@ impl Replicator {
     /// Notes that this node has executed the entries up to `index`.
     pub(crate) fn handle_applied(&mut self, index: LogIndex) {
         self.applied = index;
+    }
+
+    /// Notes whether the service has panicked on this node.
+    pub(crate) fn set_halted(&mut self, is_halted: bool) {
+        self.is_halted = is_halted;
     }
 
     /// Notes that the process of a follower has ended. Until that member is heard again, nothing is
@@ -330,12 +338,13 @@ impl Replicator {
     /// this is 0.
     ///
     /// The snapshot is from behind the last change of the version, because the follower's program
-    /// may have dropped the previous version. A change counts only when this node has executed it:
-    /// after a failed migration no node can take such a snapshot.
+    /// may have dropped the previous version. A change counts only while this node has executed it and
+    /// is not halted: after a failed migration or a panic no node can take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus) -> LogIndex {
         let log = raft.log();
         let executed = if mutated!(FailedChangeCounts) { raft.commit() } else { self.applied };
-        let changed = if mutated!(OldVersionReplayed) { 0 } else { log.settings_at(executed).version_since };
+        let is_ignored = self.is_halted && !mutated!(FailedChangeCounts) || mutated!(OldVersionReplayed);
+        let changed = if is_ignored { 0 } else { log.settings_at(executed).version_since };
         changed.max(log.first() - 1)
     }
 

@@ -82,7 +82,7 @@ impl fmt::Display for Upgrade {
         let members = self.lacking.iter().map(|(node, program)| match program {
             None => format!("{node} does not answer"),
             Some(other) if other.version == version && other.fingerprint == 0 => {
-                format!("{node} has not finished the replay of its log")
+                format!("{node} is still replaying its log, or has halted or diverged")
             }
             Some(other) if other.version == version => {
                 format!("{node} has a program of version {version} with other schemas than {first}")
@@ -118,7 +118,7 @@ mod tests {
             ([V1, V2, V2], false, "version 2 waits: n1 has a program of version 1"),
             ([V2, V2, None], false, "version 2 waits: n3 does not answer"),
             ([V2, OTHER_V2, V2], false, "version 2 waits: n2 has a program of version 2 with other schemas than n1"),
-            ([REPLAYING, V2, V2], false, "version 2 waits: n1 has not finished the replay of its log"),
+            ([REPLAYING, V2, V2], false, "version 2 waits: n1 is still replaying its log, or has halted or diverged"),
             ([V2, V3, V3], false, "version 3 waits: n1 has a program of version 2"),
         ] {
             let upgrade = find(programs, is_held).unwrap();

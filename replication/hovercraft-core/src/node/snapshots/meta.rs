@@ -31,7 +31,7 @@ use crate::snapshot::SnapshotInfo;
 use crate::storage::StorageError;
 
 /// The only format version that this program writes and reads.
-pub(crate) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 4;
 
 /// Maximum number of sessionless requests in the metadata. A node that continues from a snapshot
 /// may execute a late copy of an older one again. Clients that need more protection use a session.

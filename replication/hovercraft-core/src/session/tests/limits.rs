@@ -189,3 +189,20 @@ fn a_full_cache_evicts_replies_of_the_key_that_has_the_most() {
         assert!((1..=modest).all(|seq| matches!(table.lookup(1, 2, seq), Lookup::Executed(Remembered::Reply(_)))));
     }
 }
+
+#[test]
+fn a_refusal_that_leaves_the_cache_stays_a_refusal() {
+    let mut log = Log::new(SessionLimits { cache_bytes_max: REPLY_COST + 1, ..limits() });
+    let client = log.open();
+    for (seq, status) in [(1, Some(ReplyStatus::Refused)), (2, None), (3, None)] {
+        log.write(client, seq, 1);
+        log.table.record(client, seq, log.index, status, b"x");
+    }
+    log.table = SessionTable::restore(*log.table.limits(), &log.table.snapshot()).unwrap();
+    assert_eq!(log.write(client, 1, 1), Admission::Duplicate(Remembered::Refused));
+    assert_eq!(log.write(client, 2, 1), Admission::Duplicate(Remembered::Gone));
+    // The seq that takes the refused one's bit in the ring is not refused.
+    log.write(client, 65, 60);
+    assert_eq!(log.write(client, 65, 60), Admission::Duplicate(Remembered::Gone));
+    assert_eq!(log.table.check(), Ok(()));
+}

@@ -25,9 +25,9 @@ fn a_snapshot_of_another_version_is_refused() {
         let mut bytes = sample().snapshot();
         bytes[..2].copy_from_slice(&u16::to_be_bytes(found));
         let error = SessionTable::restore(limits(), &bytes).unwrap_err();
-        assert_eq!(error, SnapshotError::Version { found, expected: 2 });
+        assert_eq!(error, SnapshotError::Version { found, expected: 3 });
         assert!(
-            error.to_string().contains(&format!("format version {found}, this program reads version 2")),
+            error.to_string().contains(&format!("format version {found}, this program reads version 3")),
             "{error}"
         );
     }

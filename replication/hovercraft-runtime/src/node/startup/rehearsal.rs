@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::applier::{Applier, RestoreError};
+use hovercraft_core::applier::Applier;
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
@@ -124,9 +124,7 @@ impl StoredState {
         DataMisfit::find(versions, &self.stored)?;
         let Some(mut opened) = self.open()? else { return Ok(service) };
         tracing::info!(%node, "the program has changed; trying to load the snapshot before the start");
-        let mut applier = Applier::new(service, config.applier_config(node));
-        applier.restore(&mut opened.state).map_err(StartError::Restore)?;
-        applier.into_initial_service().map_err(|error| StartError::Restore(RestoreError::Service(error)))
+        Applier::new(service, config.applier_config(node)).try_snapshot(&mut opened.state).map_err(StartError::Restore)
     }
 
     fn open(&mut self) -> Result<Option<Opened>, StorageError> {

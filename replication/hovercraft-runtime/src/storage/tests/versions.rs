@@ -35,6 +35,6 @@ fn older_formats_are_refused_and_named() {
         let directory = TempStore::new();
         fs::create_dir_all(&directory.0).unwrap();
         fs::write(directory.0.join(file), [1]).unwrap();
-        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 6 }));
+        assert_eq!(directory.try_load(), Err(StorageError::Version { found: version, known: 7 }));
     }
 }
