@@ -123,7 +123,7 @@ fn nodes(model: &Model, ids: &[u32]) -> Table<'static> {
         if report.unready().is_some() { row.fg(Color::Yellow) } else { row }
     });
     let names = ["", "", "replies/s", "share", "p50", "p99", "queued", "lag", "CPU", "memory"];
-    let widths = [14, 3, 9, 5, 7, 7, 6, 6, 4, 8].map(Fill);
+    let widths = [14, 3, 9, 5, 6, 6, 6, 8, 4, 8].map(Fill);
     Table::new(rows, widths).header(row(names.map(str::to_owned)).dim()).block(panel("nodes"))
 }
 
