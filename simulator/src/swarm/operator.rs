@@ -333,11 +333,12 @@ impl Operator {
     /// Returns whether this member runs or will run again.
     fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
+        let is_doomed = self.replaces_all && is_outdated(world, id);
         world.host(id).member() == Some(member)
             && !world.is_gone(id)
             && !self.dead.contains(&id)
             && !self.has_rolled_back(id)
-            && !(self.replaces_all && is_outdated(world, id))
+            && !is_doomed
     }
 
     /// Returns whether a majority is alive without this node. That must hold now, and when all
