@@ -55,7 +55,7 @@ fn extended<const MISTAKE: u8>() -> Simulation {
 }
 
 fn migrated<const MISTAKE: u8>() -> Simulation {
-    let is_consistent = |titles: &Titles<MISTAKE>| titles.waiting.len() as u64 <= titles.issued;
+    let is_consistent = |titles: &Titles<MISTAKE>| titles.is_migrated && titles.waiting.len() as u64 <= titles.issued;
     check(Titles::<MISTAKE>::default).invariant(is_consistent).upgrade_from(Old::default).into()
 }
 

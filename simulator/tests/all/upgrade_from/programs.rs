@@ -243,6 +243,8 @@ pub(super) mod rewritten {
     #[derive(Default, Serialize, Deserialize)]
     pub(crate) struct Titles<const MISTAKE: u8> {
         pub(crate) issued: u64,
+        /// Whether the state comes from version 1.
+        pub(crate) is_migrated: bool,
         pub(crate) waiting: Vec<(String, Option<ClientId>)>,
     }
 
@@ -266,7 +268,7 @@ pub(super) mod rewritten {
                 let more = if MISTAKE == MIGRATION_DIFFERS { MIGRATIONS.fetch_add(1, Ordering::Relaxed) } else { 0 };
                 let waiting =
                     old.jobs.iter().map(|(number, job)| (format!("{:?} {number}", job.kind), job.owner)).collect();
-                Self { issued: old.last + more, waiting }
+                Self { issued: old.last + more, is_migrated: true, waiting }
             }))
         }
 
