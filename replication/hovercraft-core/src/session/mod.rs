@@ -522,12 +522,12 @@ impl SessionTable {
         Caller { client: client.map(ClientId), key: request.key }
     }
 
-    /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its session
-    /// is checked here: the service may grant access by client id, and only the session shows that
-    /// the bytes are meant for this service.
+    /// Whether a read without an entry may be executed. Such a read bypasses `admit`, so its
+    /// session is checked here: the service may grant access by client id, and only the session
+    /// shows that the bytes are meant for this service.
     ///
-    /// The session may also keep a refusal of this operation, from a version that its client did not
-    /// fit. That refusal stays the reply.
+    /// The session may also keep a refusal of this operation, from a version that its client did
+    /// not fit. That refusal stays the reply.
     pub(crate) fn may_read_directly(&self, request: &RequestHead) -> bool {
         let Some(Session { client, seq, .. }) = request.session else { return true };
         self.find(client, request.key).map(|handle| self.sessions.get(handle)).is_some_and(|session| {
@@ -681,8 +681,8 @@ impl SessionTable {
     /// 1. Head: format version u16, log time.
     /// 2. Sessions: their number; each session, least recently used first: client id, key of its
     ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
-    ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the fingerprint
-    ///    of that client, first unacknowledged seq, number of executed seqs, the executed seqs, and
+    ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the
+    ///    fingerprint of that client, first unacknowledged seq, number of executed seqs, the executed seqs, and
     ///    likewise those of them that were refused.
     /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
     ///    of the body, the body.

@@ -69,7 +69,8 @@ pub struct ClientOptions {
     /// Behind a router there are no sessions, so nothing is compared.
     pub service: Option<String>,
     /// The types that the client exchanges. A client of a [`Service`](hovercraft_core::Service)
-    /// sets them itself. One that encodes such values as bytes uses [`with_interface`](Self::with_interface).
+    /// sets them itself. One that encodes such values as bytes uses
+    /// [`with_interface`](Self::with_interface).
     pub interface: Introduction,
     /// Nodes and the addresses at which each receives requests for itself alone. One running node
     /// is enough: the client learns the other members from it, and later changes too.
