@@ -682,8 +682,8 @@ impl SessionTable {
     /// 2. Sessions: their number; each session, least recently used first: client id, key of its
     ///    owner u32, address of the client (16 bytes as in an entry) and port u16, time of opening,
     ///    last index, last time, its [`SessionTerms`], the verdict on its client u8, the
-    ///    fingerprint of that client, first unacknowledged seq, number of executed seqs, the executed seqs, and
-    ///    likewise those of them that were refused.
+    ///    fingerprint of that client, first unacknowledged seq, number of executed seqs, the
+    ///    executed seqs, and likewise those of them that were refused.
     /// 3. Replies: their number; each reply in log order: client id, seq, index, status u8, length
     ///    of the body, the body.
     /// 4. Tail: [`SessionTable::hash`].
