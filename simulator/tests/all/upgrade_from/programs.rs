@@ -187,7 +187,8 @@ pub(super) mod v2 {
                 Request::Add(kind) => {
                     (self.last, self.added) = (self.last + 1, self.added + 1);
                     self.jobs.values_mut().for_each(|job| job.overtaken += 1);
-                    let kind = if is_new(NEW_VARIANT_IN_STATE) && self.last % 3 == 0 { Kind::Scan } else { kind };
+                    let kind =
+                        if is_new(NEW_VARIANT_IN_STATE) && self.last.is_multiple_of(3) { Kind::Scan } else { kind };
                     self.jobs.insert(self.last, Job { kind, owner: context.client(), overtaken: 0 });
                     let (number, waiting) = (self.last, self.jobs.len());
                     let event =
