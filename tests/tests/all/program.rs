@@ -63,7 +63,8 @@ fn the_recorded_version_of_the_template_is_current() {
     let recorded = fs::read_to_string(format!("{directory}/1.txt")).expect("the file exists");
     let file = root().join("apps/template/versions/1.txt");
     if std::env::var_os("HOVERCRAFT_UPDATE_DOCS").is_some() {
-        fs::write(&file, &recorded).expect("the file can be written");
+        // The programs contain the old file until they are built again.
+        return fs::write(&file, &recorded).expect("the file can be written");
     }
     let is_current = fs::read_to_string(&file).is_ok_and(|text| text == recorded);
     assert!(is_current, "{} is outdated; run this test with HOVERCRAFT_UPDATE_DOCS=1", file.display());
