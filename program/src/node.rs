@@ -50,9 +50,9 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "join")]
     new: bool,
     /// Continue although the replay of the log gives other replies than before, as after a
-    /// deliberate fix. INDEX is the entry that the node named when it stopped; a difference at other
-    /// entries still stops it. The node takes a snapshot, so later starts need no option, and the
-    /// previous program no longer restores the previous state.
+    /// deliberate fix. INDEX is the entry that the node named when it stopped; a difference at
+    /// other entries still stops it. The node takes a snapshot, so later starts need no option, and
+    /// the previous program no longer restores the previous state.
     #[arg(long, value_name = "INDEX")]
     accept_changed_replies: Option<u64>,
     /// Remember all writes, for `demo`.

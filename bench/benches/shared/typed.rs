@@ -73,7 +73,8 @@ impl<J: Message + Send, const VERSION: u32> Service for Jobs<J, VERSION> {
     fn query(&self, (): (), _: &QueryContext) {}
 }
 
-/// Writes a snapshot of version 2 while `in_force` is in force. Version 1 lacks a field of each job.
+/// Writes a snapshot of version 2 while `in_force` is in force. Version 1 lacks a field of each
+/// job.
 pub(super) fn snapshot(in_force: u32) -> Box<dyn FnMut()> {
     let job = |id| (id, Job { name: format!("job {id}"), due: id << 20, tries: 1 });
     let mut service = Jobs::<Job, 2>((0..100).map(job).collect()).into_state_machine();

@@ -17,7 +17,8 @@ const MEMBER_PATIENCE: Duration = Duration::from_millis(500);
 /// Choose the node whose state is right, if the replicas differ and no majority agrees.
 ///
 /// The node becomes the leader, and the other replicas replace their states by a snapshot of it.
-/// To keep their states for an investigation, first run `hovercraft cluster backup --from` for each.
+/// To keep their states for an investigation, first run `hovercraft cluster backup --from` for
+/// each.
 ///
 /// The command does not overrule a majority. A replica that differs from one fetches a fresh state
 /// by itself.

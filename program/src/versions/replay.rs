@@ -17,7 +17,7 @@ const UPGRADE_REMEDY: &str = "Correct the migration, or the defaults of the new 
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) what: String,
-    /// What to do. `None` for changed behaviour, and empty if `what` already says it.
+    /// The remedy. `None` for changed behaviour, and empty if `what` already says it.
     pub(super) remedy: Option<&'static str>,
 }
 

@@ -126,7 +126,8 @@ impl<'a> Trial<'a> {
         let bytes = reply.as_bytes();
         let sentence = || shorten(&format!("{:?}", String::from_utf8_lossy(bytes)));
         let (exact, text) = if reply.refused() {
-            // The text of a refusal is usually that of this library, and no behaviour of the service.
+            // The text of a refusal is usually that of this library, and no behaviour of the
+            // service.
             ("refused".to_owned(), sentence())
         } else if reply.failed() {
             (format!("error {}", fingerprint(bytes)), sentence())

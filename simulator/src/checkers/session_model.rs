@@ -39,7 +39,7 @@ struct Session {
     expiry: Duration,
     first_unacked: u64,
     written: BTreeSet<u64>,
-    /// What the client has said about itself; `None` if that was malformed.
+    /// The client's introduction; `None` if that was malformed.
     client: Option<Introduction>,
     fit: Fit,
 }

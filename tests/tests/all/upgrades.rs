@@ -390,7 +390,8 @@ impl Cluster {
         log
     }
 
-    /// Asserts that a program says `why` it does not start, and leaves the node's files as they are.
+    /// Asserts that a program says `why` it does not start, and leaves the node's files as they
+    /// are.
     #[track_caller]
     fn assert_refused_start(&mut self, id: u16, program: &str, why: &str) {
         let before = files(&self.data(id));

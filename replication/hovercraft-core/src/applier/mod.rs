@@ -592,9 +592,9 @@ impl Applier {
         self.replicated.change_version(to)
     }
 
-    /// Tries to restore a snapshot, and returns the service in its initial state. The applier must be
-    /// new. There is no trial if the service cannot return to that state, as when a validating field
-    /// refuses its own default.
+    /// Tries to restore a snapshot, and returns the service in its initial state. The applier must
+    /// be new. There is no trial if the service cannot return to that state, as when a validating
+    /// field refuses its own default.
     ///
     /// # Errors
     /// Why the snapshot cannot be restored.

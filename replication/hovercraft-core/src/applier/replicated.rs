@@ -303,7 +303,8 @@ impl Replicated {
         Ok(())
     }
 
-    /// Tells the service about the version that a log entry sets. The error is that of its migration.
+    /// Tells the service about the version that a log entry sets. The error is that of its
+    /// migration.
     pub(super) fn change_version(&mut self, to: &Descriptor) -> Result<(), String> {
         assert!(to.version() <= self.program, "the node core stops before a version that this program does not have");
         match self.settings.service_version() {

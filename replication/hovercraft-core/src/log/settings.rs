@@ -37,8 +37,8 @@ pub const LEASE_WAIT_S_MAX: u64 = 30 * 24 * 3600;
 pub struct Settings {
     /// Identity of the cluster.
     pub cluster: ClusterId,
-    /// The version of the service that is in force. Its number is 0 before the first entry that sets
-    /// it.
+    /// The version of the service that is in force. Its number is 0 before the first entry that
+    /// sets it.
     pub service: Arc<Descriptor>,
     /// Index of the entry that has changed the version of the service last; 0 if the cluster began
     /// with this version.
@@ -88,7 +88,8 @@ impl Settings {
         self.cluster.is_complete() && self.service_version() > 0
     }
 
-    /// Number of the version of the service that is in force; 0 before the first entry that sets it.
+    /// Number of the version of the service that is in force; 0 before the first entry that sets
+    /// it.
     #[inline]
     pub fn service_version(&self) -> u32 {
         self.service.version()

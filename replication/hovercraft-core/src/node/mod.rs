@@ -1326,8 +1326,8 @@ impl Node {
         self.is_unsettled = true;
     }
 
-    /// Lets the state of the leader end a dispute between the replicas. It has no effect unless this
-    /// node reports one ([`StatusReport::disputed_at`]).
+    /// Lets the state of the leader end a dispute between the replicas. It has no effect unless
+    /// this node reports one ([`StatusReport::disputed_at`]).
     pub fn accept_state_of_leader(&mut self) {
         self.execution.defer_to_leader();
     }

@@ -210,8 +210,8 @@ pub struct Difference {
     /// The first entry whose answer may be wrong.
     #[prost(uint64, tag = "1")]
     pub affected_from: u64,
-    /// A sentence that names the programs and their fault, if the replicas that differ run different
-    /// ones.
+    /// A sentence that names the programs and their fault, if the replicas that differ run
+    /// different ones.
     #[prost(string, optional, tag = "2")]
     pub upgrade: Option<String>,
 }
@@ -236,7 +236,7 @@ impl Difference {
         Self { affected_from, upgrade: Some(upgrade) }
     }
 
-    /// What the operator should do.
+    /// The remedy for the operator.
     pub fn remedy(&self) -> &'static str {
         if self.upgrade.is_some() {
             "Stop the upgrade, and start the previous program on all nodes. The new program needs a higher `VERSION`, \

@@ -40,7 +40,8 @@ enum InForce {
     Own,
     /// An older version that the service extends.
     Older(Arc<Older>),
-    /// A version before the service's migration. This machine has the state and the idempotency keys.
+    /// A version before the service's migration. This machine has the state and the idempotency
+    /// keys.
     Previous(Box<dyn Machine>),
 }
 
@@ -66,8 +67,8 @@ impl<S: Service> Typed<S> {
         decode(snapshot).map(|(keys, service)| Self(service, keys, InForce::Own))
     }
 
-    /// The service; `None` while the previous service of its [migration](Service::migration) has the
-    /// state.
+    /// The service; `None` while the previous service of its [migration](Service::migration) has
+    /// the state.
     pub fn current(&self) -> Option<&S> {
         (!matches!(self.2, InForce::Previous(_))).then_some(&self.0)
     }

@@ -36,8 +36,8 @@ pub trait Machine: Any + Send {
     /// # Errors
     /// As for [`StateMachine::upgrade`].
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), String>;
-    /// Returns the function that [classifies](StateMachine::classify) a request, given the version in
-    /// force.
+    /// Returns the function that [classifies](StateMachine::classify) a request, given the version
+    /// in force.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
     /// Executes a write; see [`StateMachine::apply`].
     fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);

@@ -118,7 +118,8 @@ pub trait StateMachine: Send + 'static {
     /// Must not panic: a panic stops the node, and the same request may then stop the next leader.
     fn classify(request: &[u8]) -> Class;
 
-    /// Classifies a request while `version` is in force. Only a service with a migration needs this.
+    /// Classifies a request while `version` is in force. Only a service with a migration needs
+    /// this.
     #[doc(hidden)]
     fn classify_in(version: u32, request: &[u8]) -> Class {
         let _ = version;
@@ -244,28 +245,29 @@ pub trait StateMachine: Send + 'static {
         self.restore(&snapshot)
     }
 
-    /// Learns the version of the state that comes next: of the initial state before the first request,
-    /// or of a snapshot before it is [restored](Self::restore). Version 0 stands for the program's own.
+    /// Learns the version of the state that comes next: of the initial state before the first
+    /// request, or of a snapshot before it is [restored](Self::restore). Version 0 stands for the
+    /// program's own.
     ///
-    /// A machine that has changed its snapshots remembers the version, and writes the old form until
-    /// [`upgrade`](Self::upgrade). Each node can then go back to the old program.
+    /// A machine that has changed its snapshots remembers the version, and writes the old form
+    /// until [`upgrade`](Self::upgrade). Each node can then go back to the old program.
     fn follow(&mut self, in_force: &Descriptor) {
         let _ = in_force;
     }
 
-    /// Changes the state for a higher version. Every node calls this at the log entry that brings the
-    /// version into force, so it must be deterministic.
+    /// Changes the state for a higher version. Every node calls this at the log entry that brings
+    /// the version into force, so it must be deterministic.
     ///
     /// # Errors
-    /// A sentence that says what is wrong. It counts as a panic: no node executes anything behind that
-    /// entry until it has a corrected program.
+    /// A sentence that says what is wrong. It counts as a panic: no node executes anything behind
+    /// that entry until it has a corrected program.
     fn upgrade(&mut self, to: &Descriptor) -> Result<(), String> {
         let _ = to;
         Ok(())
     }
 
-    /// Describes the versions that this program has. Only a wrapper around another machine overrides
-    /// this method, to pass the call on.
+    /// Describes the versions that this program has. Only a wrapper around another machine
+    /// overrides this method, to pass the call on.
     ///
     /// # Errors
     /// Why no node can run the service.

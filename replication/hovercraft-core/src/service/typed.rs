@@ -39,13 +39,14 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A message that the service sends by itself. `()` if it sends nothing.
     type Event: Message;
 
-    /// Version of the service, counted from 1. Raise it with every change of the state, the requests,
-    /// the replies or the events, and whenever a request would have another effect; see
+    /// Version of the service, counted from 1. Raise it with every change of the state, the
+    /// requests, the replies or the events, and whenever a request would have another effect; see
     /// [`StateMachine::VERSION`].
     ///
     /// A higher version may append variants to any enum, and add fields with `#[serde(default)]` to
-    /// any struct of the state. Every other change of a type needs a [`migration`](Self::migration).
-    /// A program that breaks these rules refuses to start (docs/upgrading.md).
+    /// any struct of the state. Every other change of a type needs a
+    /// [`migration`](Self::migration). A program that breaks these rules refuses to start
+    /// (docs/upgrading.md).
     const VERSION: u32 = 1;
 
     /// Number of partitions. Only [`Parallel`](super::Parallel) has any.

@@ -44,7 +44,8 @@ fn own_segments() -> Vec<Segment> {
         let constant = loaded.filter(|(header, _)| header.p_flags & (libc::PF_R | libc::PF_W) == libc::PF_R);
         for (header, range) in ranges {
             if constant.clone().any(|(_, outer)| outer.start <= range.start && range.end <= outer.end) {
-                // SAFETY: the range is mapped readable, never changes, and stays while this code runs.
+                // SAFETY: the range is mapped readable, never changes, and stays while this code
+                // runs.
                 found.push((header.p_type, unsafe { slice::from_raw_parts(range.start as *const u8, range.len()) }));
             }
         }

@@ -23,7 +23,8 @@
 //!   `a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session` in `clocks.rs`
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
 //!   `timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
-//! - §3.3, a client of another service or version connects, or a refusal is delayed: `introductions`
+//! - §3.3, a client of another service or version connects, or a refusal is delayed:
+//!   `introductions`
 //! - §3.6, the leader's clock is one hour ahead:
 //!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`

@@ -282,8 +282,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until all nodes are ready, and a quorum has confirmed the state of each. The nodes then
-    /// have time to store that.
+    /// Waits until all nodes are ready, and a quorum has confirmed the state of each. The nodes
+    /// then have time to store that.
     #[track_caller]
     fn until_healthy(&mut self) {
         let all = self.all();

@@ -1,4 +1,4 @@
-//! What the change of the version waits for, how an operator holds and releases it, and how the
+//! The conditions for a change of the version, how an operator holds and releases it, and how the
 //! members leave the previous version behind (protocol.md §7.11).
 
 use std::marker::PhantomData;

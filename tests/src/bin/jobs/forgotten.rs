@@ -1,5 +1,5 @@
-//! The first program of the job queue with a changed `apply` and the same `VERSION`: it accepts only
-//! three jobs.
+//! The first program of the job queue with a changed `apply` and the same `VERSION`: it accepts
+//! only three jobs.
 //!
 //! It is an executable of its own, because nodes tell such programs apart by their build ids.
 

@@ -61,7 +61,8 @@ pub(crate) struct Divergence {
     difference: Option<Difference>,
     /// The index of the snapshot from which the applier has continued last.
     installed: LogIndex,
-    /// The difference that the replay has found, and when to stop if no member has a state to fetch.
+    /// The difference that the replay has found, and when to stop if no member has a state to
+    /// fetch.
     changed: Option<(ChangedReplies, Instant)>,
     /// Snapshots below this index may contain a diverged state.
     trusted_from: LogIndex,
@@ -138,8 +139,8 @@ impl Divergence {
         out.apply(Work::Checkpoint);
     }
 
-    /// Asks the applier for a hash after the entries up to `dispatched`, unless it was asked for one
-    /// from `index` on.
+    /// Asks the applier for a hash after the entries up to `dispatched`, unless it was asked for
+    /// one from `index` on.
     pub(super) fn request_checkpoint_from(&mut self, index: LogIndex, dispatched: LogIndex, out: &mut Outbox) {
         if self.requested < index && index <= dispatched {
             self.request_checkpoint(dispatched, out);
@@ -210,8 +211,8 @@ impl Divergence {
     }
 
     /// Compares the hashes, and stops all use of the state if it differs from that of a quorum.
-    /// Snapshots are trusted again from the index `untouched` on. Returns the hash that a quorum has
-    /// newly confirmed.
+    /// Snapshots are trusted again from the index `untouched` on. Returns the hash that a quorum
+    /// has newly confirmed.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -376,8 +377,8 @@ mod tests {
         StateHash { index: 5, replies, state, program: Program { version: 1, build } }
     }
 
-    /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have sent
-    /// the `others`. Member 2 leads.
+    /// Judges this replica of build 0, whose hashes at entry 5 are both 1. Members 2 and 3 have
+    /// sent the `others`. Member 2 leads.
     fn judged(others: [(u64, Option<u64>, u64); 2]) -> (Parts, Divergence, Option<StateHash>) {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(5));

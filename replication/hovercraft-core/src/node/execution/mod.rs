@@ -133,14 +133,15 @@ impl Execution {
         self.replay.next().is_none()
     }
 
-    /// Whether a quorum had executed the entry at `index` before this node restarted, and the replay
-    /// has not passed it yet.
+    /// Whether a quorum had executed the entry at `index` before this node restarted, and the
+    /// replay has not passed it yet.
     pub(super) fn was_executed_before(&self, index: LogIndex) -> bool {
         self.replay.covers(index)
     }
 
-    /// Whether this node agrees to put the version of its program in force. It does not while its state
-    /// is unverified, halted or diverged, so that the operator can still go back to the previous program.
+    /// Whether this node agrees to put the version of its program in force. It does not while its
+    /// state is unverified, halted or diverged, so that the operator can still go back to the
+    /// previous program.
     pub(super) fn agrees_to_upgrade(&self) -> bool {
         let is_sound = self.halted.is_none() && self.divergence.diverged_at().is_none();
         is_sound && self.is_verified() || mutated!(UnverifiedUpgrades)
@@ -472,8 +473,8 @@ impl Execution {
         self.divergence.judge(now, raft, self.untouched(newest_snapshot), out)
     }
 
-    /// The lowest index of a snapshot that can replace the present state. A restart loads the newest
-    /// snapshot, so a fresh one must be newer than all that this node has taken.
+    /// The lowest index of a snapshot that can replace the present state. A restart loads the
+    /// newest snapshot, so a fresh one must be newer than all that this node has taken.
     fn untouched(&self, newest_snapshot: LogIndex) -> LogIndex {
         self.dispatched.max(self.applied).max(newest_snapshot + 1)
     }

@@ -57,8 +57,9 @@ impl Replay {
         self.expected.iter().next().map(|hash| hash.index)
     }
 
-    /// Whether a stored hash proves that a quorum has executed the entry at `index`, which the replay
-    /// has yet to pass. An operator who accepts other results from that entry on gives the proof up.
+    /// Whether a stored hash proves that a quorum has executed the entry at `index`, which the
+    /// replay has yet to pass. An operator who accepts other results from that entry on gives the
+    /// proof up.
     pub(super) fn covers(&self, index: LogIndex) -> bool {
         let is_given_up = self.is_accepted || self.config.accept_changed_replies == Some(index);
         !is_given_up && self.expected.iter().next_back().is_some_and(|last| last.index >= index)

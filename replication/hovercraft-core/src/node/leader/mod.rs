@@ -453,7 +453,8 @@ impl Leader {
 /// The version of the service.
 impl Leader {
     /// The change of the version that the programs of the members offer; `None` if no member is
-    /// known to have a newer one than is in force. `agrees` says whether this node agrees to a change.
+    /// known to have a newer one than is in force. `agrees` says whether this node agrees to a
+    /// change.
     pub(super) fn upgrade(&self, now: Instant, agrees: bool, raft: &Consensus) -> Option<Upgrade> {
         let settings = Some(raft.settings()).filter(|settings| settings.service_version() > 0)?;
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };

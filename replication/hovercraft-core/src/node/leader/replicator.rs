@@ -338,8 +338,8 @@ impl Replicator {
     /// this is 0.
     ///
     /// The snapshot is from behind the last change of the version, because the follower's program
-    /// may have dropped the previous version. A change counts only while this node has executed it and
-    /// is not halted: after a failed migration or a panic no node can take such a snapshot.
+    /// may have dropped the previous version. A change counts only while this node has executed it
+    /// and is not halted: after a failed migration or a panic no node can take such a snapshot.
     fn snapshot_min(&self, raft: &Consensus) -> LogIndex {
         let log = raft.log();
         let executed = if mutated!(FailedChangeCounts) { raft.commit() } else { self.applied };

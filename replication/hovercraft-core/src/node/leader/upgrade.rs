@@ -1,8 +1,8 @@
 //! Whether the version of the service can change (protocol.md §7.11).
 //!
-//! Each acknowledgement states the program of its sender as an [`Offer`]. The version changes only when all
-//! members run the same newer program, so that each of them can execute the new version, and all
-//! mean the same schemas by its number.
+//! Each acknowledgement states the program of its sender as an [`Offer`]. The version changes only
+//! when all members run the same newer program, so that each of them can execute the new version,
+//! and all mean the same schemas by its number.
 
 use std::collections::BTreeMap;
 use std::fmt;

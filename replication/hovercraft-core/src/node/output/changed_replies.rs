@@ -16,8 +16,8 @@ pub struct ChangedReplies {
 }
 
 impl ChangedReplies {
-    /// Describes a difference after the entry `equal_at` and up to `index`. The program `before` has
-    /// stored the hash, and the program `now` replays the log.
+    /// Describes a difference after the entry `equal_at` and up to `index`. The program `before`
+    /// has stored the hash, and the program `now` replays the log.
     pub(crate) fn new(equal_at: LogIndex, index: LogIndex, before: Program, now: Program) -> Self {
         Self { equal_at, index, before, now }
     }

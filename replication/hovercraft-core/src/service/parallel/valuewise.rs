@@ -179,7 +179,8 @@ impl<S: ParallelService> Layer<S> for Valuewise {
 impl<S: ParallelService> Serialize for Parallel<S> {
     fn serialize<To: Serializer>(&self, serializer: To) -> Result<To::Ok, To::Error> {
         let partitions = self.parts.present();
-        // The state comes last, because the schema lacks what follows a type that validates its input.
+        // The state comes last, because the schema lacks what follows a type that validates its
+        // input.
         serializer.collect_seq(partitions.map(|of| (of.timers.with_partitions().collect::<Vec<_>>(), &*of.state)))
     }
 }

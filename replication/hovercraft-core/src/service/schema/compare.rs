@@ -16,10 +16,11 @@ const PARTS_MAX: usize = 1 << 16;
 /// The kind of value that two schemas describe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::service) enum Rules {
-    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get further
-    /// fields.
+    /// A request or a reply. Its receiver does not know the sender's layout, so it cannot get
+    /// further fields.
     Message,
-    /// An event. The rules are those of a message, and a service without events may begin to have some.
+    /// An event. The rules are those of a message, and a service without events may begin to have
+    /// some.
     Event,
     /// A state. A snapshot has the schema in which it was written.
     State,
@@ -220,7 +221,8 @@ impl<'a> Walk<'a> {
             let place = within.map_or(String::new(), |(name, part)| format!("in `{name}::{part}`, "));
             Err(format!("{place}`{}` has become `{}`", self.old.text(old), self.new.text(new)))
         };
-        // A newtype may get another name. But if both names are still in use, two ids were exchanged.
+        // A newtype may get another name. But if both names are still in use, two ids were
+        // exchanged.
         if let (Shape::Newtype(was, _), Shape::Newtype(is, _)) = (self.old.shape(old), self.new.shape(new))
             && was != is
             && self.newtypes.contains(was.as_str())

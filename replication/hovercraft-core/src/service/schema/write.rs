@@ -181,7 +181,8 @@ impl<'a, S: Serializer> Serializer for Writer<'a, S> {
     }
 }
 
-/// Implements the trait for the parts of one kind of value. Each method names the place of its part.
+/// Implements the trait for the parts of one kind of value. Each method names the place of its
+/// part.
 macro_rules! parts {
     ($writer:ident; $($kind:ident { $($method:ident($($key:ident)?) => $place:expr;)* })*) => {
         $(impl<S: ser::$kind> ser::$kind for Writer<'_, S> {

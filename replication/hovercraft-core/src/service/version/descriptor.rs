@@ -19,8 +19,8 @@ pub const DESCRIPTOR_LEN_MAX: usize = 48 << 10;
 
 /// The name and the version of a service, and for a [`Service`] the schemas of its types.
 ///
-/// Version 0 means that no log entry has set the descriptor. In mode `unreplicated` it stays so, and
-/// the other fields are those of the program.
+/// Version 0 means that no log entry has set the descriptor. In mode `unreplicated` it stays so,
+/// and the other fields are those of the program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Descriptor {
     name: String,

@@ -91,8 +91,8 @@ impl Introduction {
         mix_bytes(&self.emit())
     }
 
-    /// Whether the client with this [fingerprint](Self::fingerprint) has exactly the requests, replies
-    /// and events of a version, with or without its name.
+    /// Whether the client with this [fingerprint](Self::fingerprint) has exactly the requests,
+    /// replies and events of a version, with or without its name.
     pub fn is_of(fingerprint: u64, descriptor: &Descriptor) -> bool {
         let named = descriptor.introduction();
         named.fingerprint() == fingerprint || Self { name: None, ..named }.fingerprint() == fingerprint

@@ -6,8 +6,8 @@ use super::{DESCRIPTOR_LEN_MAX, Descriptor};
 use crate::service::Service;
 use crate::service::schema::compare;
 
-/// The versions of a service that a program contains: its own, and the previous ones that it has for
-/// [migrations](super::Migration).
+/// The versions of a service that a program contains: its own, and the previous ones that it has
+/// for [migrations](super::Migration).
 ///
 /// A version in force is executed by the oldest contained version that is at least as high.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -199,8 +199,9 @@ impl Versions {
         }
     }
 
-    /// Decides whether the program can execute the entry that brings `to` into force, while the version
-    /// `from` is in force. It must run a migration there if and only if the program of `to` did.
+    /// Decides whether the program can execute the entry that brings `to` into force, while the
+    /// version `from` is in force. It must run a migration there if and only if the program of `to`
+    /// did.
     ///
     /// # Errors
     /// The first reason why it cannot.

@@ -250,8 +250,8 @@ impl Group {
         self.node.can_bodies_wait(now)
     }
 
-    /// Lets the node core store the hash of its last replies, because the node stops. Returns whether
-    /// that is done.
+    /// Lets the node core store the hash of its last replies, because the node stops. Returns
+    /// whether that is done.
     pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, NodeError> {
         let is_done = self.node.store_last_hash();
         self.settle(now, process).map(|()| is_done)

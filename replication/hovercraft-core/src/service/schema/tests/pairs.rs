@@ -1,7 +1,7 @@
 //! Draws pairs of types. If the comparison accepts a pair, old values keep their meaning.
 //!
-//! The meaning of a value is a tree in which fields and variants appear by name. The types exist only
-//! at run time, so this file implements serde for them as the derive macros would.
+//! The meaning of a value is a tree in which fields and variants appear by name. The types exist
+//! only at run time, so this file implements serde for them as the derive macros would.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -232,7 +232,8 @@ impl Parts<'_> {
         Err(named.parts.tracer.stop())
     }
 
-    /// Finds out for which field or variant the stated name with this index stands, and ends the pass.
+    /// Finds out for which field or variant the stated name with this index stands, and ends the
+    /// pass.
     fn identify<'de, K: DeserializeSeed<'de>>(&mut self, name: usize, seed: K) -> Refused {
         if let Layout::Struct(_, names) | Layout::Enum(_, names) = self.layout
             && let Some(text) = names.get(name)

@@ -1,9 +1,9 @@
 //! Finds the schema of a type by deserializing it again and again from made-up input.
 //!
-//! A type tells its deserializer what it expects next, so one *pass* shows the types along one path.
-//! Each pass follows a *route* from the root to one part that is still unknown, and ends there.
-//! Structs are entered by the name of a field, and maps by their value, so most routes need no valid
-//! value at all.
+//! A type tells its deserializer what it expects next, so one *pass* shows the types along one
+//! path. Each pass follows a *route* from the root to one part that is still unknown, and ends
+//! there. Structs are entered by the name of a field, and maps by their value, so most routes need
+//! no valid value at all.
 //!
 //! Only the elements of a tuple must be decoded in order. There a pass has to *make* a value. If a
 //! type refuses it, as a UUID refuses one byte, the next pass tries another one (`samples`).

@@ -59,7 +59,8 @@ pub(super) struct Sample {
     pub(super) variation: u32,
     /// Number of the values that were made before this one in the same pass.
     pub(super) serial: u32,
-    /// Whether variation 0 gives zeros and empty texts, which `skip_serializing_if` often tests for.
+    /// Whether variation 0 gives zeros and empty texts, which `skip_serializing_if` often tests
+    /// for.
     pub(super) is_empty: bool,
 }
 

@@ -120,8 +120,8 @@ struct Pass {
     serial: u32,
 }
 
-/// The reason why a pass returns an error. It is not a part of the error, because a type may replace
-/// errors by its own.
+/// The reason why a pass returns an error. It is not a part of the error, because a type may
+/// replace errors by its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum End {
     /// The goal is reached, or cannot be reached.
@@ -168,8 +168,8 @@ impl Tracer {
         }
     }
 
-    /// Runs passes along `route` until the goal is reached or cannot be. Returns the value if a pass
-    /// has made a whole one.
+    /// Runs passes along `route` until the goal is reached or cannot be. Returns the value if a
+    /// pass has made a whole one.
     pub(super) fn pursue<T>(
         &mut self,
         route: &[usize],
@@ -282,8 +282,8 @@ impl Tracer {
         self.slots[self.compounds[id].slots.clone()].iter().all(|slot| !slot.is_hopeless && slot.entered == 0)
     }
 
-    /// Chooses a variant whose value is likely to be accepted, and ends a recursion. Of equally good
-    /// ones it takes the first from `start` on.
+    /// Chooses a variant whose value is likely to be accepted, and ends a recursion. Of equally
+    /// good ones it takes the first from `start` on.
     pub(super) fn easiest_variant(&mut self, id: CompoundId, start: usize) -> Option<usize> {
         let len = self.len(id);
         let slots = &mut self.slots[self.compounds[id].slots.clone()];
