@@ -26,6 +26,7 @@ struct Answer {
     by: NodeId,
     index: Option<LogIndex>,
     body: Vec<u8>,
+    is_refusal: bool,
 }
 
 impl SameAnswer {
@@ -59,8 +60,12 @@ impl SameAnswer {
         // Only the first answer to a request for a session explains what is wrong with the client.
         let body = if index == Some(client) { &[] } else { view.payload() };
         let key = (client, seq, index.filter(|_| is_read));
-        let first = self.answers.get_or_insert_with(key, || Answer { by: node, index, body: body.to_vec() });
-        if (first.index, &first.body[..]) == (index, body) {
+        let is_refusal = header.extensions.status == Some(ReplyStatus::Refused);
+        let first =
+            self.answers.get_or_insert_with(key, || Answer { by: node, index, body: body.to_vec(), is_refusal });
+        // A refusal that has left the cache names neither its entry nor its reason.
+        let is_evicted = is_refusal && first.is_refusal && (index.is_none() || first.index.is_none());
+        if is_evicted || (first.index, &first.body[..]) == (index, body) {
             return Ok(());
         }
         Err(Violation::AnswersDiffer {
