@@ -51,6 +51,7 @@ pub(super) fn draw(candidate: &Candidate, name: &str, requests: Option<&Draw>) -
         index: 0,
         now: Instant::ZERO,
         sessions: [None; CLIENTS],
+        ends: [SessionEnd::Evicted, SessionEnd::Expired, SessionEnd::Closed],
     };
     let parts = (0..PARTS).map(|_| log.part()).collect::<Result<_, _>>()?;
     let mut recording = Recording { descriptor: (**own).clone(), parts };
@@ -98,6 +99,8 @@ struct Log<'a> {
     index: u64,
     now: Instant,
     sessions: [Option<ClientId>; CLIENTS],
+    /// Sessions end for each reason in turn, because a history has only a few ends.
+    ends: [SessionEnd; 3],
 }
 
 impl Log<'_> {
@@ -132,8 +135,8 @@ impl Log<'_> {
             }
             Some(client) if self.rng.random_ratio(1, 25) => {
                 self.sessions[number] = None;
-                let end = [SessionEnd::Closed, SessionEnd::Expired, SessionEnd::Evicted][self.rng.random_range(0..3)];
-                self.execute(None, Call::SessionClosed(client, end), String::new())?
+                self.ends.rotate_left(1);
+                self.execute(None, Call::SessionClosed(client, self.ends[0]), String::new())?
             }
             Some(client) => {
                 let request = match self.requests {

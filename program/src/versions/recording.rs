@@ -17,7 +17,8 @@
 //! its [`Fact`]s. A text behind `#` is only for people, and is never compared.
 //!
 //! These files stay in the repositories of users for years. Any change of their meaning, also of
-//! [`Step::context`] or [`fingerprint`], needs a new [`FORMAT`] and a reader for the old one.
+//! [`Step::context`], [`fingerprint`] or the fields of a [`Descriptor`], needs a new [`FORMAT`] and
+//! a reader for the old one.
 
 use std::collections::BTreeMap;
 use std::fmt;
