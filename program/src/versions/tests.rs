@@ -300,8 +300,9 @@ fn the_order_of_a_hash_table_matters_only_in_the_results_of_writes() {
             if IS_LEGAL { self.0[&number] } else { self.any() }
         }
 
+        #[expect(clippy::disallowed_methods, reason = "the test is about this order")]
         fn any(&self) -> u32 {
-            (&self.1).into_iter().next().copied().unwrap_or(0)
+            self.1.iter().next().copied().unwrap_or(0)
         }
     }
     service!(Hashed<true>, 1, |hashed, number, _| hashed.add(number), Hashed::any);
