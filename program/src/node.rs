@@ -27,7 +27,7 @@ const NAMES_PATIENCE: Duration = Duration::from_secs(30);
 /// (docs/protocol.md §7.5). If all nodes have lost their state, the cluster starts empty.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
-    Exit code 78 if this program does not fit the stored data or the cluster.\n\n\
+    Exit code 78 if this program does not fit the stored data or the cluster, or has changed replies.\n\n\
     Examples:\n  \
         hovercraft node --config cluster.toml --id 1\n  \
         hovercraft node --config cluster.toml --id 3 --join    a new node, or one that lost its data\n  \

@@ -21,6 +21,7 @@ const RUNS: usize = 24;
 type Old = v1::Queue<CORRECT>;
 
 /// Executes runs with an upgrade on this thread, which has the mutation.
+#[expect(clippy::disallowed_methods, reason = "a developer chooses other seeds through the environment")]
 fn reports(simulation: impl Into<Simulation>) -> impl Iterator<Item = Report> {
     let simulation = simulation.into();
     let from = std::env::var("SWEEP_FROM").map_or(0, |from| from.parse().expect("SWEEP_FROM is a number"));
