@@ -147,12 +147,14 @@ impl fmt::Display for Step {
 }
 
 impl Recording {
-    /// Counts the requests by variant, so that the user sees which ones the history lacks.
+    /// Counts the requests by variant, and names the variants that the history lacks.
     pub(super) fn summary(&self) -> String {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for step in self.parts.iter().flat_map(|part| &part.steps) {
             let name = match step.call {
-                Call::Write(_) | Call::Read(_) if step.text.starts_with(char::is_uppercase) => {
+                Call::Write(_) | Call::Read(_)
+                    if step.text.starts_with(char::is_alphabetic) && !self.descriptor.request_variants().is_empty() =>
+                {
                     step.text.split([' ', '(']).next().unwrap_or_default()
                 }
                 Call::Write(_) => "writes",
@@ -163,8 +165,19 @@ impl Recording {
             };
             *counts.entry(name).or_default() += 1;
         }
+        let variants = self.descriptor.request_variants().iter();
+        let lacking = variants.filter(|variant| !variant.names.iter().any(|name| counts.contains_key(name)));
+        let lacking: Vec<&str> = lacking.map(|variant| variant.names.first()).collect();
         let counts: Vec<String> = counts.iter().map(|(name, count)| format!("{count} {name}")).collect();
-        format!("the history has {}", counts.join(", "))
+        let summary = format!("the history has {}", counts.join(", "));
+        if lacking.is_empty() {
+            return summary;
+        }
+        format!(
+            "{summary}\nwarning: it has no {}, so no test notices a change there; draw such requests with \
+             `App::requests`, and record again with --force",
+            lacking.join(", ")
+        )
     }
 }
 

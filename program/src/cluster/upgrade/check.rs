@@ -70,6 +70,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         (false, true) => None,
         (false, false) => Some("the change of the state was not tried; check a backup with --backup PATH".to_owned()),
     });
+    let doubt = own.doubt(&in_force);
+    lines.extend(doubt.iter().map(|doubt| format!("warning: {doubt}")));
     let json = json!({
         "fits": true,
         "service": name,
@@ -77,6 +79,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         "program_version": to,
         "version_changes": from != to,
         "old_clients_work": keep_working,
+        "warning": doubt,
         "state_checked": args.backup.is_some(),
     });
     args.options.print(json, lines.join("\n"));

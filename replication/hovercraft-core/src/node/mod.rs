@@ -1154,6 +1154,7 @@ impl Node {
         match event {
             ArchiveEvent::Taken(info) => self.snapshots.handle_taken(now, info, execution, out),
             ArchiveEvent::NotTaken(index) => self.snapshots.handle_not_taken(now, index, out),
+            ArchiveEvent::NotWritten(index, reason) => self.snapshots.handle_not_written(now, index, &reason, out),
             ArchiveEvent::Read { to, info, chunk } => self.snapshots.send_chunk(to, info, chunk, raft, execution, out),
             ArchiveEvent::NotHere { to, id, .. } => self.snapshots.refuse_chunk(to, id, raft, out),
             ArchiveEvent::Received { number, received } => {

@@ -95,13 +95,8 @@ impl<S: Service> Typed<S> {
                 let new = Schemas::of::<S>().expect(FITS);
                 let requests = compare(old.request(), new.request(), Rules::Message).expect(FITS);
                 let state = compare(old.state(), new.state(), Rules::State).expect(FITS);
-                if let Some(field) = state.unproven() {
-                    tracing::warn!(
-                        field,
-                        "this new field of the state follows one that validates its input, so it is not known whether \
-                         it has a default. Without one, the cluster stops executing when the version changes; make \
-                         sure that it has `#[serde(default)]`, or move it to the front of its struct"
-                    );
+                if let Some(doubt) = Descriptor::of::<S>(in_force.name()).expect(FITS).doubt(in_force) {
+                    tracing::warn!("{doubt}");
                 }
                 InForce::Older(Arc::new(Older { requests, state }))
             }
@@ -129,8 +124,9 @@ impl<S: Service> Typed<S> {
         }
         (self.0, self.1) = migration.run(previous);
         let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
-        if !compare(old.reply(), new.reply(), Rules::Message).is_ok_and(|mapping| mapping.removed().is_none()) {
-            self.1.drop_replies("executed before an upgrade of the service, which has changed the form of the reply");
+        let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
+        if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
+            self.1.drop_replies("executed before an upgrade that has changed requests or replies; the reply is lost");
         }
         Ok(())
     }
@@ -252,14 +248,12 @@ impl<S: Service> StateMachine for Typed<S> {
     }
 
     fn restore(&mut self, mut snapshot: &[u8]) -> Result<(), String> {
-        (self.1, self.0) = match &mut self.2 {
-            InForce::Own => decode(snapshot)?,
-            InForce::Older(older) => {
-                let (keys, state) = decode_first(snapshot)?;
-                (keys, decode_older(state, &older.state)?)
-            }
-            InForce::Previous(previous) => return previous.restore_from(&mut snapshot),
-        };
+        if let InForce::Previous(previous) = &mut self.2 {
+            return previous.restore_from(&mut snapshot);
+        }
+        let (keys, state) = decode_first(snapshot)?;
+        self.0 = if let InForce::Older(older) = &self.2 { decode_older(state, &older.state)? } else { decode(state)? };
+        self.1 = keys;
         self.restrict_workers();
         Ok(())
     }

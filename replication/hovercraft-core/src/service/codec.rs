@@ -60,8 +60,14 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Op
 
 /// Decodes a value, and returns the bytes behind it.
 pub(super) fn decode_first<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), String> {
-    postcard::take_from_bytes(bytes)
-        .map_err(|error| format!("{} bytes are not a valid {}: {error}", bytes.len(), name::<T>()))
+    postcard::take_from_bytes(bytes).map_err(|error| {
+        let why = match error {
+            // Postcard drops the text of such an error.
+            postcard::Error::SerdeDeCustom => "they have an unknown variant, or a value that a type refuses".to_owned(),
+            other => other.to_string(),
+        };
+        format!("{} bytes are not a valid {}: {why}", bytes.len(), name::<T>())
+    })
 }
 
 fn name<T>() -> &'static str {

@@ -40,6 +40,9 @@ pub const KEY_REUSED: &str = "this idempotency key belongs to another request or
 /// repeats such a request must not get that reply, so it gets the error [`KEY_REUSED`].
 pub const KEY_OF_SESSION: char = '\0';
 
+/// Digest of a remembered write that stands for every request with its key.
+const ANY_REQUEST: u128 = 0;
+
 /// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
 /// of a [`Service`](super::Service).
 ///
@@ -102,7 +105,7 @@ impl IdempotencyTable {
         let (key, request) = identify(at, key, request);
         let Some(number) = self.owners.get(&owner(at)).and_then(|share| share.by_key.get(key)) else { return false };
         let executed = &self.executed[number];
-        if executed.request != request {
+        if ![request, ANY_REQUEST].contains(&executed.request) {
             reply.fail(KEY_REUSED);
         } else if executed.failed {
             reply.fail(&String::from_utf8_lossy(&executed.reply));
@@ -129,11 +132,17 @@ impl IdempotencyTable {
         }
     }
 
-    /// Replaces every remembered reply by an error with this text. The writes are still not
-    /// executed again.
+    /// Replaces every remembered reply by an error with this text, after a change of the encoding.
+    /// A repetition may have other bytes now, so every request with a remembered key gets that
+    /// error.
     pub(super) fn drop_replies(&mut self, why: &str) {
         let executed = std::mem::take(self).executed.into_values();
-        *self = Self::from(Vec::from_iter(executed.map(|of| Executed { failed: true, reply: why.into(), ..of })));
+        *self = Self::from(Vec::from_iter(executed.map(|of| Executed {
+            request: ANY_REQUEST,
+            failed: true,
+            reply: why.into(),
+            ..of
+        })));
     }
 
     fn push(&mut self, executed: Executed) {

@@ -160,7 +160,8 @@ pub enum Sealed {
 /// Stores snapshots. See the module documentation for the contract.
 ///
 /// After an error, the snapshot that was being written or received is lost, and the listed ones are
-/// unchanged. The node must stop after every error but [`StorageError::Full`].
+/// unchanged. The node must stop after every error but [`StorageError::Full`] and
+/// [`StorageError::State`].
 pub trait Archive: Send {
     /// Writes a snapshot and returns its identification. It blocks until the snapshot is safe. If
     /// the archive already has the same snapshot, nothing changes.

@@ -75,7 +75,7 @@ pub fn cut(
     let written = written.and_then(|()| if rest > 0 { cutter.put() } else { Ok(()) });
     match (cutter.error, written) {
         (Some(error), _) => Err(error),
-        (None, Err(error)) => Err(StorageError::Io(format!("the state cannot be written: {error}"))),
+        (None, Err(error)) => Err(StorageError::State(error.to_string())),
         (None, Ok(())) => Ok(SnapshotInfo { id: cutter.identity.finish(len), index, term, len }),
     }
 }

@@ -99,6 +99,9 @@ pub enum ArchiveEvent {
     /// A snapshot at this index could not be taken, because the disk is full. Nothing of it is
     /// left.
     NotTaken(LogIndex),
+    /// A snapshot at this index could not be taken, because the service has failed to write its
+    /// state, for this reason. Nothing of it is left.
+    NotWritten(LogIndex, String),
     /// The snapshot could not be received, because the disk is full. Nothing of it is left.
     NotReceived(SnapshotInfo),
 }
@@ -152,6 +155,8 @@ pub fn keep(
     match archive.put(index, term, meta, state) {
         Ok(info) => Ok(ArchiveEvent::Taken(info)),
         Err(StorageError::Full(_)) => Ok(ArchiveEvent::NotTaken(index)),
+        // Every replica would fail alike, so a stop would lose a cluster that has no disks.
+        Err(StorageError::State(reason)) => Ok(ArchiveEvent::NotWritten(index, reason)),
         Err(error) => Err(error),
     }
 }

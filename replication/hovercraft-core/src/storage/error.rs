@@ -15,6 +15,9 @@ pub enum StorageError {
          directory to a larger disk"
     )]
     Full(String),
+    /// The service has returned an error or panicked while it wrote a snapshot.
+    #[error("the service cannot write its state: {0}")]
+    State(String),
     /// The operating system reports an error.
     #[error(
         "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has synced; see the system's log"

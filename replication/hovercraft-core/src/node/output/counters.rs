@@ -157,6 +157,8 @@ r2p2::counters! {
     snapshots_taken,
     /// Snapshots not taken, or not received, because there was no room.
     snapshots_out_of_space,
+    /// Snapshots not taken, because the service could not write its state.
+    snapshots_failed,
     /// Snapshots received, complete and checked.
     snapshots_received,
     /// Snapshots received that contained nothing new.

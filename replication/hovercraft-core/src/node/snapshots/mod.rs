@@ -311,6 +311,21 @@ impl Snapshots {
     pub(super) fn handle_not_taken(&mut self, now: Instant, index: LogIndex, out: &mut Outbox) {
         tracing::warn!(node = %self.config.me.node(), index, "no room for a snapshot; the journal keeps growing");
         out.counters_mut().snapshots_out_of_space += 1;
+        self.retry_later(now);
+    }
+
+    /// Notes that the service has failed to write its state for a snapshot.
+    pub(super) fn handle_not_written(&mut self, now: Instant, index: LogIndex, reason: &str, out: &mut Outbox) {
+        tracing::error!(
+            node = %self.config.me.node(), index, reason,
+            "the service cannot write its state. The node continues, but without snapshots its journal grows, backups \
+             fail, and other nodes cannot fetch its state. If an upgrade is under way, complete it or go back"
+        );
+        out.counters_mut().snapshots_failed += 1;
+        self.retry_later(now);
+    }
+
+    fn retry_later(&mut self, now: Instant) {
         self.taking = None;
         self.retry_at = Some(now + self.config.limits.snapshots.retry_after);
     }
@@ -511,6 +526,23 @@ mod tests {
         let mut parts = executed(3);
         assert_eq!([START, START].map(|now| begins(&mut parts, now)), [true, false]);
         parts.snapshots.handle_not_taken(START, 3, &mut parts.out);
+        assert_eq!([9999, 10_000].map(|millis| begins(&mut parts, at(millis))), [false, true]);
+    }
+
+    #[test]
+    fn a_state_that_cannot_be_written_is_no_error_of_the_archive_and_is_tried_again() {
+        struct Unwritable;
+        impl crate::SnapshotView for Unwritable {
+            fn write(self: Box<Self>, _: &mut dyn std::io::Write) -> std::io::Result<()> {
+                Err(std::io::Error::other("a new variant"))
+            }
+        }
+        let wanted = SnapshotWanted { index: 3, term: 1, meta: bytes::Bytes::new() };
+        let event = crate::snapshot::keep(&mut crate::snapshot::MemoryArchive::new(), &wanted, Box::new(Unwritable));
+        assert_eq!(event, Ok(crate::snapshot::ArchiveEvent::NotWritten(3, "a new variant".to_owned())));
+        let mut parts = executed(3);
+        assert!(begins(&mut parts, START));
+        parts.snapshots.handle_not_written(START, 3, "a new variant", &mut parts.out);
         assert_eq!([9999, 10_000].map(|millis| begins(&mut parts, at(millis))), [false, true]);
     }
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Introduction;
-use crate::service::schema::{Rules, Schema};
+use crate::service::schema::{Rules, Schema, Shape, Variant, compare};
 use crate::service::{Service, decode, encode};
 use crate::session::mix_bytes;
 
@@ -94,6 +94,27 @@ impl Descriptor {
     /// Whether the descriptor has schemas, as that of a [`Service`] does.
     pub fn is_typed(&self) -> bool {
         self.schemas.is_some()
+    }
+
+    /// The variants of the request type; none unless that is an enum.
+    pub fn request_variants(&self) -> &[Variant] {
+        match self.schemas.as_ref().map(|schemas| schemas.request().shape(Schema::ROOT)) {
+            Some(Shape::Enum(_, variants)) => variants,
+            _ => &[],
+        }
+    }
+
+    /// A warning if the change from `older` to this version adds a field to the state that may lack
+    /// a default.
+    pub fn doubt(&self, older: &Self) -> Option<String> {
+        let (old, new) = (older.schemas().filter(|_| !self.migrates(older.version))?, self.schemas()?);
+        let mapping = compare(old.state(), new.state(), Rules::State).ok()?;
+        Some(format!(
+            "it is not known whether the new field `{}` has a default, because it follows a field that validates its \
+             input. Without one, the cluster stops executing when the version changes. Make sure that it has \
+             `#[serde(default)]`, or move it to the front of its struct",
+            mapping.unproven()?
+        ))
     }
 
     /// A hash of the whole descriptor.

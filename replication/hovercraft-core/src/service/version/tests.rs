@@ -174,6 +174,30 @@ fn a_change_needs_the_migration_that_the_cluster_has_run() {
 }
 
 #[test]
+fn a_new_field_behind_one_that_accepts_no_made_up_value_is_a_doubt() {
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(try_from = "u32")]
+    struct Picky(u32);
+    impl TryFrom<u32> for Picky {
+        type Error = &'static str;
+        fn try_from(number: u32) -> Result<Self, Self::Error> {
+            (number == 123_456).then_some(Self(number)).ok_or("another number")
+        }
+    }
+    counter!(Doubtful 2 { sum: Picky, writes: u32 } RequestD { Add } u32,);
+    impl Counter<u32> for Doubtful {
+        fn add(&mut self, _: u8) {}
+        fn get(&self) -> u32 {
+            self.writes
+        }
+    }
+    assert!(
+        descriptor::<Doubtful>().doubt(&descriptor::<V1>()).is_some_and(|doubt| doubt.contains("Doubtful::writes"))
+    );
+    assert_eq!(descriptor::<V2>().doubt(&descriptor::<V1>()), None);
+}
+
+#[test]
 fn until_the_change_all_programs_give_the_same_replies_refusals_and_snapshots() {
     let mut all = [running::<V1, V1>(), running::<V2, V1>(), running::<V3, V1>()];
     let requests = [encode(&Request2::Add(5)), encode(&Request2::Bump(1)), with_key(&encode(&Request1::Add(1)), "k")];
@@ -208,8 +232,10 @@ fn a_migration_gets_the_state_of_the_previous_service_and_keeps_idempotency_keys
     assert_eq!((machine.classifier())(1, &[0]), Class::Read);
     machine.upgrade(&descriptor::<V3>()).unwrap();
     // The same bytes are `Append` now.
-    let repeated = apply(&mut machine, keyed);
-    assert!(repeated.failed() && repeated.as_bytes().starts_with(b"executed before an upgrade"));
+    for repetition in [keyed, with_key(&encode(&Request3::Add(b'!')), "k")] {
+        let repeated = apply(&mut machine, repetition);
+        assert!(repeated.failed() && repeated.as_bytes().starts_with(b"executed before an upgrade"));
+    }
 
     let mut next = running::<V4, V3>();
     next.restore_from(&mut &snapshot(&*machine)[..]).unwrap();

@@ -57,8 +57,9 @@ pub enum Misfit {
     },
     /// The program would read values of the version in force with another meaning, or not at all.
     #[error(
-        "this program does not fit the {role} of version {version} of the service, which the cluster has: {difference}. \
-         To keep the change, raise `VERSION` and give the service a `migration` from version {version}"
+        "this program does not fit the {role} of version {version} of the service: {difference}. To keep the change, \
+         raise `VERSION` and give the service a `migration` from version {version}. If an earlier program had that \
+         migration, use that program first"
     )]
     Incompatible {
         /// The version in force.
