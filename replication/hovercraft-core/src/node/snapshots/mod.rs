@@ -537,7 +537,7 @@ mod tests {
                 Err(std::io::Error::other("a new variant"))
             }
         }
-        let wanted = SnapshotWanted { index: 3, term: 1, meta: bytes::Bytes::new() };
+        let wanted = SnapshotWanted { index: 3, term: 1, meta: Bytes::new() };
         let event = crate::snapshot::keep(&mut crate::snapshot::MemoryArchive::new(), &wanted, Box::new(Unwritable));
         assert_eq!(event, Ok(crate::snapshot::ArchiveEvent::NotWritten(3, "a new variant".to_owned())));
         let mut parts = executed(3);
