@@ -31,6 +31,9 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // Two entries opened a session for one client behind a NAT. The first one took the introduction
+    // of the second out of the unordered set.
+    18442245983965799278,
     // Late votes for a leader elected a second process with its identity in the same term.
     18442243751765312595,
     // A late copy of an Append caused the fetch of a body that had already left the log. A new

@@ -201,6 +201,11 @@ impl Bodies {
         } else {
             None
         };
+        // The leader may have ordered that copy too, and a later entry of this Append needs its
+        // body.
+        if let Some(own) = own.as_ref().filter(|own| !own.body.is_empty()) {
+            self.unordered.insert_needed(now, own.head, own.body.clone());
+        }
         if let Some(waiting) = own.as_ref().or(waiting.as_ref())
             && entry.replier == self.config.me.node()
             && waiting.head.client != entry.request.client
