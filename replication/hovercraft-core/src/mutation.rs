@@ -623,6 +623,14 @@ impl Mutation {
                 | Self::HashesIgnored
                 | Self::RepliesNotCompared
                 | Self::HashesOfAnyVersion
+                | Self::OtherVersionsIgnored
+                | Self::ReplayUnchecked
+                | Self::UnverifiedAnswers
+                | Self::UnverifiedSnapshot
+                | Self::UnverifiedUpgrades
+                | Self::AnyChangeAccepted
+                | Self::AcceptanceForgotten
+                | Self::DisputeEndless
                 | Self::MinorityConvicts
                 | Self::DivergedAnswers
                 | Self::DivergedLeads

@@ -117,6 +117,10 @@ impl Rollout {
         if world.now() >= self.step_at && is_founded(world) {
             self.step_at = world.now() + if self.is_healed { LOOK_EVERY } else { wait(&mut self.rng, self.pace) };
             self.step(options, world, operator);
+            // A new process asks the name server, which knows all moves once the faults have ended.
+            if self.is_healed && options.moves {
+                world.publish_addresses();
+            }
         }
     }
 
@@ -174,9 +178,11 @@ impl Rollout {
                 (self.gone_back, self.goes_back) = (Some(id), !self.is_proposed);
             }
         } else if options.upgrade_at_once && options.disk.is_some() && self.rng.random_bool(AT_ONCE) {
-            if !waiting.is_empty() && !self.is_proposed {
-                let running: Vec<u16> = members.into_iter().filter(|id| world.node(*id).is_some()).collect();
-                let all: Vec<u16> = running.into_iter().filter(|id| operator.may_restart(world, *id)).collect();
+            let running = members.into_iter().filter(|id| world.node(*id).is_some());
+            let all: Vec<u16> = running.filter(|id| operator.may_restart(world, *id)).collect();
+            // Restarts that upgrade no node would repeat for ever, and keep the others from
+            // recovering.
+            if all.iter().any(|id| waiting.contains(id)) && !self.is_proposed {
                 all.iter().for_each(|id| world.kill(*id));
                 for id in all {
                     world.host_mut(id).settings_mut().program = NEW;

@@ -22,6 +22,9 @@ use crate::node::output::{Outbox, StopReason};
 /// Time for which a refused node waits for a leader before it reports how to continue without one.
 const PATIENCE: Duration = Duration::from_secs(3);
 
+/// Number of ticks that must also have passed, so that a jump of the clock causes no report.
+const TICKS_MIN: u32 = 100;
+
 /// Knowledge about the age of this node's data.
 #[derive(Debug)]
 pub(super) struct OldCopies {
@@ -37,6 +40,8 @@ pub(super) struct OldCopies {
 struct Outdated {
     proof: OldCopy,
     since: Instant,
+    /// Number of ticks since then.
+    ticks: u32,
     is_reported: bool,
 }
 
@@ -44,7 +49,7 @@ impl OldCopies {
     /// State of a process whose storage ends with batch `loaded`; 0 if it has none. `known` is the
     /// proof that an earlier process has received.
     pub(super) fn new(now: Instant, me: MemberId, loaded: u64, known: Option<OldCopy>) -> Self {
-        let outdated = known.map(|proof| Outdated { proof, since: now, is_reported: false });
+        let outdated = known.map(|proof| Outdated { proof, since: now, ticks: 0, is_reported: false });
         Self { me, loaded, outdated }
     }
 
@@ -79,7 +84,7 @@ impl OldCopies {
             return;
         }
         let proof = OldCopy { by, stored };
-        self.outdated = Some(Outdated { proof, since: now, is_reported: false });
+        self.outdated = Some(Outdated { proof, since: now, ticks: 0, is_reported: false });
         if raft.is_leader() {
             return self.stop(proof, out);
         }
@@ -103,7 +108,9 @@ impl OldCopies {
     /// reports how an operator can continue.
     pub(super) fn may_stand(&mut self, now: Instant) -> bool {
         let Some(outdated) = &mut self.outdated else { return true };
-        if now.since(outdated.since) >= PATIENCE && !std::mem::replace(&mut outdated.is_reported, true) {
+        outdated.ticks = outdated.ticks.saturating_add(1);
+        let has_waited = now.since(outdated.since) >= PATIENCE && outdated.ticks >= TICKS_MIN;
+        if has_waited && !std::mem::replace(&mut outdated.is_reported, true) {
             let node = self.me.node().0;
             tracing::error!(
                 node, by = %outdated.proof.by, ends_with = self.loaded, stored = outdated.proof.stored,
