@@ -34,6 +34,10 @@ const KEPT: &[u64] = &[
     // Two entries opened a session for one client behind a NAT. The first one took the introduction
     // of the second out of the unordered set.
     18442245983965799278,
+    // The leader took such a copy out of its set, and left it in its queue.
+    18442261181768973794,
+    // Nodes that got the new program after the faults did not ask the name server.
+    18442244228555846998,
     // Late votes for a leader elected a second process with its identity in the same term.
     18442243751765312595,
     // A late copy of an Append caused the fetch of a body that had already left the log. A new

@@ -196,7 +196,7 @@ impl Bodies {
         };
         // Behind a NAT this node's copy of a request for a session has another identity. The node
         // has then fetched the leader's copy too, unless the body is empty.
-        let own = if entry.request.opens_session() && (waiting.is_none() || entry.needs_body()) {
+        let own = if entry.request.opens_session() && waiting.as_ref().is_none_or(|waiting| waiting.is_ordered) {
             self.return_paths.own_copy(&entry.request).and_then(|copy| self.unordered.take(&copy))
         } else {
             None
