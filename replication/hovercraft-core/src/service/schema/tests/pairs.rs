@@ -105,7 +105,9 @@ impl Type {
             1 => Self::Option(Self::draw(rng, depth - 1).into()),
             2 => Self::Seq(Self::draw(rng, depth - 1).into()),
             3 => Self::Map([(); 2].map(|()| Self::draw(rng, depth - 1)).into()),
-            4 => Self::Tuple((0..rng.random_range(1..3)).map(|_| Self::draw(rng, depth - 1)).collect()),
+            // No struct gets so many fields. One of equal length may name the elements of a tuple,
+            // and a meaning by names cannot express that.
+            4 => Self::Tuple((0..rng.random_range(6..8)).map(|_| Self::draw(rng, depth / 2)).collect()),
             5 => Self::Newtype(Self::draw(rng, depth - 1).into()),
             6..9 => Self::Struct(named(rng)),
             _ => Self::Enum(named(rng)),
