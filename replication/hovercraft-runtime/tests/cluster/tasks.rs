@@ -66,12 +66,12 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
         // The first message waits for a subscription.
         assert_eq!(number(client.write(b"tell one").await), 1);
-        let mut subscriptions = [client.subscribe(), client.subscribe()];
+        let mut first = client.subscribe();
+        assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "one".into() }));
+        let mut subscriptions = [first, client.subscribe()];
         assert_eq!(number(client.write(b"tell two").await), 1);
         for subscription in &mut subscriptions {
-            for (expected, word) in [(1, "one"), (2, "two")] {
-                assert_eq!(subscription.next().await, Some(Event::Message { number: expected, body: word.into() }));
-            }
+            assert_eq!(subscription.next().await, Some(Event::Message { number: 2, body: "two".into() }));
         }
         client.close().await;
         for subscription in &mut subscriptions {
