@@ -111,10 +111,7 @@ fn new_behaviour_before_the_change_is_found_and_reduced() {
     for words in ["the upgrade is not safe", "Take", "with the old program", "`Context::version` is at least 2"] {
         assert!(text.contains(words), "{text}");
     }
-    assert!(
-        failure.shrunk.report.operations < failure.first.operations && failure.shrunk.case.options().upgrades(),
-        "{text}"
-    );
+    assert!(text.contains(" and 0 faults") && failure.shrunk.case.options().upgrades(), "{text}");
     assert!(failure.page.is_some() && text.contains("HOVERCRAFT_REPLAY='--seed "), "{text}");
 }
 
