@@ -38,6 +38,7 @@ macro_rules! invariant {
 
 mod address;
 pub mod client;
+pub mod congestion;
 mod counters;
 mod digest;
 pub mod feedback;

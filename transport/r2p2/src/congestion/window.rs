@@ -1,0 +1,230 @@
+//! The congestion window of one sender.
+
+use std::time::Duration;
+
+use super::TARGET_DELAY;
+use crate::Instant;
+
+/// Longest [pause](Window::pause) for one message, so that a sender notices the end of an overload.
+pub const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Time without a decrease after which the window doubles again. Growth by one unit would take
+/// minutes to fill a long path.
+const CALM: Duration = Duration::from_secs(1);
+
+/// The scale of a [`Window`]. The sender chooses what the numbers count, for example bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WindowLimits {
+    /// Growth in one round trip, and the size below which no loss brings the window. At least 1.
+    pub unit: usize,
+    /// Size at the start.
+    pub initial: usize,
+    /// Least size (at least 1). A sender must [pause](Window::pause) to be slower than one message
+    /// in each round trip.
+    pub min: usize,
+    /// Greatest size (at least `min`).
+    pub max: usize,
+}
+
+/// A message whose flight has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct InFlight {
+    /// Time at which the message was sent.
+    pub sent: Instant,
+    /// The room that the message took in the window.
+    pub cost: usize,
+    /// The cost of all messages in flight, including this one.
+    pub total: usize,
+}
+
+/// Limits what one sender has in flight. The limit grows to bandwidth times delay.
+///
+/// | event | the window |
+/// |---|---|
+/// | acknowledgement, while the window was full | grows by one unit for each round trip, but by at most a tenth of a message. Before the first decrease and after a calm second, it doubles instead |
+/// | acknowledgement with a queue | shrinks by the queue's share of the round trip, at most by half, as in Swift (SIGCOMM 2020) |
+/// | refusal | halves |
+/// | loss | shrinks by the lost message, so random loss costs little |
+///
+/// # Invariants
+///
+/// - Messages that were in flight together cause one decrease for a queue. Their loss halves the
+///   window at most.
+/// - One message may always be in flight, whatever it costs.
+/// - Loss alone never makes a sender pause. [The leader dies, and its clients pause long after the
+///   election.]
+#[derive(Clone, Debug)]
+pub struct Window {
+    unit: f64,
+    min: f64,
+    max: f64,
+    size: f64,
+    /// Latest time at which the window had no room for a message.
+    filled: Option<Instant>,
+    /// Time of the latest decrease for a queue or a refusal. The messages that were sent before it
+    /// do not reflect it yet.
+    shrunk: Option<Instant>,
+    /// Time of the first loss in the latest flight that had one, and half of the size before it.
+    loss: Option<(Instant, f64)>,
+}
+
+impl Window {
+    /// Creates a window of the initial size.
+    pub fn new(limits: WindowLimits) -> Self {
+        let min = limits.min.max(1) as f64;
+        let max = (limits.max as f64).max(min);
+        let size = (limits.initial as f64).clamp(min, max);
+        Self { unit: limits.unit.max(1) as f64, min, max, size, filled: None, shrunk: None, loss: None }
+    }
+
+    /// Returns the size, rounded down.
+    pub const fn size(&self) -> usize {
+        self.size as usize
+    }
+
+    /// Returns whether a message of `cost` may join messages that cost `in_flight` together.
+    ///
+    /// The window grows only while it limits its sender, and it learns that from this call. [A calm
+    /// sender collects a huge window, and uses it in one burst.]
+    #[inline]
+    pub fn admits(&mut self, now: Instant, in_flight: usize, cost: usize) -> bool {
+        let fits = in_flight.saturating_add(cost) as f64 <= self.size;
+        if !fits {
+            self.filled = Some(now);
+        }
+        fits || in_flight == 0
+    }
+
+    /// Records that a message has arrived. `queue` is the excess of a standing queue on its way.
+    #[inline]
+    pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
+        if let Some(excess) = queue {
+            let share = excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
+            return self.shrink(now, message, 1.0 - share.min(0.5));
+        }
+        if self.filled < Some(message.sent) && self.size >= self.unit && !mutated!(UnusedWindowGrows) {
+            return;
+        }
+        let cost = message.cost as f64;
+        let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
+        let step = match self.shrunk.max(self.loss.map(|(at, _)| at)).is_none_or(is_calm) {
+            true => cost,
+            // Thousands of senders with tiny windows would double the load with a whole unit each.
+            false => (cost * self.unit / self.size).min(cost.max(self.unit) / 10.0),
+        };
+        self.size = (self.size + step).min(self.max);
+    }
+
+    /// Records that the receiver had no room for a message, or no time.
+    pub fn refused(&mut self, now: Instant, message: InFlight) {
+        self.shrink(now, message, 0.5);
+    }
+
+    /// Records that a message got no acknowledgement in time.
+    pub fn lost(&mut self, now: Instant, message: InFlight) {
+        if mutated!(TimeoutsPause) {
+            return self.refused(now, InFlight { sent: Instant::FAR_FUTURE, ..message });
+        }
+        let cost = message.cost as f64;
+        let begun = self.loss.filter(|(at, _)| message.sent < *at);
+        let (_, half) = *self.loss.insert(begun.unwrap_or((now, self.size / 2.0)));
+        let floor = half.max(cost).max(self.unit).max(self.min);
+        self.size = self.size.min((self.size - cost).max(floor));
+    }
+
+    /// Returns the time by which a message of `cost` must take longer than its `round_trip`,
+    /// because it exceeds the window. It is at most [`PAUSE_MAX`].
+    #[inline]
+    pub fn pause(&self, cost: usize, round_trip: Duration) -> Duration {
+        if cost as f64 <= self.size || self.shrunk.is_none() {
+            return Duration::ZERO;
+        }
+        let seconds = round_trip.max(TARGET_DELAY).as_secs_f64() * (cost as f64 / self.size - 1.0);
+        Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
+    }
+
+    /// Multiplies the used part of the window by `factor`, once for each flight.
+    fn shrink(&mut self, now: Instant, message: InFlight, factor: f64) {
+        if self.shrunk <= Some(message.sent) {
+            let used = self.size.min((message.total as f64).max(self.unit));
+            let min = if mutated!(WindowNeverPauses) { self.min.max(self.unit) } else { self.min };
+            (self.size, self.shrunk) = ((used * factor).max(min), Some(now));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UNIT: usize = 1000;
+
+    fn window(initial: usize) -> Window {
+        Window::new(WindowLimits { unit: UNIT, initial, min: 1, max: 100 * UNIT })
+    }
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    /// Fills the window at `sent`, and ends each message of that flight 10 ms later with `end`.
+    fn flight(window: &mut Window, sent: u64, end: impl Fn(&mut Window, Instant, InFlight)) -> usize {
+        let count = (0..).find(|count| !window.admits(at(sent), count * UNIT, UNIT)).unwrap();
+        for left in (1..=count).rev() {
+            end(window, at(sent + 10), InFlight { sent: at(sent), cost: UNIT, total: left * UNIT });
+        }
+        window.size()
+    }
+
+    fn calm(window: &mut Window, now: Instant, message: InFlight) {
+        window.acknowledged(now, message, None);
+    }
+
+    #[test]
+    fn it_doubles_at_first_and_after_a_calm_second_and_else_grows_by_a_unit() {
+        let mut window = window(10 * UNIT);
+        assert_eq!([0, 10].map(|sent| flight(&mut window, sent, calm)), [20_000, 40_000]);
+        assert_eq!(flight(&mut window, 20, Window::refused), 20_000);
+        assert!((20_900..=21_000).contains(&flight(&mut window, 30, calm)));
+        assert!([1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [40, 80, 100]);
+    }
+
+    #[test]
+    fn it_does_not_grow_while_it_is_unused() {
+        let mut window = window(10 * UNIT);
+        for sent in 0..100 {
+            assert!(window.admits(at(sent), 0, UNIT));
+            calm(&mut window, at(sent + 1), InFlight { sent: at(sent), cost: UNIT, total: UNIT });
+        }
+        assert_eq!(window.size(), 10 * UNIT);
+    }
+
+    #[test]
+    fn a_queue_takes_its_share_of_the_round_trip_once_for_each_flight() {
+        let mut window = window(40 * UNIT);
+        let queue = |millis| {
+            move |window: &mut Window, now, message| {
+                window.acknowledged(now, message, Some(Duration::from_millis(millis)))
+            }
+        };
+        assert_eq!([flight(&mut window, 0, queue(1)), flight(&mut window, 10, queue(9))], [36_000, 18_000]);
+    }
+
+    #[test]
+    fn losses_halve_it_at_most_and_cause_no_pause() {
+        let mut window = window(8 * UNIT);
+        assert_eq!([0, 10, 20, 30].map(|sent| flight(&mut window, sent, Window::lost)), [4000, 2000, 1000, 1000]);
+        assert_eq!(window.pause(5 * UNIT, Duration::from_millis(10)), Duration::ZERO);
+    }
+
+    #[test]
+    fn below_one_message_the_sender_pauses_for_at_most_a_second() {
+        let (mut window, round_trip) = (window(UNIT), Duration::from_millis(10));
+        let mut pauses = (0..12).map(|turn| {
+            flight(&mut window, 10 * turn, Window::refused);
+            (window.pause(UNIT, round_trip).as_secs_f64() * 1000.0).round() as u64
+        });
+        assert_eq!((pauses.next(), pauses.next(), pauses.last()), (Some(10), Some(30), Some(1000)));
+        assert_eq!(flight(&mut window, 5000, calm), 101, "a long pause is no calm");
+    }
+}
