@@ -1,183 +1,209 @@
-//! Goodput and latency under overload, with and without the gateway.
+//! Goodput, latency and fairness under overload.
 //!
 //! ```text
 //! cargo bench -p simulator --bench overload
+//! cargo bench -p simulator --bench overload -- 200c,100us,x3 10000c,50ms
 //! ```
 //!
-//! The bench runs the real cores in virtual time: 200 clients and three nodes that need 5 µs for
-//! each datagram they read. So the leader is the bottleneck of the group. Requests arrive at random
-//! times (Poisson), whether earlier ones have been answered or not. A client gives up a request
-//! that is not answered within 50 ms. The bench first finds the peak without a gateway, and then
-//! offers three times that load. The gateway and the clients cost no time here.
+//! The bench runs the real cores in virtual time; see [`simulator::overload`]. Three nodes need
+//! 5 µs for each datagram and 10 µs for each batch. For each row it first finds the peak in a closed
+//! loop. Then the clients offer a multiple of the peak, whether earlier operations have been
+//! answered or not. At last they offer half the peak until the cluster is back to normal.
 //!
-//! *goodput* counts operations answered in time. *admitted* is the time that the group holds an
-//! operation: from the moment when the first copy leaves the gateway (or the client, without a
-//! gateway) until the answer leaves a node. It includes operations that clients gave up.
+//! The name of a row has the number of clients, the service time, the time after which clients give
+//! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows
+//! that count for the goals in the last table.
+//!
+//! Latencies begin at the first sending, and include operations that got no answer. Clients that
+//! give up after 10 s have a backlog to send, so their recovery counts for no goal.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::time::Duration;
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
-use r2p2::client::{Kind, Outcome, Route};
-use r2p2::wire::{Header, Packet};
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
-use simulator::registers::Request;
-use simulator::{Flight, Party, Registers, World, WorldConfig};
+use r2p2::client::Kind;
+use r2p2::congestion::TARGET_DELAY;
+use simulator::overload::{Setup, Trial};
 
-const CLIENTS: usize = 200;
-const PROCESSING: Duration = Duration::from_micros(5);
-const PATIENCE: Duration = Duration::from_millis(50);
-const WARM: Duration = Duration::from_millis(100);
-const MEASURED: Duration = Duration::from_millis(200);
+const US: Duration = Duration::from_micros(1);
+const MS: Duration = Duration::from_millis(1);
+const IMPATIENT: Duration = Duration::from_millis(50);
+const PATIENT: Duration = Duration::from_secs(10);
 
-fn main() {
-    println!("3 nodes, {PROCESSING:?} per datagram; clients give up after {PATIENCE:?}");
-    println!(
-        "{:<34} {:>10} {:>10} {:>12} {:>14} {:>14}",
-        "", "offered/s", "goodput/s", "given up/s", "admitted p50", "admitted p99"
-    );
-    let mut peak = (0.0, 0.0);
-    for offered in [20e3, 40e3, 45e3, 50e3, 55e3, 60e3] {
-        let run = run(offered, None);
-        print("without gateway", offered, &run);
-        if run.goodput > peak.1 {
-            peak = (offered, run.goodput);
-        }
-    }
-    let offered = peak.1 * 3.0;
-    println!("\npeak {:.0}/s; offered load is three times that:", peak.1);
-    let count = |in_flight_max| GatewayConfig { in_flight_max, ..GatewayConfig::default() };
-    let delay = |micros| GatewayConfig {
-        in_flight_max: 65_536,
-        delay_target: Some(Duration::from_micros(micros)),
-        ..GatewayConfig::default()
-    };
-    for (name, gateway) in [
-        ("without gateway", None),
-        ("gateway, 32 in flight", Some(count(32))),
-        ("gateway, 256 in flight", Some(count(256))),
-        ("gateway, delay target 2 ms", Some(delay(2_000))),
-    ] {
-        let run = run(offered, gateway);
-        print(name, offered, &run);
-        println!("{:<34} {:>9.1} % of the peak", "", run.goodput / peak.1 * 100.0);
+/// One trial.
+struct Row {
+    name: String,
+    /// The part of the name that determines the peak.
+    cluster: String,
+    setup: Setup,
+    load: f64,
+    has_goals: bool,
+}
+
+impl Row {
+    /// Creates a row. `variant` names the changes that the caller makes to the setup.
+    fn new(variant: &str, clients: usize, service_time: Duration, give_up: Duration, load: f64) -> Self {
+        let mut setup = Setup::new(1, clients, service_time);
+        setup.world.client.give_up = give_up;
+        let name = format!("{variant} {clients}c {service_time:?} {give_up:?} x{load}").replace('µ', "u");
+        let cluster = format!("{variant} {} {service_time:?}", clients.min(16));
+        Self { name, cluster, setup, load, has_goals: false }
     }
 }
 
-fn print(name: &str, offered: f64, run: &Run) {
-    println!(
-        "{name:<34} {offered:>10.0} {:>10.0} {:>12.0} {:>11.0} µs {:>11.0} µs",
-        run.goodput,
-        run.given_up,
-        run.quantile(0.5),
-        run.quantile(0.99)
-    );
-}
-
-struct Run {
-    goodput: f64,
-    given_up: f64,
-    /// Sorted, in nanoseconds.
-    admitted: Vec<u64>,
-}
-
-impl Run {
-    fn quantile(&self, share: f64) -> f64 {
-        let at = ((self.admitted.len() as f64 * share) as usize).min(self.admitted.len().saturating_sub(1));
-        self.admitted.get(at).map_or(f64::NAN, |nanos| *nanos as f64 / 1e3)
-    }
-}
-
-/// When each operation, named by session and seq, reached the group, and how long the group held
-/// it.
-#[derive(Default)]
-struct Seen {
-    began: BTreeMap<(u64, u64), u64>,
-    took: Vec<u64>,
-    measuring: bool,
-}
-
-impl Seen {
-    fn look(&mut self, flight: &Flight<'_>, has_gateway: bool) {
-        let frontend = if has_gateway { Party::Gateway } else { flight.from };
-        let is_request = flight.what == "request" && flight.from == frontend && matches!(flight.to, Party::Node(1));
-        let is_answer = flight.what == "response" && matches!(flight.to, Party::Client(_));
-        if !is_request && !is_answer {
-            return;
-        }
-        let header = Packet::new_checked(&flight.packet[..]).and_then(|packet| Header::parse(&packet));
-        let Some(session) = header.ok().and_then(|header| header.extensions.session) else { return };
-        let name = (session.client, session.seq);
-        if is_request {
-            self.began.entry(name).or_insert(flight.at.as_nanos());
-        } else if let Some(began) = self.began.insert(name, u64::MAX).filter(|began| *began != u64::MAX)
-            && self.measuring
-        {
-            self.took.push(flight.at.as_nanos() - began);
-        }
-    }
-}
-
-fn run(offered: f64, gateway: Option<GatewayConfig>) -> Run {
-    let mut config = WorldConfig::new(1, 3);
-    config.clients = CLIENTS;
-    config.network.processing = PROCESSING;
-    config.client.give_up = PATIENCE;
-    config.client.outstanding_max = 4096;
-    config.client.held_max = 4096;
-    let has_gateway = gateway.is_some();
-    if has_gateway {
-        config.client.fan_out = Route::Group;
-        config.client.unicast_after = AROUND_GATEWAY_AFTER;
-        config.client.packet_max -= r2p2::FORWARDED_LEN;
-    }
-    config.gateway = gateway;
-    let mut world = World::new(config, Registers::default);
-    world.elect();
-    // Open all sessions first: without a session a client is neither refused nor late.
-    for client in 0..CLIENTS {
-        world.submit(client, Kind::Read, Request::Get(0).encode());
-        world.run_for(Duration::from_millis(2));
-        world.completions(client);
-    }
-    let seen = Rc::new(RefCell::new(Seen::default()));
-    let shared = Rc::clone(&seen);
-    world.lose_when(move |flight| {
-        shared.borrow_mut().look(flight, has_gateway);
-        false
-    });
-    let mut rng = SmallRng::seed_from_u64(5);
-    let begin = world.now();
-    let mut next = begin;
-    let (mut answered, mut given_up) = (0_u64, 0_u64);
-    while world.now().since(begin) < WARM + MEASURED {
-        let measuring = world.now().since(begin) >= WARM;
-        seen.borrow_mut().measuring = measuring;
-        while next <= world.now() {
-            let client = rng.random_range(0..CLIENTS);
-            // A client with too many operations in flight refuses a new one. That counts as not
-            // answered.
-            let request = Request::Add(rng.random_range(0..64), 1);
-            given_up += u64::from(world.try_submit(client, Kind::Write, request.encode()).is_err() && measuring);
-            next += Duration::from_nanos((-1e9 / offered * (1.0 - rng.random::<f64>()).ln()) as u64);
-        }
-        let wait = next.since(world.now());
-        world.run_for(wait);
-        for client in 0..CLIENTS {
-            for (_, completion) in world.completions(client) {
-                if measuring {
-                    answered += u64::from(matches!(completion.outcome, Outcome::Ok(_)));
-                    given_up += u64::from(!matches!(completion.outcome, Outcome::Ok(_)));
-                }
+fn rows() -> Vec<Row> {
+    let mut rows = Vec::new();
+    for service_time in [US, 100 * US, MS] {
+        for clients in [1, 4, 200, 10_000] {
+            for (give_up, load) in
+                [IMPATIENT, PATIENT].into_iter().flat_map(|at| [0.8, 1.5, 3.0, 10.0].map(|x| (at, x)))
+            {
+                let has_goals = clients >= 4 && (clients <= 200 || service_time == US);
+                rows.push(Row { has_goals, ..Row::new("writes", clients, service_time, give_up, load) });
             }
         }
     }
-    let mut admitted = std::mem::take(&mut seen.borrow_mut().took);
-    admitted.sort_unstable();
-    let seconds = MEASURED.as_secs_f64();
-    Run { goodput: answered as f64 / seconds, given_up: given_up as f64 / seconds, admitted }
+    let mut add = |variant: &str, clients, service_time, give_up, change: &dyn Fn(&mut Setup)| {
+        for load in [0.8, 3.0] {
+            let mut row = Row::new(variant, clients, service_time, give_up, load);
+            change(&mut row.setup);
+            rows.push(row);
+        }
+    };
+    for clients in [4, 200] {
+        add("reads", clients, 100 * US, IMPATIENT, &|setup| setup.kind = Kind::Read);
+        add("direct-reads", clients, 100 * US, IMPATIENT, &|setup| {
+            (setup.kind, setup.world.client.direct_reads) = (Kind::Read, true);
+        });
+        add("disk-5ms", clients, 100 * US, PATIENT, &|setup| {
+            setup.world.node.durable = true;
+            (setup.world.disk.latency, setup.world.disk.jitter) = (5 * MS, Duration::ZERO);
+        });
+        for (queue, queue_max) in [("queue-64kB", 64 << 10), ("queue-1MB", 1 << 20)] {
+            for (length, len) in [("1kB", 1_000), ("32kB", 32_000)] {
+                add(&format!("100Mbit {queue} {length}"), clients, US, PATIENT, &|setup| {
+                    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), queue_max);
+                    setup.len = len;
+                });
+            }
+        }
+        add("far-clients", clients, 100 * US, PATIENT, &|setup| setup.client_distance = 15 * MS);
+        add("far-followers", clients, 100 * US, PATIENT, &|setup| setup.follower_distance = 15 * MS);
+    }
+    add("gateway sessionless", 200, US, IMPATIENT, &|setup| {
+        let world = &mut setup.world;
+        world.gateway = Some(GatewayConfig { in_flight_max: 256, ..GatewayConfig::default() });
+        (world.plain_clients, world.client.unicast_after) = (world.clients, AROUND_GATEWAY_AFTER);
+        world.client.packet_max -= r2p2::FORWARDED_LEN;
+    });
+    rows
+}
+
+/// A figure with a goal, and its worst value so far.
+struct Goal {
+    figure: &'static str,
+    limit: f64,
+    /// Whether the figure must be at least `limit`. Otherwise it must be at most that.
+    is_minimum: bool,
+    /// Returns the figure of a trial with this peak, if the row counts for the goal.
+    of: fn(&Row, f64, &Trial) -> Option<f64>,
+    worst: Option<(f64, String)>,
+}
+
+impl Goal {
+    fn at_least(figure: &'static str, limit: f64, of: fn(&Row, f64, &Trial) -> Option<f64>) -> Self {
+        Self { figure, limit, is_minimum: true, of, worst: None }
+    }
+
+    fn at_most(figure: &'static str, limit: f64, of: fn(&Row, f64, &Trial) -> Option<f64>) -> Self {
+        Self { is_minimum: false, ..Self::at_least(figure, limit, of) }
+    }
+
+    fn is_worse(&self, value: f64, than: f64) -> bool {
+        if self.is_minimum { value < than } else { value > than }
+    }
+
+    fn note(&mut self, row: &Row, peak: f64, trial: &Trial) {
+        if let Some(value) = (self.of)(row, peak, trial)
+            && self.worst.as_ref().is_none_or(|(worst, _)| self.is_worse(value, *worst))
+        {
+            self.worst = Some((value, row.name.clone()));
+        }
+    }
+
+    fn print(&self) {
+        let Some((worst, row)) = &self.worst else { return };
+        let goal = format!("{} {}", if self.is_minimum { "at least" } else { "at most" }, self.limit);
+        let verdict = if self.is_worse(*worst, self.limit) { "MISSED" } else { "met" };
+        println!("{:<52} {goal:<13} {worst:>8.2}  {verdict:<6}  {row}", self.figure);
+    }
+}
+
+fn goals() -> Vec<Goal> {
+    vec![
+        Goal::at_least("goodput under overload, % of the peak", 90.0, |row, peak, trial| {
+            (row.load > 1.0).then(|| 100.0 * trial.loaded.goodput() / peak)
+        }),
+        Goal::at_most(
+            "p99 at 3 times, 200 clients, up to 100 µs, in ms",
+            millis(5 * TARGET_DELAY),
+            |row, _, trial| {
+                let counts = row.load == 3.0 && row.setup.world.clients == 200 && row.setup.service_time <= 100 * US;
+                counts.then(|| millis(trial.loaded.latency(0.99)))
+            },
+        ),
+        Goal::at_least("Jain's fairness among 200 clients", 0.9, |row, _, trial| {
+            (row.setup.world.clients == 200).then(|| trial.loaded.fairness())
+        }),
+        Goal::at_most("back to normal, in s", 2.0, |row, _, trial| {
+            let seconds = trial.recovery.map_or(f64::INFINITY, |time| time.as_secs_f64());
+            (row.setup.world.client.give_up == IMPATIENT).then_some(seconds)
+        }),
+        Goal::at_least("goodput at 80 % load, % of the offered load", 97.0, |row, peak, trial| {
+            (row.load < 1.0).then(|| 100.0 * trial.loaded.goodput() / (peak * row.load))
+        }),
+        Goal::at_most("elections and expired sessions", 0.0, |_, _, trial| {
+            Some((trial.elections + trial.expired_sessions) as f64)
+        }),
+    ]
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+fn print(row: &Row, peak: f64, trial: &Trial) {
+    let Trial { loaded, recovery, elections, expired_sessions } = trial;
+    let outcomes: Vec<String> = loaded.outcomes().iter().map(|(outcome, count)| format!("{count} {outcome}")).collect();
+    println!(
+        "{:<45}{} {peak:>7.0} {:>6.1} % {:>8.2} {:>8.2} {:>5.2} {:>8} {elections:>6} {expired_sessions:>7}  {}",
+        row.name,
+        if row.has_goals { '*' } else { ' ' },
+        100.0 * loaded.goodput() / peak,
+        millis(loaded.latency(0.5)),
+        millis(loaded.latency(0.99)),
+        loaded.fairness(),
+        recovery.map_or("never".to_owned(), |time| format!("{:.2} s", time.as_secs_f64())),
+        outcomes.join(", ")
+    );
+}
+
+fn main() {
+    #[expect(clippy::disallowed_methods, reason = "the arguments only select rows")]
+    let wanted: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with("--")).collect();
+    let is_wanted = |name: &str| {
+        let has_all = |words: &String| words.split([',', ' ']).all(|word| name.split(' ').any(|own| own == word));
+        wanted.is_empty() || wanted.iter().any(has_all)
+    };
+    let (mut goals, mut peaks) = (goals(), BTreeMap::new());
+    println!("{:<46}  peak/s  goodput   p50 ms   p99 ms  Jain recovery  terms expired  outcomes", "");
+    for row in rows().iter().filter(|row| is_wanted(&row.name)) {
+        let peak = *peaks.entry(row.cluster.clone()).or_insert_with(|| row.setup.peak());
+        let trial = row.setup.trial(peak, row.load);
+        print(row, peak, &trial);
+        goals.iter_mut().filter(|_| row.has_goals).for_each(|goal| goal.note(row, peak, &trial));
+    }
+    println!("\n{:<52} {:<13} {:>8}  {:<6}  in row", "figure", "goal", "worst", "");
+    goals.iter().for_each(Goal::print);
 }

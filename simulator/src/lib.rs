@@ -10,6 +10,7 @@ mod event;
 pub mod flight;
 pub mod fuzz;
 pub mod network;
+pub mod overload;
 pub mod page;
 mod panics;
 pub mod pcap;

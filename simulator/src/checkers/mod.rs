@@ -127,6 +127,7 @@ pub type Classifier = fn(u32, &[u8]) -> Class;
 /// All checkers of a world.
 #[derive(Debug)]
 pub struct Checkers {
+    are_on: bool,
     mode: Mode,
     limits: Limits,
     digest_key: DigestKey,
@@ -166,6 +167,7 @@ impl Checkers {
     /// `config`, and `classifiers` has the version and the classifier of each program.
     pub fn new(config: &NodeConfig, first: &Membership, classifiers: Vec<(u32, Classifier)>) -> Self {
         Self {
+            are_on: true,
             mode: config.mode,
             limits: config.limits,
             digest_key: config.digest_key,
@@ -199,6 +201,16 @@ impl Checkers {
             callbacks: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
+    }
+
+    /// Returns the same checkers, which the world consults only if `are_on` is set.
+    pub(crate) fn switched(self, are_on: bool) -> Self {
+        Self { are_on, ..self }
+    }
+
+    /// Returns whether the world checks the states, entries and packets of nodes.
+    pub(crate) fn are_on(&self) -> bool {
+        self.are_on
     }
 
     /// Records that a process starts as this node. If it `remembers`, it has the storage of the
@@ -304,7 +316,9 @@ impl Checkers {
 
     /// Records a packet that a client sends.
     pub fn client_sends(&mut self, from: Address, packet: &Bytes) {
-        self.stated.sends(from, packet);
+        if self.are_on {
+            self.stated.sends(from, packet);
+        }
     }
 
     /// Records that a process starts as this aggregator.

@@ -14,6 +14,9 @@ mod latency;
 mod link;
 mod sockets;
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -35,8 +38,10 @@ pub struct Network {
     up: Vec<Link>,
     /// Links from the switch to each host.
     down: Vec<Link>,
+    /// Further delay between each host and the switch, in each direction.
+    distances: Vec<Duration>,
     /// Arrival time of the last datagram that kept its order, by sender and receiver.
-    last: Vec<Instant>,
+    last: BTreeMap<(usize, usize), Instant>,
 }
 
 /// A random generator for each kind of decision. If a configuration does without one of them, all
@@ -75,7 +80,8 @@ impl Network {
             },
             up: vec![Link::default(); hosts],
             down: vec![Link::default(); hosts],
-            last: vec![Instant::ZERO; hosts * hosts],
+            distances: vec![Duration::ZERO; hosts],
+            last: BTreeMap::new(),
         }
     }
 
@@ -94,6 +100,11 @@ impl Network {
         self.config = config;
     }
 
+    /// Sets the time that datagrams from and to a host take in addition to their latency.
+    pub fn set_distance(&mut self, host: usize, one_way: Duration) {
+        self.distances[host] = one_way;
+    }
+
     /// Adds a datagram of `len` bytes to the sender's link, once for all its receivers. Returns
     /// when it has left, or `None` if the queue is full.
     pub fn depart(&mut self, now: Instant, from: usize, len: usize) -> Option<Instant> {
@@ -108,6 +119,9 @@ impl Network {
     pub fn cross(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Crossing {
         let lost = happens(&mut self.randomness.loss, self.config.loss);
         let copied = happens(&mut self.randomness.copies, self.config.duplicate);
+        let distance =
+            |host: Option<usize>| host.filter(|_| from != to).map_or(Duration::ZERO, |at| self.distances[at]);
+        let departed = departed + distance(from) + distance(to);
         let at = self.arrival(departed, from, to);
         let copy_at = copied.then(|| departed + self.config.latency.draw(&mut self.randomness.copies));
         Crossing { lost, at, copy_at }
@@ -129,7 +143,7 @@ impl Network {
     fn arrival(&mut self, departed: Instant, from: Option<usize>, to: Option<usize>) -> Instant {
         let mut at = departed + self.delay();
         if let (true, Some(from), Some(to)) = (self.config.in_order, from, to) {
-            let last = &mut self.last[from * self.up.len() + to];
+            let last = self.last.entry((from, to)).or_default();
             at = at.max(*last);
             *last = at;
         }
@@ -139,7 +153,7 @@ impl Network {
         at
     }
 
-    fn delay(&mut self) -> std::time::Duration {
+    fn delay(&mut self) -> Duration {
         let delay = self.config.latency.draw(&mut self.randomness.latency);
         if happens(&mut self.randomness.spikes, self.config.spikes) { delay + self.config.spike } else { delay }
     }
@@ -151,8 +165,6 @@ fn happens(rng: &mut SmallRng, share: f64) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     const US: Duration = Duration::from_micros(1);
@@ -173,6 +185,14 @@ mod tests {
         assert_eq!(network.cross(departed, Some(0), Some(1)), expected);
         assert!(!network.has_links());
         assert_eq!(network.arrive(expected.at, 1, 1500), Some(expected.at));
+    }
+
+    #[test]
+    fn a_distant_host_is_far_from_all_others_in_both_directions() {
+        let mut network = network(NetworkConfig { latency: Latency::Constant(US), ..NetworkConfig::default() });
+        network.set_distance(1, 10 * US);
+        let takes = [(0, 1), (1, 0), (1, 1)].map(|(from, to)| network.cross(Instant::ZERO, Some(from), Some(to)).at);
+        assert_eq!(takes, [11, 11, 1].map(|micros| Instant::ZERO + micros * US));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::mem::take;
 
 use hovercraft_core::MemberId;
+use r2p2::Instant;
 
 use super::addresses::PEER_PORT;
 use super::transit::Datagram;
@@ -26,6 +27,8 @@ pub(super) struct Backlog {
     sockets: Sockets<Datagram>,
     /// Whether the node is processing a datagram.
     is_reading: bool,
+    /// Time until which the last batch occupies the processor.
+    busy_until: Instant,
     /// Changes with each process, so that a new process does not finish a read of an old one.
     generation: u64,
     /// For each kind of [`Notice`], whether one waits.
@@ -76,6 +79,16 @@ impl Backlog {
         begins.then_some(self.generation)
     }
 
+    /// Keeps the processor busy, so that no read begins before `until`.
+    pub(super) fn occupy(&mut self, until: Instant) {
+        self.busy_until = until;
+    }
+
+    /// Returns the earliest time at which a read can begin.
+    pub(super) fn busy_until(&self) -> Instant {
+        self.busy_until
+    }
+
     /// Ends a read. Returns whether the node takes datagrams now. A paused node begins another read
     /// when it resumes.
     pub(super) fn end_read(&mut self, generation: u64) -> bool {
@@ -116,7 +129,6 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use r2p2::Instant;
     use r2p2::server::Via;
 
     use super::super::addresses::{member, peer_address};

@@ -68,6 +68,9 @@ pub struct WorldConfig {
     /// Whether each process of a service with partitions draws a number of workers, and gets a
     /// [`Twin`](crate::workers::Twin) with these. The twin's service is created with the node id 0.
     pub workers: bool,
+    /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
+    /// with thousands of clients does without them.
+    pub checks: bool,
     /// Whether a violated invariant ends the run ([`World::violation`](crate::World::violation)).
     /// Otherwise it panics.
     pub collect: bool,
@@ -106,6 +109,7 @@ impl WorldConfig {
             loopback: true,
             read_at_once: 1,
             workers: false,
+            checks: true,
             collect: false,
             recording: None,
         }

@@ -113,6 +113,11 @@ pub struct HostSettings {
     /// Processing time for each datagram. `None` for that of the
     /// [network's configuration](crate::NetworkConfig::processing).
     pub processing: Option<Duration>,
+    /// Further processor time for each datagram that the node receives or sends in a
+    /// [batch](WorldConfig::read_at_once). It delays the next batch.
+    pub datagram_time: Duration,
+    /// Time that the service needs for each request, on a thread of its own. Later work waits.
+    pub service_time: Duration,
     /// Time after which the node learns that its service has executed an entry, as with a service on
     /// another thread.
     pub service_delay: Duration,
@@ -289,6 +294,17 @@ impl Host {
     /// Returns the processing time for each datagram, which is `usual` unless the host has its own.
     pub(super) fn processing(&self, usual: Duration) -> Duration {
         self.settings.processing.unwrap_or(usual)
+    }
+
+    /// Returns whether reading costs the node no time, if other hosts need `usual`.
+    pub(super) fn reads_at_once(&self, usual: Duration) -> bool {
+        self.processing(usual).is_zero() && self.settings.datagram_time.is_zero()
+    }
+
+    /// Charges the processor for the datagrams that were sent and received since the counts `before`.
+    pub(super) fn charge(&mut self, now: Instant, before: Packets) {
+        let count = self.packets.sent + self.packets.received - before.sent - before.received;
+        self.backlog.occupy(now + self.settings.datagram_time * count as u32);
     }
 
     /// Returns the address that has replaced `first`, one of the host's first addresses.
@@ -486,7 +502,7 @@ impl Host {
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
         let mut drained = Drained::new();
         drained.end = self.take_outputs(now, checkers, &mut drained);
-        if drained.found.is_ok() {
+        if drained.found.is_ok() && checkers.are_on() {
             // A node that crashes or stops in the middle of its work may leave its queues unsettled.
             let is_settled = matches!(drained.end, End::Waits(_));
             drained.found = self
@@ -509,7 +525,11 @@ impl Host {
                 *left = less;
             }
             match output {
-                Output::Apply(work) => process.apply(now, work, self.volume.archive(), checkers, drained),
+                Output::Apply(work) => {
+                    if let Some(work) = process.enqueue(now, work, self.settings.service_time) {
+                        process.apply(now, work, self.volume.archive(), checkers, drained);
+                    }
+                }
                 Output::Archive(work) => {
                     drained.archive = drained.archive.or(self.volume.archive().push(Job::Work(work)))
                 }
@@ -528,10 +548,13 @@ impl Host {
                     }
                 }
                 Output::Stop(reason) => return End::Stopped(reason),
+                Output::Timeout(..) if process.service_due() <= now => {
+                    process.serve(now, self.volume.archive(), checkers, drained);
+                }
                 Output::Timeout(..) if self.settings.service_delay.is_zero() && process.owes_report() => {
                     process.report_applied(now);
                 }
-                Output::Timeout(deadline, _) => return End::Waits(deadline),
+                Output::Timeout(deadline, _) => return End::Waits(deadline.min(process.service_due())),
                 output @ (Output::Peers { .. } | Output::Client { .. }) => {
                     // The leader may begin a membership change before it has no more outputs.
                     if let Output::Peers { to: to @ Destination::Aggregator { .. }, packet } = &output
@@ -548,7 +571,7 @@ impl Host {
 
     /// Runs the checkers for the state of the node. `is_settled`: the node has no more outputs.
     pub(super) fn check_state(&mut self, is_settled: bool, checkers: &mut Checkers) -> checkers::Result {
-        let Some(process) = &mut self.process else { return Ok(()) };
+        let Some(process) = self.process.as_mut().filter(|_| checkers.are_on()) else { return Ok(()) };
         process.check()?;
         checkers.acted(process.node())?;
         if is_settled {

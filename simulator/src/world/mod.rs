@@ -30,6 +30,7 @@ mod outside;
 mod process;
 mod program;
 mod role_host;
+mod service_thread;
 mod tally;
 mod timeline;
 mod timer;
@@ -37,6 +38,7 @@ mod traffic;
 mod transit;
 mod volume;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -102,6 +104,8 @@ pub struct World {
     transit: Transit,
     hosts: Vec<Host>,
     clients: Vec<ClientHost>,
+    /// The clients with completions that were not taken yet.
+    completed: BTreeSet<usize>,
     aggregators: Vec<RoleHost<Aggregator>>,
     gateway: RoleHost<Forwarder>,
     outside: Outside,
@@ -141,6 +145,7 @@ impl World {
             transit: Transit::new(&config),
             hosts: (1..=config.hosts()).map(|id| Host::new(id, &config)).collect(),
             clients: (0..config.clients).map(|number| ClientHost::new(number, &config)).collect(),
+            completed: BTreeSet::new(),
             aggregators: (0..config.aggregators).map(|_| RoleHost::new()).collect(),
             gateway: RoleHost::new(),
             outside: Outside::default(),
@@ -171,7 +176,7 @@ impl World {
     fn new_checkers(&self) -> Checkers {
         let classifiers =
             self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
-        Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers)
+        Checkers::new(&self.config.node, &first_membership(self.config.nodes), classifiers).switched(self.config.checks)
     }
 
     /// Returns the programs that hosts can run.
@@ -727,7 +732,7 @@ impl World {
     fn receive(&mut self, id: u16, datagram: Datagram) {
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
         let host = self.host_mut(id);
-        if host.node().is_none() || host.processing(processing).is_zero() && host.backlog().is_idle() {
+        if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
             self.hand_to_node(id, &datagram, true);
             return self.drive_node(id);
         }
@@ -742,7 +747,8 @@ impl World {
         let host = &mut self.hosts[slot(id)];
         if let Some(generation) = host.backlog().begin_read() {
             let wait = host.processing(self.transit.config().processing);
-            self.timeline.schedule_after(wait, ScheduledEvent::Read { node: id, generation });
+            let begins = host.backlog().busy_until().max(self.timeline.now());
+            self.timeline.schedule(begins + wait, ScheduledEvent::Read { node: id, generation });
         }
     }
 
@@ -751,6 +757,7 @@ impl World {
         if !self.host_mut(id).backlog().end_read(generation) {
             return;
         }
+        let before = self.host(id).packets();
         for number in 0..self.config.read_at_once {
             let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
             let Some((datagram, is_delayed)) = host.backlog().pop() else { break };
@@ -764,6 +771,7 @@ impl World {
             self.hand_to_node(id, &datagram, number == 0);
         }
         self.drive_node(id);
+        self.hosts[slot(id)].charge(self.timeline.now(), before);
         self.begin_read(id);
     }
 
@@ -898,12 +906,18 @@ impl World {
 
     /// Takes the client's completions since the last call, with their times.
     pub fn completions(&mut self, client: usize) -> Vec<(Instant, Completion)> {
+        self.completed.remove(&client);
         self.clients[client].take_completions()
     }
 
     /// Returns whether any client has completions that were not taken yet.
     pub fn has_completions(&self) -> bool {
-        self.clients.iter().any(ClientHost::has_completions)
+        !self.completed.is_empty()
+    }
+
+    /// Returns the first client with completions that were not taken yet.
+    pub fn client_with_completions(&self) -> Option<usize> {
+        self.completed.first().copied()
     }
 
     /// Returns whether this client has completions that were not taken yet.
@@ -969,9 +983,12 @@ impl World {
                     self.record(EventKind::Ended { client: number, ticket, outcome });
                     self.failovers.answered(now, completion.entry_index);
                     self.clients[number].complete(now, completion);
+                    self.completed.insert(number);
                 }
                 EndpointOutput::Timeout(at, _) => {
-                    self.observer.judge(now, self.clients[number].check());
+                    if self.config.checks {
+                        self.observer.judge(now, self.clients[number].check());
+                    }
                     return self.set_alarm(me, at);
                 }
             }
@@ -1205,6 +1222,11 @@ impl World {
     pub fn set_network(&mut self, network: NetworkConfig) {
         self.transit.set_config(network);
         self.observer.record_with(self.now(), EventKind::NetworkChanged, || network.to_string());
+    }
+
+    /// Moves a party away from all others: each datagram to it or from it takes `one_way` longer.
+    pub fn set_distance(&mut self, party: Party, one_way: Duration) {
+        self.transit.set_distance(party, one_way);
     }
 
     /// Sends invalid messages before this share of the messages that nodes and aggregators

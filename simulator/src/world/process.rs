@@ -11,6 +11,7 @@ use r2p2::{Address, Instant};
 
 use super::addresses::PEER_PORT;
 use super::archive::{Archive, Job};
+use super::service_thread::ServiceThread;
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::checkers::notices::{self, Knowledge};
@@ -70,6 +71,7 @@ pub(super) enum End {
 pub(super) struct Process {
     node: Node,
     applier: Applier,
+    thread: ServiceThread,
     /// A second applier with workers, which must agree with the first.
     twin: Option<Twin>,
     self_check: SelfCheck,
@@ -80,7 +82,7 @@ pub(super) struct Process {
 impl Process {
     pub(super) fn new(node: Node, applier: Applier, twin: Option<Twin>, may_halt: bool) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
-        Self { node, applier, twin, self_check, may_halt }
+        Self { node, applier, thread: ServiceThread::default(), twin, self_check, may_halt }
     }
 
     pub(super) fn node(&self) -> &Node {
@@ -110,6 +112,35 @@ impl Process {
             notices::check(self.node.me().node(), before, after)?;
         }
         Ok(())
+    }
+
+    /// Hands work to a service that needs `service_time` for each request. Returns the work if it
+    /// need not wait.
+    pub(super) fn enqueue(&mut self, now: Instant, work: Work, service_time: Duration) -> Option<Work> {
+        self.thread.push(now, work, self.node.me().node(), service_time)
+    }
+
+    /// Returns when the service finishes the oldest work that waits for it.
+    pub(super) fn service_due(&self) -> Instant {
+        self.thread.due()
+    }
+
+    /// Carries out the waiting work whose time has come.
+    pub(super) fn serve(
+        &mut self,
+        now: Instant,
+        archive: &mut Archive,
+        checkers: &mut Checkers,
+        drained: &mut Drained,
+    ) {
+        let served = |applier: &Applier| applier.counters().writes_applied + applier.counters().reads_executed;
+        while let Some((work, due)) = self.thread.pop(now) {
+            let before = served(&self.applier);
+            self.apply(now, work, archive, checkers, drained);
+            if served(&self.applier) > before {
+                self.thread.served_until(due);
+            }
+        }
     }
 
     /// Carries out work for the applier, and checks its results.
@@ -145,7 +176,7 @@ impl Process {
         if let Some(checkpoint) = checkpoint {
             self.node.handle_checkpoint(now, checkpoint);
         }
-        if let Some((index, entry, body)) = entry {
+        if let Some((index, entry, body)) = entry.filter(|_| checkers.are_on()) {
             drained.judge(checkers.applied(&self.node, index, (&entry, &body), effect, &self.applier));
         }
         if let Some((twin, work)) = twin {

@@ -2,6 +2,7 @@
 //! latency and random loss.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::server::Via;
@@ -125,6 +126,12 @@ impl Transit {
 
     pub(super) fn set_config(&mut self, config: NetworkConfig) {
         self.network.set_config(config);
+    }
+
+    pub(super) fn set_distance(&mut self, party: Party, one_way: Duration) {
+        if let Some(link) = self.link_of(party) {
+            self.network.set_distance(link, one_way);
+        }
     }
 
     /// Drops everything that one party sends to another. Returns `false` if it did so before.
