@@ -79,6 +79,11 @@ impl Backlog {
         begins.then_some(self.generation)
     }
 
+    /// Returns whether a read has begun and not ended.
+    pub(super) fn is_reading(&self) -> bool {
+        self.is_reading
+    }
+
     /// Keeps the processor busy, so that no read begins before `until`.
     pub(super) fn occupy(&mut self, until: Instant) {
         self.busy_until = until;

@@ -114,7 +114,7 @@ pub struct HostSettings {
     /// [network's configuration](crate::NetworkConfig::processing).
     pub processing: Option<Duration>,
     /// Further processor time for each datagram that the node receives or sends in a
-    /// [batch](WorldConfig::read_at_once). It delays the next batch.
+    /// [batch](WorldConfig::read_at_once). The node does nothing else until the end of its next batch.
     pub datagram_time: Duration,
     /// Time that the service needs for each request, on a thread of its own. Later work waits.
     pub service_time: Duration,
@@ -299,6 +299,11 @@ impl Host {
     /// Returns whether reading costs the node no time, if other hosts need `usual`.
     pub(super) fn reads_at_once(&self, usual: Duration) -> bool {
         self.processing(usual).is_zero() && self.settings.datagram_time.is_zero()
+    }
+
+    /// Returns whether the processor is occupied with datagrams that cost it time.
+    fn is_busy(&self) -> bool {
+        self.backlog.is_reading() && !self.settings.datagram_time.is_zero()
     }
 
     /// Charges the processor for the datagrams that were sent and received since the counts `before`.
@@ -504,7 +509,7 @@ impl Host {
         drained.end = self.take_outputs(now, checkers, &mut drained);
         if drained.found.is_ok() && checkers.are_on() {
             // A node that crashes or stops in the middle of its work may leave its queues unsettled.
-            let is_settled = matches!(drained.end, End::Waits(_));
+            let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();
             drained.found = self
                 .check_state(is_settled, checkers)
                 .and_then(|()| self.check_packets(&drained.sends, &drained.replies, checkers));
@@ -514,7 +519,14 @@ impl Host {
 
     fn take_outputs(&mut self, now: Instant, checkers: &mut Checkers, drained: &mut Drained) -> End {
         let (uptime, time_of_day, now) = (now.since(Instant::ZERO), self.time_of_day(now), self.timer.local(now));
+        let is_busy = self.is_busy();
         let Some(process) = &mut self.process else { return End::Waits(Instant::FAR_FUTURE) };
+        // A busy processor acts only at the end of its batch. Otherwise each request that the service
+        // finishes would cause an Append at no cost.
+        if is_busy {
+            process.serve(now, self.volume.archive(), checkers, drained);
+            return End::Waits(process.service_due());
+        }
         process.node_mut().set_time_of_day(now, uptime, time_of_day);
         loop {
             let output = process.node_mut().poll_output(now);
