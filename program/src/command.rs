@@ -133,7 +133,7 @@ impl Connection {
                 "the command was not executed",
                 "The cluster did not open a session, so the command was not sent. It is safe to repeat it.",
             ),
-            Outcome::NotExecuted(NotExecuted::Dropped) => {
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
                 Failure::new("the cluster is overloaded and refused the command")
                     .means("The command was not executed.")
                     .todo("Repeat the command later.")

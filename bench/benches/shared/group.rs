@@ -142,7 +142,7 @@ impl Group {
                     Datagram::Answer { from, packet } => self.client.handle_datagram(self.now, from, &packet),
                     Datagram::Request { node, via, packet } => {
                         touched[node] = true;
-                        self.nodes[node].node.handle_client_packet(self.now, via, CLIENT, &packet);
+                        self.nodes[node].node.handle_client_packet(self.now, self.now, via, CLIENT, &packet);
                     }
                     Datagram::Internal { node, from, packet } => {
                         touched[node] = true;
@@ -203,7 +203,12 @@ impl Group {
                     wire.push_back(Datagram::Answer { from: requests_at(from), packet });
                 }
                 Output::Apply(work @ (Work::Apply(_) | Work::Answer { .. } | Work::Epoch(_))) => {
-                    let mut answer = |_, packet| wire.push_back(Datagram::Answer { from: requests_at(from), packet });
+                    let mut answer = |_, packet| {
+                        wire.push_back(Datagram::Answer {
+                            from: requests_at(from),
+                            packet: r2p2::wire::stamp(now, packet),
+                        })
+                    };
                     applier.handle(work, &mut answer).expect("the service does not panic");
                 }
                 Output::Timeout(..) if applier.applied() > node.applied() => {

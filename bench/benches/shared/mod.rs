@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
-use hovercraft_core::requests::unordered::{UnorderedLimits, UnorderedSet};
+use hovercraft_core::requests::unordered::{Arrival, UnorderedLimits, UnorderedSet};
 use hovercraft_core::service::Timers;
 use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use measure::latencies::Latencies;
@@ -112,7 +112,7 @@ fn unordered() -> Box<dyn FnMut()> {
     let mut insert = move |set: &mut UnorderedSet| {
         number += 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834;
         let head = RequestHead { identity: Digest(number), body_len: 24, ..RequestHead::NONE };
-        set.insert(Instant::ZERO, head, body.clone()).expect("the set has room");
+        set.insert(Instant::ZERO, Arrival::at(Instant::ZERO), head, body.clone()).expect("the set has room");
         head.identity
     };
     for _ in 0..1000 {
@@ -139,6 +139,7 @@ fn append() -> Append {
             ..RequestHead::NONE
         };
         let entry = Entry {
+            mark: r2p2::wire::Mark::NONE,
             kind: EntryKind::Request,
             read_only: false,
             replier: NodeId(1 + (number % 3) as u16),

@@ -152,7 +152,12 @@ impl<'a> Worker<'a> {
             self.datapath.receive(socket, RECEIVE_BUDGET, &mut self.received)?;
             let now = self.shared.options.clock.now();
             for received in self.received.iter() {
-                client.core.handle_datagram(now, received.from, received.bytes);
+                client.core.handle_waiting_datagram(
+                    now,
+                    received.arrived.unwrap_or(now),
+                    received.from,
+                    received.bytes,
+                );
                 client.touched = true;
             }
         }

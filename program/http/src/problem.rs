@@ -96,7 +96,9 @@ impl Problem {
             Outcome::Ok(reply) => return Ok(reply),
             Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(obstacle()),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(Obstacle::Key(refusal)),
-            Outcome::NotExecuted(NotExecuted::Dropped) => Self::unavailable("the cluster is overloaded", "try again"),
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
+                Self::unavailable("the cluster is overloaded", "try again")
+            }
             Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
                 Self::forbidden("the client key lacks the right to write", reason)
             }

@@ -100,6 +100,8 @@ pub struct NodeConfig {
     pub service: Arc<Versions>,
     /// Whether the service has partitions, so that replicas may answer entries out of order.
     pub has_partitions: bool,
+    /// Number of requests that the applier can execute at the same time beside its own thread.
+    pub workers: usize,
     /// The settings with which a new cluster begins. Settings in the log take precedence. The
     /// lengths of requests and replies are those of `limits`. A joining node was told the id of its
     /// cluster, and a node in mode `unreplicated` needs one from the start.
@@ -352,6 +354,7 @@ impl NodeConfig {
             mode: Mode::default(),
             service: Arc::new(Versions::bytewise("", 1)),
             has_partitions: false,
+            workers: 0,
             settings: Settings::default(),
             sessionless_clients: true,
             cluster_seed: me.raft(),

@@ -71,6 +71,35 @@ mutations! {
         "A replier answers at the address that the leader has seen, although it has seen another one";
     ProbesIgnored "probes-ignored" "§7.17"
         "A node keeps the length of its datagrams, whichever probes are answered";
+    // Congestion control.
+    MarksIgnored "marks-ignored" "§9"
+        "A client does not slow down for marked answers";
+    NetworkDelayIgnored "network-delay-ignored" "§9"
+        "A client does not slow down for a queue in the network";
+    SocketTimeIgnored "socket-time-ignored" "§9"
+        "A node does not count the time that a request has waited in its socket";
+    CommittedQueueIgnored "committed-queue-ignored" "§9"
+        "A node does not count the time that committed requests wait for the service";
+    WindowNeverPauses "window-never-pauses" "§9"
+        "A window never falls below one message";
+    OldOperationsSent "old-operations-sent" "§9"
+        "A client sends operations that it has held until just before their deadline";
+    TimeoutsPause "timeouts-pause" "§9"
+        "Each timeout halves a window, also below one message";
+    UnusedWindowGrows "unused-window-grows" "§9"
+        "A window grows although its sender does not fill it";
+    UpdatesWait "updates-wait" "§9"
+        "A keep-alive waits for the pause of its client";
+    SentNotExecuted "sent-not-executed" "§9"
+        "An operation that was sent and given up ends as not executed";
+    MarkHashed "mark-hashed" "§9"
+        "A replier records the mark of a request as a part of its reply";
+    ShortAlwaysFirst "short-always-first" "§9"
+        "Short requests pass a long one without limit";
+    GivenUpOrdered "given-up-ordered" "§9"
+        "The leader orders requests whose client has given up";
+    GivenUpHinted "given-up-hinted" "§9"
+        "A follower sends hints about requests whose client has given up";
     // Membership.
     MoveUnproved "move-unproved" "§7.14"
         "A member counts as moved as soon as a datagram of it comes from another address";
@@ -553,6 +582,20 @@ impl Mutation {
                 | Self::AggregatorNeedsMulticast
                 | Self::AnswerAtLoggedAddress
                 | Self::ProbesIgnored
+                | Self::MarksIgnored
+                | Self::NetworkDelayIgnored
+                | Self::SocketTimeIgnored
+                | Self::CommittedQueueIgnored
+                | Self::WindowNeverPauses
+                | Self::OldOperationsSent
+                | Self::TimeoutsPause
+                | Self::UnusedWindowGrows
+                | Self::UpdatesWait
+                | Self::SentNotExecuted
+                | Self::MarkHashed
+                | Self::ShortAlwaysFirst
+                | Self::GivenUpOrdered
+                | Self::GivenUpHinted
                 | Self::MovesNotRecorded
                 | Self::NewFieldsKept
                 | Self::UnknownRequestExecuted

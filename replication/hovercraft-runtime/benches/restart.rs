@@ -82,7 +82,8 @@ fn write(directory: &Path, member: MemberId, membership: &Membership, body: usiz
         ..RequestHead::NONE
     };
     let kind = EntryKind::Request;
-    let entry = Entry { kind, read_only: false, replier: NodeId(1), request, time: Instant::ZERO };
+    let entry =
+        Entry { kind, read_only: false, mark: Default::default(), replier: NodeId(1), request, time: Instant::ZERO };
     let record = StoredRecord { term: 1, entry: entry.to_bytes(), body: vec![7; body].into() };
     let len = (record.entry.len() + record.body.len()) as u64;
     let per_batch = BATCH_BYTES / len;

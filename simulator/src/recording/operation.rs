@@ -40,6 +40,7 @@ pub fn outcome_name(outcome: &Outcome) -> &'static str {
 pub(super) fn outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
     match outcome {
         Outcome::Ok(body) => reply(body),
+        Outcome::NotExecuted(NotExecuted::Overloaded) => "not executed: overloaded".to_owned(),
         Outcome::NotExecuted(NotExecuted::Dropped) => "not executed: dropped".to_owned(),
         Outcome::NotExecuted(NotExecuted::NeverSent) => "not executed: never sent".to_owned(),
         Outcome::NotExecuted(NotExecuted::Key(_)) => "not executed: key refused".to_owned(),

@@ -314,7 +314,7 @@ impl Workload {
             Outcome::NotExecuted(NotExecuted::Dropped) => options.mode != Mode::Unreplicated && !options.has_frontend(),
             Outcome::Expired
             | Outcome::Unknown
-            | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Key(_)) => false,
+            | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_)) => false,
         };
         if is_wrong {
             self.invalid_answer.get_or_insert_with(|| {

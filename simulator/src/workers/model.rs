@@ -228,13 +228,14 @@ fn entry(index: u64, operation: Option<Operation>) -> Work {
     let body = operation.map_or_else(Bytes::new, |_| Bytes::copy_from_slice(&word.to_be_bytes()));
     let body_len = body.len() as u32;
     let entry = Entry {
+        mark: r2p2::wire::Mark::NONE,
         kind: if operation.is_some() { EntryKind::Request } else { EntryKind::SessionOpen },
         read_only: operation.is_some_and(|of| of.class == Class::Read),
         replier: NodeId(1),
         request: RequestHead { client: Address::v4(Ipv4Addr::LOCALHOST, 1), session, body_len, ..RequestHead::NONE },
         time: Instant::ZERO,
     };
-    Work::Apply(Committed { index, entry, body, replayed: false })
+    Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false })
 }
 
 fn last_word(bytes: &[u8]) -> u64 {

@@ -22,9 +22,8 @@ pub(super) enum Notice {
 #[derive(Default)]
 pub(super) struct Backlog {
     is_paused: bool,
-    /// Whether the sockets still hold datagrams that have waited during the last pause.
-    was_paused: bool,
-    sockets: Sockets<Datagram>,
+    /// The datagrams, with the times of their arrival.
+    sockets: Sockets<(Datagram, Instant)>,
     /// Whether the node is processing a datagram.
     is_reading: bool,
     /// Time until which the last batch occupies the processor.
@@ -49,9 +48,6 @@ impl Backlog {
 
     /// Resumes the node. Returns `false` if it was not paused.
     pub(super) fn resume(&mut self) -> bool {
-        if self.is_paused {
-            self.was_paused = !self.sockets.is_empty();
-        }
         take(&mut self.is_paused)
     }
 
@@ -65,10 +61,12 @@ impl Backlog {
         !self.is_paused && self.sockets.is_empty()
     }
 
-    /// Puts a datagram into its socket, which holds `bytes_max`.
-    pub(super) fn push(&mut self, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
+    /// Puts a datagram that arrives `now` into its socket, which holds `bytes_max`.
+    pub(super) fn push(&mut self, now: Instant, datagram: Datagram, bytes_max: usize) -> Result<(), Full<Datagram>> {
         let socket = if datagram.address.port() == PEER_PORT { Socket::Peers } else { Socket::Clients };
-        self.sockets.push(socket, datagram.packet.len(), datagram, bytes_max)
+        self.sockets
+            .push(socket, datagram.packet.len(), (datagram, now), bytes_max)
+            .map_err(|Full((datagram, _))| Full(datagram))
     }
 
     /// Begins a read, if the node is ready and a datagram waits. Returns the argument for
@@ -102,11 +100,9 @@ impl Backlog {
         is_current && !self.is_paused
     }
 
-    /// Takes the next datagram, and returns with it whether it may have waited during a pause.
-    pub(super) fn pop(&mut self) -> Option<(Datagram, bool)> {
-        let (datagram, is_delayed) = (self.sockets.pop()?, self.was_paused);
-        self.was_paused &= !self.sockets.is_empty();
-        Some((datagram, is_delayed))
+    /// Takes the next datagram, and returns it with the time of its arrival.
+    pub(super) fn pop(&mut self) -> Option<(Datagram, Instant)> {
+        self.sockets.pop()
     }
 
     /// Keeps a notice if the node is paused, and returns whether it is.
@@ -142,7 +138,11 @@ mod tests {
 
     fn push(backlog: &mut Backlog) {
         let end = (Party::Node(1), peer_address(1));
-        assert!(backlog.push(Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into()), usize::MAX).is_ok());
+        assert!(
+            backlog
+                .push(Instant::ZERO, Datagram::new(Instant::ZERO, end, end, Via::Unicast, "a".into()), usize::MAX)
+                .is_ok()
+        );
     }
 
     #[test]
@@ -154,9 +154,9 @@ mod tests {
         assert_eq!(backlog.begin_read(), None);
         assert!(backlog.resume() && backlog.take_deferred(Notice::Archived) && !backlog.take_deferred(Notice::Synced));
         assert_eq!(backlog.take_exits(), [(member(2), 7)]);
-        assert!(matches!(backlog.pop(), Some((_, true))));
+        assert!(matches!(backlog.pop(), Some((_, Instant::ZERO))));
         push(&mut backlog);
-        assert!(matches!(backlog.pop(), Some((_, false))));
+        assert!(matches!(backlog.pop(), Some(_)));
     }
 
     #[test]

@@ -436,13 +436,14 @@ impl Host {
 
     // Input of the node.
 
-    /// Hands a datagram to the node, if it runs.
-    pub(super) fn receive(&mut self, now: Instant, datagram: &Datagram) -> checkers::Result {
+    /// Hands a datagram that has `arrived` in its socket to the node, if it runs.
+    pub(super) fn receive(&mut self, now: Instant, arrived: Instant, datagram: &Datagram) -> checkers::Result {
         let is_own = datagram.from == self.addresses().peers;
         let Some(process) = &mut self.process else { return Ok(()) };
         // A real socket need not deliver the sender's own multicast, so it does not count as received.
         self.packets.received += u64::from(!is_own);
-        process.receive(self.timer.local(now), datagram)
+        let local = self.timer.local(now);
+        process.receive(local, local - now.since(arrived), datagram)
     }
 
     /// Ends a sync or an archive job that the process with the number `started` has requested, and

@@ -731,12 +731,12 @@ impl World {
     /// Handles a datagram that reaches a node's socket.
     fn receive(&mut self, id: u16, datagram: Datagram) {
         let NetworkConfig { processing, socket_max, .. } = *self.transit.config();
-        let host = self.host_mut(id);
+        let (now, host) = (self.timeline.now(), self.host_mut(id));
         if host.node().is_none() || host.reads_at_once(processing) && host.backlog().is_idle() {
-            self.hand_to_node(id, &datagram, true);
+            self.hand_to_node(id, &datagram, now, true);
             return self.drive_node(id);
         }
-        if let Err(Full(datagram)) = host.backlog().push(datagram, socket_max) {
+        if let Err(Full(datagram)) = host.backlog().push(now, datagram, socket_max) {
             self.overflowed(&datagram);
         }
         self.begin_read(id);
@@ -760,15 +760,11 @@ impl World {
         let before = self.host(id).packets();
         for number in 0..self.config.read_at_once {
             let (now, host) = (self.timeline.now(), &mut self.hosts[slot(id)]);
-            let Some((datagram, is_delayed)) = host.backlog().pop() else { break };
-            if is_delayed {
-                let local = host.timer().local(now);
-                host.node_mut().into_iter().for_each(|node| node.note_delayed(local));
-            }
+            let Some((datagram, arrived)) = host.backlog().pop() else { break };
             if number > 0 {
                 self.observer.judge(now, host.check_state(false, &mut self.checkers[self.config.group_of(id)]));
             }
-            self.hand_to_node(id, &datagram, number == 0);
+            self.hand_to_node(id, &datagram, arrived, number == 0);
         }
         self.drive_node(id);
         self.hosts[slot(id)].charge(self.timeline.now(), before);
@@ -776,7 +772,7 @@ impl World {
     }
 
     /// Hands a datagram to a node, which reacts when it is driven.
-    fn hand_to_node(&mut self, id: u16, datagram: &Datagram, is_first_of_batch: bool) {
+    fn hand_to_node(&mut self, id: u16, datagram: &Datagram, arrived: Instant, is_first_of_batch: bool) {
         let is_running = self.node(id).is_some();
         let sender = self.record_delivery(datagram, is_running);
         if is_running
@@ -795,7 +791,7 @@ impl World {
             let (local, from) = (host.timer().local(now), (sender, datagram.from));
             self.observer.judge(now, imposter.deceive_node(local, host.node_mut(), from, &datagram.packet));
         }
-        self.observer.judge(now, host.receive(now, datagram));
+        self.observer.judge(now, host.receive(now, arrived, datagram));
     }
 
     /// Executes all outputs of a node, and schedules its next timeout.
@@ -811,7 +807,9 @@ impl World {
         }
         host.schedule_storage_work(Notice::Synced, drained.sync, &mut self.timeline);
         host.schedule_storage_work(Notice::Archived, drained.archive, &mut self.timeline);
-        let replies = drained.replies.into_iter().chain(drained.feedback);
+        let local = host.timer().local(now);
+        let replies = drained.replies.into_iter().map(|(to, packet)| (to, r2p2::wire::stamp(local, packet)));
+        let replies = replies.chain(drained.feedback);
         for output in drained.sends.into_iter().chain(replies.map(|(to, packet)| Output::Client { to, packet })) {
             self.send(id, output);
         }

@@ -98,10 +98,10 @@ impl Process {
     }
 
     /// Hands a datagram to the node.
-    pub(super) fn receive(&mut self, now: Instant, datagram: &Datagram) -> checkers::Result {
+    pub(super) fn receive(&mut self, now: Instant, arrived: Instant, datagram: &Datagram) -> checkers::Result {
         let Datagram { address, via, from, what, ref packet, .. } = *datagram;
         if address.port() != PEER_PORT {
-            self.node.handle_client_packet(now, via, from, packet);
+            self.node.handle_client_packet(now, arrived, via, from, packet);
             return Ok(());
         }
         let before = Knowledge::at(what, self.node.consensus());

@@ -123,6 +123,8 @@ pub struct Received<'a> {
     pub socket: SocketId,
     /// Address of the sender.
     pub from: Address,
+    /// Time at which it has arrived in its socket, if the datapath knows that.
+    pub arrived: Option<Instant>,
     /// The UDP payload.
     pub bytes: &'a [u8],
 }
@@ -143,6 +145,7 @@ pub struct ReceiveBatch {
 struct Slot {
     socket: SocketId,
     from: Address,
+    arrived: Option<Instant>,
     start: usize,
     len: usize,
 }
@@ -174,6 +177,7 @@ impl ReceiveBatch {
         self.datagrams.iter().map(|slot| Received {
             socket: slot.socket,
             from: slot.from,
+            arrived: slot.arrived,
             bytes: &self.arena[slot.start..slot.start + slot.len],
         })
     }
@@ -181,10 +185,15 @@ impl ReceiveBatch {
     /// Appends a copy of a datagram. This is for datapaths that do not receive into the batch's
     /// memory.
     pub fn push(&mut self, socket: SocketId, from: Address, bytes: &[u8]) {
+        self.push_received(Received { socket, from, arrived: None, bytes });
+    }
+
+    /// Appends a copy of a datagram from another batch.
+    pub fn push_received(&mut self, Received { socket, from, arrived, bytes }: Received<'_>) {
         let start = self.used;
         self.spare(bytes.len())[..bytes.len()].copy_from_slice(bytes);
         self.used += bytes.len();
-        self.record(socket, from, start..self.used);
+        self.record(socket, from, arrived, start..self.used);
     }
 
     /// Passes the datagrams from number `first` on to `open`, which may change their bytes. It
@@ -239,8 +248,8 @@ impl ReceiveBatch {
     }
 
     /// Adds a datagram that consists of kept bytes.
-    pub(crate) fn record(&mut self, socket: SocketId, from: Address, place: Range<usize>) {
-        self.datagrams.push(Slot { socket, from, start: place.start, len: place.len() });
+    pub(crate) fn record(&mut self, socket: SocketId, from: Address, arrived: Option<Instant>, place: Range<usize>) {
+        self.datagrams.push(Slot { socket, from, arrived, start: place.start, len: place.len() });
     }
 }
 
@@ -311,6 +320,13 @@ impl TransmitBatch {
         self.datagrams.clear();
     }
 
+    /// Completes the responses among the datagrams, which leave `now`; see [`r2p2::wire::stamp`].
+    pub fn stamp(&mut self, now: Instant) {
+        for Outgoing { packet, .. } in &mut self.datagrams {
+            *packet = r2p2::wire::stamp(now, std::mem::take(packet));
+        }
+    }
+
     /// Returns the datagrams for modification.
     pub(crate) fn datagrams_mut(&mut self) -> &mut Vec<Outgoing> {
         &mut self.datagrams
@@ -343,7 +359,10 @@ mod tests {
             }
             assert_eq!(batch.len(), 100);
             for (i, received) in batch.iter().enumerate() {
-                assert_eq!(received, Received { socket: SocketId(i % 3), from: address(i), bytes: &contents[i] });
+                assert_eq!(
+                    received,
+                    Received { socket: SocketId(i % 3), from: address(i), arrived: None, bytes: &contents[i] }
+                );
             }
             batch.clear();
             assert!(batch.is_empty());
@@ -374,7 +393,7 @@ mod tests {
             let at = batch.keep(start, len);
             assert_eq!(at == start, len > MOVED_MAX, "{len}");
             assert_eq!(batch.used(), at + len);
-            batch.record(B, address(i.into()), at..at + len);
+            batch.record(B, address(i.into()), None, at..at + len);
         }
         batch.push(A, address(6), b"six");
         let contents: Vec<&[u8]> = batch.iter().map(|received| received.bytes).collect();

@@ -148,10 +148,10 @@ impl<D: Datapath> Datapath for Faulty<D> {
         for received in arrived.iter() {
             match self.copies(receive_loss, receive_duplication) {
                 Copies::None => self.socket(socket).counters.received_datagrams_lost += 1,
-                Copies::One => batch.push(received.socket, received.from, received.bytes),
+                Copies::One => batch.push_received(received),
                 Copies::Two => {
-                    batch.push(received.socket, received.from, received.bytes);
-                    batch.push(received.socket, received.from, received.bytes);
+                    batch.push_received(received);
+                    batch.push_received(received);
                     self.socket(socket).counters.received_datagrams_duplicated += 1;
                 }
             }

@@ -131,6 +131,9 @@ impl Socket {
         // tried.
         let cuts = runs && sys::can_cut_runs(socket.as_fd());
         let coalesces = runs && sys::receive_runs(socket.as_fd()).is_ok();
+        if let Err(error) = sys::stamp_arrivals(socket.as_fd()) {
+            tracing::info!(%local, %error, "the system states no times of arrival, so a queue in this socket slows no sender");
+        }
         let segment_max = AtomicUsize::new(if cuts { DATAGRAM_MAX } else { 0 });
         let (counters, refusals) = (Counters::default(), Mutex::default());
         Ok(Self {

@@ -6,7 +6,7 @@ use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::server::write_response;
 use r2p2::wire::{
-    ClientKey, Extensions, Feedback, MessageType, Policy, ReplyStatus, SEAL_LEN, Session, write_drop_for,
+    ClientKey, Extensions, Feedback, MessageType, Policy, ReplyStatus, SEAL_LEN, Session, Timing, write_drop_for,
 };
 
 use super::unacknowledged::Outgoing;
@@ -36,11 +36,20 @@ pub(super) struct Answering {
     reply: Reply,
 }
 
-/// The cluster and the epoch of its membership, as an answer names them.
+/// The facts that an answer states beside its reply: the cluster, the epoch of its membership, and
+/// the timing of the request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Origin {
     cluster: ClusterId,
     epoch: u64,
+    timing: Option<Timing>,
+}
+
+impl Origin {
+    /// The same origin for a request with another timing.
+    pub(super) const fn with_timing(self, timing: Option<Timing>) -> Self {
+        Self { timing, ..self }
+    }
 }
 
 /// The contents of an answer to a request.
@@ -95,7 +104,7 @@ impl Answering {
         assert!(settings.reply_max <= limit, "reply_max exceeds the {limit} bytes of a message");
         Self {
             packet_max,
-            origin: Origin { cluster: settings.cluster, epoch },
+            origin: Origin { cluster: settings.cluster, epoch, timing: None },
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders.clone(),
             translated: (0, Address::NONE),
@@ -113,6 +122,12 @@ impl Answering {
     /// The cluster and the epoch that answers name now.
     pub(super) fn origin(&self) -> Origin {
         self.origin
+    }
+
+    /// Sets the timing of the request that is answered next.
+    #[inline]
+    pub(super) fn set_timing(&mut self, timing: Option<Timing>) {
+        self.origin.timing = timing;
     }
 
     /// Epoch of the membership that answers name.
@@ -177,7 +192,7 @@ impl Answering {
     /// certainly not executed (protocol.md §9).
     pub(super) fn send_as(
         &self,
-        Origin { cluster, epoch }: Origin,
+        Origin { cluster, epoch, timing }: Origin,
         request: &RequestHead,
         answer: &Answer<'_>,
         counters: &mut ApplierCounters,
@@ -191,6 +206,7 @@ impl Answering {
             (None, None) => request.name(),
             (Some(_), status) => Extensions {
                 session: request.session,
+                timing,
                 entry_index: answer.index,
                 status,
                 epoch: Some(epoch),

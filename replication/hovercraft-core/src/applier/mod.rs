@@ -63,7 +63,8 @@ use scheduler::{Lender, Next, Retired, Scheduler, Started};
 pub use unacknowledged::{MESSAGE_BYTES_MAX, MESSAGES_MAX};
 pub use work::{Committed, Work};
 
-/// The driver's function that sends a packet to an address.
+/// The driver's function that sends a packet to an address. The driver must
+/// [`stamp`](r2p2::wire::stamp) each packet when it leaves.
 pub type Transmit<'a> = dyn FnMut(Address, Bytes) + 'a;
 
 /// A service with its session table, at one index of the log.
@@ -134,8 +135,14 @@ impl Applier {
             Work::Apply(committed) => {
                 return self.apply(&committed, self.answering.translation(committed.index), None, send);
             }
-            Work::Query { request, body, .. } => self.answer_read(&request, &body, send),
-            Work::Answer { request } => self.answer_again(&request, send),
+            Work::Query { ref request, ref body, .. } => {
+                self.answering.set_timing(work.timing());
+                self.answer_read(request, body, send)
+            }
+            Work::Answer { request } => {
+                self.answering.set_timing(None);
+                self.answer_again(&request, send)
+            }
             Work::Repeat { now, all } => {
                 self.replicated.repeat(now, all, &mut self.counters, &mut |message, to| {
                     self.answering.send_message(message, to, send)
@@ -218,9 +225,12 @@ impl Applier {
         started: Option<Started>,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let Committed { index, entry, ref body, replayed } = *committed;
+        let Committed { index, entry, ref body, replayed, .. } = *committed;
         let entry = &Entry { replier: if replayed { NodeId::NONE } else { entry.replier }, ..entry };
         let is_replier = entry.replier == self.me;
+        if is_replier {
+            self.answering.set_timing(committed.timing());
+        }
         let skew = Duration::from_nanos(if mutated!(ExpiryByLocalClock) { self.me.0.into() } else { 0 });
         let time = self.replicated.begin_entry(index, entry.time + skew);
         if entry.is_request() {
@@ -362,6 +372,9 @@ impl Applier {
             None => self.replicated.write(context, body, reply)?,
         }
         answering::finish_reply(reply, &mut self.counters);
+        if mutated!(MarkHashed) && is_replier && entry.mark != r2p2::wire::Mark::NONE {
+            reply.write(&[entry.mark.to_bits()]);
+        }
         if !entry.read_only || mutated!(ReadChangesState) {
             self.replicated.record_reply(index, entry.request.session, reply);
         }

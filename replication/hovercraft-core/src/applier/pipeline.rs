@@ -66,7 +66,7 @@ impl Pipeline {
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
         for work in upcoming.take(self.depth) {
-            let &Work::Apply(Committed { index, ref entry, ref body, replayed }) = work else { return };
+            let &Work::Apply(Committed { index, ref entry, ref body, replayed, .. }) = work else { return };
             time = time.max(entry.time);
             if entry.kind != EntryKind::Request || entry.is_forbidden() || health.skips_callbacks(index) || time >= due
             {

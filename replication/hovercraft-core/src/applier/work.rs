@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
+use r2p2::wire::{Mark, Timing};
 
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
@@ -17,12 +18,21 @@ pub struct Committed {
     pub entry: Entry,
     /// The request's body; empty if there is none.
     pub body: Bytes,
+    /// Time at which the first packet of the request arrived, on the clock of this node.
+    pub received: Instant,
     /// Whether the entry was in this node's log before the node restarted.
     ///
     /// Such an entry is executed, and this node does not answer it. The client has given up or has
     /// retransmitted the request, and a sessionless client may use the RPC id for another request
     /// by now.
     pub replayed: bool,
+}
+
+impl Committed {
+    /// The timing that the answer to the entry's request states.
+    pub(super) fn timing(&self) -> Option<Timing> {
+        self.entry.is_request().then(|| Timing::of_response(self.received, self.entry.mark))
+    }
 }
 
 /// A piece of work for the applier, or for the driver's snapshot archive.
@@ -75,7 +85,21 @@ pub enum Work {
         request: RequestHead,
         /// Body of the read.
         body: Bytes,
-        /// Time at which the read arrived, on the clock of this node.
+        /// Time at which the first packet of the read arrived, on the clock of this node.
         received: Instant,
+        /// The standing queue that the read has met on this node.
+        mark: Mark,
     },
+}
+
+impl Work {
+    /// The timing that the answer to this work states. An answer from the session's cache has none,
+    /// because it may belong to any copy of its request.
+    pub(super) fn timing(&self) -> Option<Timing> {
+        match self {
+            Self::Apply(committed) => committed.timing(),
+            Self::Query { received, mark, .. } => Some(Timing::of_response(*received, *mark)),
+            _ => None,
+        }
+    }
 }

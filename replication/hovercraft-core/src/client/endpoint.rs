@@ -188,8 +188,18 @@ impl Endpoint {
 
     /// See [`Client::handle_datagram`].
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
+        self.handle_waiting_datagram(now, now, from, packet);
+    }
+
+    /// See [`Client::handle_waiting_datagram`].
+    pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
         self.seen.note_packet(now);
-        self.core.handle_datagram(now, from, packet);
+        self.core.handle_waiting_datagram(now, arrived, from, packet);
+    }
+
+    /// See [`Client::is_held_back`].
+    pub fn is_held_back(&self) -> bool {
+        self.core.is_held_back()
     }
 
     /// See [`Client::handle_timeout`].

@@ -1,20 +1,54 @@
 //! A queue in which client keys take turns, so that a greedy client only delays itself (protocol.md
-//! §3.5).
+//! §3.5). Among the items of one key, short ones pass long ones (§9).
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Items by the key of their client. Those of one key keep their order.
+use r2p2::congestion::Turns;
+use r2p2::wire::PAYLOAD_MAX;
+
+/// Items by the key of their client. The short ones of a key keep their order, and so do the long
+/// ones.
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
-    /// The next items, in their final order. While all items are of one key, they are all here.
+    /// The next items, in their final order. While all items are short and of one key, they are all
+    /// here.
     front: VecDeque<T>,
-    /// That key, until an item of another one comes.
+    /// That key, until a long item or one of another key comes.
     sole: Option<u32>,
     /// The other items. None of these queues is empty.
-    behind: BTreeMap<u32, VecDeque<T>>,
+    behind: BTreeMap<u32, Lanes<T>>,
     behind_len: usize,
     /// The keys of `behind`, in the order of their turns.
     turns: VecDeque<u32>,
+}
+
+/// The waiting items of one key.
+#[derive(Debug)]
+struct Lanes<T> {
+    short: VecDeque<T>,
+    /// The long items, each with its number of packets.
+    long: VecDeque<(usize, T)>,
+    turns: Turns,
+}
+
+impl<T> Lanes<T> {
+    fn new(short: VecDeque<T>) -> Self {
+        Self { short, long: VecDeque::new(), turns: Turns::default() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.short.is_empty() && self.long.is_empty()
+    }
+
+    fn pop(&mut self) -> Option<T> {
+        let Some((packets, _)) = self.long.front() else { return self.short.pop_front() };
+        if !self.short.is_empty() && self.turns.is_short_next(*packets) {
+            self.turns.short_passed();
+            return self.short.pop_front();
+        }
+        self.turns.long_taken();
+        self.long.pop_front().map(|(_, item)| item)
+    }
 }
 
 impl<T> Default for FairQueue<T> {
@@ -32,27 +66,43 @@ impl<T> FairQueue<T> {
         self.len() == 0
     }
 
+    /// Whether no waiting item is older than those that [`get`](Self::get) has returned.
+    pub(crate) fn is_in_order(&self) -> bool {
+        self.behind_len == 0
+    }
+
+    /// Adds a short item.
     #[inline]
     pub(crate) fn push(&mut self, key: u32, item: T) {
-        if self.sole == Some(key) || self.is_empty() || mutated!(FirstComeFirstServed) {
+        self.push_sized(key, 0, item);
+    }
+
+    /// Adds an item of `len` bytes.
+    #[inline]
+    pub(crate) fn push_sized(&mut self, key: u32, len: usize, item: T) {
+        if self.sole == Some(key) && len <= PAYLOAD_MAX || self.is_empty() || mutated!(FirstComeFirstServed) {
             self.sole = Some(key);
             self.front.push_back(item);
         } else {
-            self.push_behind(key, item);
+            self.push_behind(key, len.div_ceil(PAYLOAD_MAX), item);
         }
     }
 
-    fn push_behind(&mut self, key: u32, item: T) {
-        if let Some(sole) = self.sole.take() {
+    fn push_behind(&mut self, key: u32, packets: usize, item: T) {
+        if let Some(sole) = self.sole.take().filter(|_| !self.front.is_empty()) {
             self.behind_len = self.front.len();
-            self.behind.insert(sole, std::mem::take(&mut self.front));
+            self.behind.insert(sole, Lanes::new(std::mem::take(&mut self.front)));
             self.turns.push_back(sole);
         }
-        let queue = self.behind.entry(key).or_default();
+        let queue = self.behind.entry(key).or_insert_with(|| Lanes::new(VecDeque::new()));
         if queue.is_empty() {
             self.turns.push_back(key);
         }
-        queue.push_back(item);
+        if packets > 1 {
+            queue.long.push_back((packets, item));
+        } else {
+            queue.short.push_back(item);
+        }
         self.behind_len += 1;
     }
 
@@ -62,7 +112,7 @@ impl<T> FairQueue<T> {
         while self.front.len() <= at {
             let key = self.turns.pop_front()?;
             let queue = self.behind.get_mut(&key)?;
-            self.front.extend(queue.pop_front());
+            self.front.extend(queue.pop());
             self.behind_len -= 1;
             if queue.is_empty() {
                 self.behind.remove(&key);
@@ -92,5 +142,14 @@ mod tests {
             assert_eq!((queue.len(), queue.get(1)), (7, Some(&20)));
             assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [10, 20, 30, 11, 21, 12, 13]);
         }
+    }
+
+    #[test]
+    fn a_long_item_waits_for_as_many_short_ones_as_it_has_packets() {
+        let mut queue = FairQueue::default();
+        for item in [1, 30, 20, 2, 3, 4, 5, 6, 7] {
+            queue.push_sized(0, item / 10 * PAYLOAD_MAX, item);
+        }
+        assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [1, 2, 3, 30, 4, 5, 20, 6, 7]);
     }
 }

@@ -1,7 +1,7 @@
 //! Log entries: [`Entry`], a record of 80 bytes without the request's body (protocol.md §1
 //! "entry").
 
-use r2p2::wire::{ClientKey, Extensions, Session};
+use r2p2::wire::{ClientKey, Extensions, Mark, Session};
 use r2p2::{Address, Digest, DigestKey, Instant};
 
 use crate::id::NodeId;
@@ -45,6 +45,9 @@ pub struct Entry {
     /// Whether the request is a read. The leader decides this with
     /// [`crate::StateMachine::classify`] (protocol.md §6.3).
     pub read_only: bool,
+    /// The standing queue that the request has met at the leader. The replier passes it on to the
+    /// client. It never influences replicated state (protocol.md §9).
+    pub mark: Mark,
     /// The one node that answers the client. It never changes (protocol.md §6.4).
     pub replier: NodeId,
     /// The request without its body.
@@ -163,6 +166,7 @@ impl Entry {
         Self {
             kind: EntryKind::TermStart,
             read_only: false,
+            mark: Mark::NONE,
             replier: NodeId::NONE,
             request: RequestHead::NONE,
             time: Instant::ZERO,
@@ -224,7 +228,7 @@ impl Entry {
 
     /// Encodes the entry for the network and for the disk.
     pub fn to_bytes(&self) -> [u8; ENTRY_LEN] {
-        let mut flags = 0;
+        let mut flags = self.mark.to_bits() << MARK_SHIFT;
         if self.read_only {
             flags |= FLAG_READ_ONLY;
         }
@@ -253,13 +257,11 @@ impl Entry {
             _ => return None,
         };
         let flags = bytes[1];
-        if flags & !(FLAG_READ_ONLY | FLAG_SESSION) != 0 {
-            return None;
-        }
         let request = parse_head(bytes[4..4 + HEAD_LEN].try_into().ok()?, flags & FLAG_SESSION != 0);
         Some(Self {
             kind,
             read_only: flags & FLAG_READ_ONLY != 0,
+            mark: Mark::from_bits(flags >> MARK_SHIFT),
             replier: NodeId(u16::from_be_bytes([bytes[2], bytes[3]])),
             request,
             time: Instant::from_nanos(u64::from_be_bytes(bytes[4 + HEAD_LEN..].try_into().ok()?)),
@@ -269,6 +271,8 @@ impl Entry {
 
 const FLAG_READ_ONLY: u8 = 0x01;
 const FLAG_SESSION: u8 = 0x02;
+/// The mark has the other six bits of the flags.
+const MARK_SHIFT: u8 = 2;
 
 /// The bit of the encoded body length that says [`RequestHead::only_reads`]. No body is so long.
 const ONLY_READS_BIT: u32 = 1 << 31;
@@ -324,6 +328,7 @@ mod tests {
         Entry {
             kind: EntryKind::Request,
             read_only: true,
+            mark: Mark::from_bits(0x21),
             replier: NodeId(3),
             request: RequestHead {
                 client: Address::v4(Ipv4Addr::new(127, 0, 0, 9), 0x1234),
@@ -343,7 +348,7 @@ mod tests {
     fn entry_bytes_are_fixed() {
         let bytes = sample().to_bytes();
         let expected: [u8; ENTRY_LEN] = [
-            0x01, 0x03, 0x00, 0x03, 0xab, 0xcd, 0x12, 0x34, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
+            0x01, 0x87, 0x00, 0x03, 0xab, 0xcd, 0x12, 0x34, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
             0xff, 0xff, 0x7f, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x18, 0x01, 0x02, 0x03, 0x04, 0x00, 0x00, 0x00, 0x00,
             0x00, 0x00, 0x00, 0x07, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00, 0x09, 0x00, 0x00, 0x00, 0x00, 0x00, 0x00,
             0x00, 0x08, 0x00, 0x11, 0x22, 0x33, 0x44, 0x55, 0x66, 0x77, 0x88, 0x99, 0xaa, 0xbb, 0xcc, 0xdd, 0xee, 0xff,
@@ -372,12 +377,9 @@ mod tests {
     }
 
     #[test]
-    fn unknown_kinds_and_flags_are_refused() {
+    fn unknown_kinds_are_refused() {
         let mut bytes = sample().to_bytes();
         bytes[0] = 9;
-        assert_eq!(Entry::parse(&bytes), None);
-        bytes[0] = 1;
-        bytes[1] = 0x80;
         assert_eq!(Entry::parse(&bytes), None);
     }
 

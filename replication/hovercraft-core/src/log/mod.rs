@@ -51,8 +51,8 @@ pub struct LogRecord {
     pub entry: Entry,
     /// The request's body; empty if there is none.
     pub body: Bytes,
-    /// Time at which the request arrived here. If another leader replaces the entry, the request
-    /// returns to the unordered set with this age.
+    /// Time at which the first packet of the request arrived here. If another leader replaces the
+    /// entry, the request returns to the unordered set with this age.
     pub at: Instant,
 }
 

@@ -165,11 +165,12 @@ prop_compose! {
 prop_compose! {
     fn any_append_entry()(
         head in any_head(), body in any_body(), inline in any::<bool>(), read_only in any::<bool>(),
-        replier in any::<u16>(), time in any::<u64>(), open in any::<bool>(),
+        replier in any::<u16>(), time in any::<u64>(), open in any::<bool>(), mark in any::<u8>(),
     ) -> AppendEntry {
         let entry = Entry {
             kind: if open { EntryKind::SessionOpen } else { EntryKind::Request },
             read_only,
+            mark: r2p2::wire::Mark::from_bits(mark),
             replier: NodeId(replier),
             request: RequestHead { body_len: body.len() as u32, ..head },
             time: Instant::from_nanos(time),

@@ -132,7 +132,9 @@ impl Parts {
     /// Puts the [`request`] with this seq into the unordered set.
     pub(super) fn insert_request(&mut self, seq: u64) {
         let (head, body) = request(seq);
-        self.bodies.insert(START, head, body).expect("the unordered set has room");
+        self.bodies
+            .insert(START, crate::requests::unordered::Arrival::at(START), head, body)
+            .expect("the unordered set has room");
     }
 
     /// Adds the [`request`] with this seq to the log.

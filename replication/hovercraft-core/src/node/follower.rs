@@ -613,6 +613,7 @@ impl Follower {
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
             .filter(|waiting| !waiting.is_ordered)
+            .filter(|waiting| now < waiting.arrival.deadline || mutated!(GivenUpHinted))
             .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
             .take(crate::message::ITEMS_MAX)

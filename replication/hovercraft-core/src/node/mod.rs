@@ -23,8 +23,8 @@
 //! - If datagrams of clients and of nodes are waiting at the same time, those of clients go in
 //!   first. Otherwise the node would take a body for lost although it has arrived (protocol.md
 //!   §5.5).
-//! - If requests may have waited in a socket, because the process did not run for a while, the
-//!   driver reports that before it hands them in ([`Node::note_delayed`]).
+//! - The driver states when each datagram of a client has arrived in its socket, and
+//!   [stamps](r2p2::wire::stamp) the applier's answers when they leave.
 //! - Outputs of the same kind are carried out in the order in which they were returned.
 //! - Outputs of different kinds do not wait for each other. If a message must not leave before a
 //!   batch is persisted, it stays inside the node until the driver has reported that batch.
@@ -103,6 +103,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::server::Via;
+use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
 use self::bodies::{Bodies, Queued};
@@ -131,7 +132,7 @@ use crate::membership::{Addresses, HostName, Membership};
 use crate::message::{
     self, AggCommit, Append, AppendAck, AppendEntry, Behind, Heartbeat, Message, SnapshotFetch, Vote,
 };
-use crate::requests::unordered::UnorderedSet;
+use crate::requests::unordered::{Arrival, UnorderedSet};
 use crate::service::{Class, UnixTime};
 use crate::snapshot::{ArchiveEvent, Sealed, SnapshotInfo};
 use crate::storage::starts::{Start, Starts};
@@ -144,6 +145,9 @@ pub use network_roles::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub use status::{Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+
+/// Wait in a socket from which a request may have been ordered and executed long ago.
+const STALE_AFTER: Duration = Duration::from_millis(20);
 
 /// One member of a group. The [module](self) describes how to drive it.
 pub struct Node {
@@ -270,9 +274,9 @@ impl Node {
         }
         let raft = self.replica.raft();
         self.execution.dispatch(raft, self.snapshots.kept(), &mut self.bodies, &mut self.out);
-        if self.execution.is_verified() || mutated!(UnverifiedAnswers) {
-            self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out);
-        }
+        let may_read = self.execution.is_verified() || mutated!(UnverifiedAnswers);
+        let reads = if may_read { self.reads.dispatch(self.execution.dispatched(), raft, &mut self.out) } else { 0 };
+        self.execution.end_round(now, reads);
         self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
         self.replica.persist(&mut self.snapshots, &mut self.out);
     }
@@ -456,20 +460,16 @@ impl Node {
 
 /// Datagrams of clients.
 impl Node {
-    /// Handles a datagram that arrived where clients send requests.
-    pub fn handle_client_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+    /// Handles a datagram that has `arrived` in a socket to which clients send requests. Without
+    /// that time the node cannot see the queue in its socket.
+    pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         if self.takes_input() {
-            self.intake.handle_packet(now, via, from, packet);
+            if now >= arrived + STALE_AFTER {
+                self.follower.note_behind(now);
+            }
+            self.intake.handle_packet(now, arrived.min(now), via, from, packet);
             self.take_requests(now);
         }
-    }
-
-    /// Notes that the datagrams of clients that are handed in at this time may have waited in a
-    /// socket. Their requests may have been ordered and executed long ago.
-    ///
-    /// After a pause, the driver calls this until it has read the sockets of clients empty.
-    pub fn note_delayed(&mut self, now: Instant) {
-        self.follower.note_behind(now);
     }
 
     /// Whether datagrams of clients may wait until another input comes.
@@ -488,11 +488,11 @@ impl Node {
     fn take_requests(&mut self, now: Instant) {
         while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
             match incoming {
-                Incoming::Request { head, body, .. } if self.is_unreplicated() => self.execute_alone(now, &head, body),
-                Incoming::Request { via, head, body } => self.handle_request(now, via, head, body),
-                Incoming::DirectRead { head, body } => {
-                    self.reads.take(now, head, body, self.execution.applied(), &mut self.out)
+                Incoming::Request { arrival, head, body, .. } if self.is_unreplicated() => {
+                    self.execute_alone(now, arrival, &head, body)
                 }
+                Incoming::Request { via, arrival, head, body } => self.handle_request(now, via, arrival, head, body),
+                Incoming::DirectRead { arrival, head, body } => self.take_direct_read(now, arrival, head, body),
                 Incoming::SessionUpdate { head, body, .. } if self.is_unreplicated() => {
                     self.time.update_alone(now, &head, &body, &mut self.execution, &mut self.out);
                 }
@@ -512,31 +512,39 @@ impl Node {
 
     /// Handles a request for the log. A follower answers a retransmission to itself alone, if it
     /// has applied the request.
-    fn handle_request(&mut self, now: Instant, via: Via, head: RequestHead, body: Bytes) {
+    fn handle_request(&mut self, now: Instant, via: Via, arrival: Arrival, head: RequestHead, body: Bytes) {
         let (raft, applied) = (self.replica.raft(), self.execution.applied());
         if mutated!(LeaderReadsLocally)
             && raft.is_leader()
             && head.session.is_some()
             && self.intake.is_read(&head, &body)
         {
-            self.out.apply(Work::Query { request: head, body, received: now });
+            self.out.apply(Work::Query { request: head, body, received: now, mark: Mark::NONE });
         } else if via == Via::Unicast
             && let Some(index) = Intake::applied_as_follower(&head, raft, applied)
         {
             self.out.counters_mut().requests_duplicate += 1;
             if self.intake.answer_again(&head, index, raft, &mut self.out) {
-                self.reads.take(now, head, body, applied, &mut self.out);
+                self.take_direct_read(now, arrival, head, body);
             }
         } else {
-            self.take_request(now, head, body);
+            self.take_request(now, arrival, head, body);
         }
     }
 
+    /// Takes a read that this node answers without an entry, and marks it by this node's queue.
+    fn take_direct_read(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) {
+        let has_passed = self.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
+        let mark = self.execution.backlog_mut().mark(now, arrival.queued, has_passed);
+        self.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
+        self.reads.take((arrival.began, mark), head, body, self.execution.applied(), &mut self.out);
+    }
+
     /// Takes a request into the unordered set, unless it is a copy of one that this node knows.
-    fn take_request(&mut self, now: Instant, head: RequestHead, body: Bytes) {
+    fn take_request(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) {
         let queued = self.intake.take(
             now,
-            (head, body),
+            (arrival, head, body),
             self.replica.raft(),
             self.execution.applied(),
             &mut self.bodies,
@@ -558,13 +566,17 @@ impl Node {
     }
 
     /// Executes a request in mode `unreplicated`, unless the applier has a whole window of them.
-    fn execute_alone(&mut self, now: Instant, head: &RequestHead, body: Bytes) {
+    fn execute_alone(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) {
+        if now >= arrival.deadline && !mutated!(GivenUpOrdered) {
+            self.out.counters_mut().requests_refused_given_up += 1;
+            return self.intake.forwarders_mut().finished(head);
+        }
         if self.execution.is_window_full() {
             self.out.counters_mut().requests_refused_full += 1;
             return self.intake.refuse(head, &mut self.out);
         }
         self.time.set_time_alone(now, &mut self.execution, &mut self.out);
-        self.intake.execute_alone(now, head, body, &mut self.execution, &mut self.out);
+        self.intake.execute_alone(now, arrival, head, body, &mut self.execution, &mut self.out);
     }
 
     /// Whether this node acknowledges the first packet of a sessionless request of several packets.
@@ -710,9 +722,10 @@ impl Node {
         let is_known = self.bodies.has(&head.identity, self.replica.raft().log());
         match self.leader {
             None if !is_known => self.bodies.insert_needed(now, head, body),
-            Some(_) if is_known => self.take_request(now, head, body),
+            Some(_) if is_known => self.take_request(now, Arrival::at(now), head, body),
             Some(_) if !self.bodies.was_ordered(now, &head) => {
-                let queued = self.intake.insert(now, head, body, self.replica.raft(), &mut self.bodies, &mut self.out);
+                let request = (Arrival::at(now), head, body);
+                let queued = self.intake.insert(now, request, self.replica.raft(), &mut self.bodies, &mut self.out);
                 self.enqueue(now, queued, true);
             }
             _ => {}
@@ -800,7 +813,7 @@ impl Node {
         while let Some((head, body)) =
             self.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut self.out))
         {
-            self.take_request(now, head, body);
+            self.take_request(now, Arrival::at(now), head, body);
         }
         if let Some(change) = self.changes(now).founding_settings(&self.time) {
             _ = self.carry_out(now, change);
@@ -851,8 +864,8 @@ impl Node {
             let Some(leader) = &mut self.leader else { return };
             let may_order = leader.may_order(&self.replica, &self.peers) && self.time.knows_time_of_day();
             leader.orderer_mut().drop_unorderable(now, raft, &mut self.intake, &mut self.bodies, out);
-            let batch = may_order
-                .then(|| leader.next_batch(now, raft, self.execution.applied(), &self.intake, &self.bodies, out));
+            let batch =
+                may_order.then(|| leader.next_batch(now, raft, &self.intake, &mut self.execution, &self.bodies, out));
             let (Some(batch), first) = (batch.flatten(), raft.log().last() + 1) else { return };
             let is_taken = self.propose(now, batch);
             let Some(leader) = &mut self.leader else { return };

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::wire::Mark;
 use r2p2::{Instant, Shares};
 
 use super::output::Outbox;
@@ -80,6 +81,7 @@ struct Read {
     body: Bytes,
     /// Time of arrival.
     at: Instant,
+    mark: Mark,
 }
 
 /// Reads that wait for the answer to a question.
@@ -124,10 +126,11 @@ impl Reads {
         }
     }
 
-    /// Takes a read that was sent to this node alone. If too many wait, it is counted and dropped.
+    /// Takes a read that was sent to this node alone, and has arrived `at` that time. If too many
+    /// wait, it is counted and dropped.
     pub(super) fn take(
         &mut self,
-        now: Instant,
+        (at, mark): (Instant, Mark),
         request: RequestHead,
         body: Bytes,
         applied: LogIndex,
@@ -138,7 +141,7 @@ impl Reads {
         // causes one.
         let is_idle = self.is_idle(applied);
         let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
-        if self.add(Read { request, body, at: now }, bytes_max) {
+        if self.add(Read { request, body, at, mark }, bytes_max) {
             out.counters_mut().direct_reads_received += 1;
         } else {
             out.counters_mut().direct_reads_dropped_full += 1;
@@ -224,11 +227,12 @@ impl Reads {
     }
 
     /// Gives the applier the reads whose place is the entry `behind`, which it was given last, or
-    /// an earlier one.
-    pub(super) fn dispatch(&mut self, behind: LogIndex, raft: &Consensus, out: &mut Outbox) {
+    /// an earlier one. Returns their number.
+    pub(super) fn dispatch(&mut self, behind: LogIndex, raft: &Consensus, out: &mut Outbox) -> usize {
         if self.placed.is_empty() {
-            return;
+            return 0;
         }
+        let before = self.dispatched.len();
         for placed in std::mem::take(&mut self.placed) {
             if placed.index > behind {
                 self.placed.push(placed);
@@ -241,11 +245,12 @@ impl Reads {
                 self.fresh.extend(placed.reads);
                 continue;
             }
-            for Read { request, body, at } in placed.reads {
+            for Read { request, body, at, mark } in placed.reads {
                 self.dispatched.push_back(Dispatched { behind, key: request.key, bytes: body.len() });
-                out.apply(Work::Query { request, body, received: at });
+                out.apply(Work::Query { request, body, received: at, mark });
             }
         }
+        self.dispatched.len() - before
     }
 
     /// Removes old reads at every tick.
@@ -350,7 +355,12 @@ mod tests {
     use crate::node::fixture::*;
 
     fn read(at: u64) -> Read {
-        Read { request: RequestHead::NONE, body: Bytes::from_static(b"12345678"), at: Instant::from_nanos(at) }
+        Read {
+            request: RequestHead::NONE,
+            body: Bytes::from_static(b"12345678"),
+            at: Instant::from_nanos(at),
+            mark: Mark::NONE,
+        }
     }
 
     #[test]

@@ -33,6 +33,7 @@ use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
 use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
+use crate::requests::unordered::Arrival;
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
 
 /// Time for which the leader collects session updates, so that many clients share one entry.
@@ -576,7 +577,13 @@ impl Timekeeper {
 
     fn execute_alone(&self, now: Instant, upkeep: &Upkeep, execution: &mut Execution, out: &mut Outbox) {
         let body = upkeep.emit();
-        execution.dispatch_alone(Entry::upkeep(self.config.me.node(), body.len(), now), body, out);
+        execution.dispatch_alone(
+            now,
+            Arrival::at(now),
+            Entry::upkeep(self.config.me.node(), body.len(), now),
+            body,
+            out,
+        );
     }
 }
 

@@ -33,6 +33,24 @@ impl Default for UnorderedLimits {
     }
 }
 
+/// The times of a request that has reached a node, on the clock of that node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Arrival {
+    /// Time at which its first packet has arrived in a socket.
+    pub began: Instant,
+    /// Time since which it is complete and waits for the node.
+    pub queued: Instant,
+    /// Time by which its client has certainly given up, or [`Instant::FAR_FUTURE`].
+    pub deadline: Instant,
+}
+
+impl Arrival {
+    /// The arrival of a request that has not come from its client, and so has no deadline.
+    pub const fn at(now: Instant) -> Self {
+        Self { began: now, queued: now, deadline: Instant::FAR_FUTURE }
+    }
+}
+
 /// A request that has no log entry yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Waiting {
@@ -40,8 +58,10 @@ pub struct Waiting {
     pub head: RequestHead,
     /// The request's body.
     pub body: Bytes,
-    /// Time at which the request arrived.
+    /// Time at which the request entered the set.
     pub at: Instant,
+    /// The times of its first copy.
+    pub arrival: Arrival,
     /// Number of this stay in the set. A request that leaves and returns gets a new one.
     pub stay: u64,
     /// Whether a leader has already ordered the request: this node has fetched the body for an
@@ -95,7 +115,7 @@ impl UnorderedSet {
     /// # Errors
     /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then
     /// unchanged.
-    pub fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Result<u64, Full> {
+    pub fn insert(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) -> Result<u64, Full> {
         if !self.counts.admits(head.key, 1, self.limits.count_max)
             || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)
         {
@@ -105,7 +125,8 @@ impl UnorderedSet {
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
         self.arrivals.push_back((self.stays, head.identity));
-        let waiting = Waiting { head, body, at: now, stay: self.stays, is_ordered: false, sent: 0, sent_in: 0 };
+        let waiting =
+            Waiting { head, body, at: now, arrival, stay: self.stays, is_ordered: false, sent: 0, sent_in: 0 };
         let replaced = self.waiting.insert(head.identity, waiting);
         debug_assert!(replaced.is_none(), "the caller has checked that the request is not in the set");
         Ok(self.stays)
@@ -137,7 +158,8 @@ impl UnorderedSet {
         self.stays += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
-        let waiting = Waiting { head, body, at, stay: self.stays, is_ordered, sent: 0, sent_in: 0 };
+        let arrival = Arrival::at(at);
+        let waiting = Waiting { head, body, at, arrival, stay: self.stays, is_ordered, sent: 0, sent_in: 0 };
         self.waiting.insert(head.identity, waiting);
         Some(self.stays)
     }
@@ -326,7 +348,8 @@ mod tests {
 
     fn insert(set: &mut UnorderedSet, id: u128, at: u64) -> Result<(), Full> {
         let head = RequestHead { identity: Digest(id), body_len: 4, ..RequestHead::NONE };
-        set.insert(Instant::from_nanos(at), head, Bytes::from_static(b"body")).map(|_| ())
+        set.insert(Instant::from_nanos(at), Arrival::at(Instant::from_nanos(at)), head, Bytes::from_static(b"body"))
+            .map(|_| ())
     }
 
     fn order(set: &UnorderedSet) -> Vec<u128> {

@@ -245,7 +245,7 @@ impl Connection {
         let more = taken >= RECEIVE_BUDGET;
         let now = self.clock.now();
         for received in self.received.iter() {
-            self.core.handle_datagram(now, received.from, received.bytes);
+            self.core.handle_waiting_datagram(now, received.arrived.unwrap_or(now), received.from, received.bytes);
         }
         // Handle timeouts only after all received datagrams, so that a reply that has already
         // arrived does not count as late.

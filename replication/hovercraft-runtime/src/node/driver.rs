@@ -11,9 +11,6 @@ use super::priority::run_soon;
 use super::process::Process;
 use super::running::Stopper;
 
-/// Time without a turn after which datagrams count as delayed.
-const DELAY_MIN: Duration = Duration::from_millis(20);
-
 /// Longest time that a stopping node waits for a quorum to confirm the hash of its last replies.
 const CONFIRMATION_PATIENCE: Duration = Duration::from_millis(100);
 
@@ -24,10 +21,6 @@ pub(super) struct Driver {
     group: Group,
     stopper: Stopper,
     phase: Phase,
-    /// Latest time at which the next turn begins, unless the system does not run this thread.
-    awake_at: Instant,
-    /// Whether datagrams of clients may have waited in their sockets, which are not empty yet.
-    is_delayed: bool,
 }
 
 /// How far the node has come in stopping. Each wait ends at the given time at the latest.
@@ -42,7 +35,7 @@ enum Phase {
 
 impl Driver {
     pub(super) fn new(process: Process, group: Group, stopper: Stopper) -> Self {
-        Self { process, group, stopper, phase: Phase::Running, awake_at: Instant::FAR_FUTURE, is_delayed: false }
+        Self { process, group, stopper, phase: Phase::Running }
     }
 
     /// Runs until the node is asked to stop or fails.
@@ -62,23 +55,12 @@ impl Driver {
             // Poll process exits before reading the sockets, but deliver them after the packets.
             // This way, everything that a process sent is handled before its exit.
             let ended = process.ended_peers();
-            let reads_everything = !ended.is_empty() || self.is_delayed;
-            let unread = process.receive(reads_everything, !group.is_leader())?;
+            let unread = process.receive(!ended.is_empty(), !group.is_leader())?;
             let began = process.now();
-            // Requests have waited in their sockets if this thread did not run, because the process
-            // was stopped or the machine is overloaded. That holds until the sockets are empty.
-            let has_paused = began.since(self.awake_at) >= DELAY_MIN;
-            if self.is_delayed || has_paused {
-                group.note_delayed(began);
-                self.is_delayed = has_paused || !reads_everything || unread.from_clients;
-            }
             group.deliver(began, process.client_datagrams(), process.peer_datagrams(), ended);
             group.advance(began, process)?;
 
-            // Requests also wait during a long operation, and if the process is stopped in this
-            // turn.
             let now = process.now();
-            self.is_delayed |= now.since(began) >= DELAY_MIN;
             group.end_turn(now, process)?;
 
             let sleeps = !unread.from_clients && !unread.from_peers && group.may_sleep();
@@ -86,7 +68,6 @@ impl Driver {
                 Phase::Running => group.deadline(),
                 Phase::Confirming(until) | Phase::Resigning(until) => group.deadline().min(until),
             });
-            self.awake_at = deadline.map_or(now, |deadline| now.max(deadline));
             let waited = process.wait(deadline, group.can_bodies_wait(now));
             group.resume();
             waited?;

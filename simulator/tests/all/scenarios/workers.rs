@@ -115,14 +115,22 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             5 => log.push(Work::Checkpoint),
             6 => log.push(Work::Answer { request: head }),
             7 => log.push(Work::AnswerAt(index, client_address(1))),
-            8..14 => log.push(Work::Query { request: head, body: body.clone(), received: time }),
+            8..14 => {
+                log.push(Work::Query { request: head, body: body.clone(), received: time, mark: Default::default() })
+            }
             _ => {}
         }
         head.body_len = body.len() as u32;
         let (read_only, replier) =
             (request.is_read && kind == EntryKind::Request, NodeId(1 + u16::from(index % 7 == 0)));
-        let entry = Entry { kind, read_only, replier, request: head, time };
-        log.push(Work::Apply(Committed { index, entry, body, replayed: rng.random_ratio(1, 20) }));
+        let entry = Entry { kind, read_only, mark: Default::default(), replier, request: head, time };
+        log.push(Work::Apply(Committed {
+            index,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: rng.random_ratio(1, 20),
+        }));
     }
     log
 }

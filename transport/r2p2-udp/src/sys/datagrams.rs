@@ -28,6 +28,8 @@ pub(crate) struct Head {
     pub len: usize,
     /// For a run: the length of each datagram. The last one may be shorter.
     pub segment: Option<NonZeroUsize>,
+    /// Time of arrival in µs since the Unix epoch, if the kernel has stated it.
+    pub arrived: Option<u64>,
 }
 
 /// Receives at most `count` buffers without blocking, and never more than [`RECEIVE_MAX`]. Each
@@ -43,13 +45,14 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 
     let mut names = [const { MaybeUninit::<sockaddr_in6>::uninit() }; RECEIVE_MAX];
     let mut parts = [const { MaybeUninit::<iovec>::uninit() }; RECEIVE_MAX];
-    let mut controls = [const { MaybeUninit::<Control>::uninit() }; RECEIVE_MAX];
+    let mut controls = [const { MaybeUninit::<Notes>::uninit() }; RECEIVE_MAX];
     let mut messages = [const { MaybeUninit::<mmsghdr>::uninit() }; RECEIVE_MAX];
     for (i, buffer) in buffer.chunks_exact_mut(BUFFER_LEN).take(count).enumerate() {
         let name = names[i].write(address_to_kernel(Address::NONE));
         let part = parts[i].write(iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: BUFFER_LEN });
-        let control = controls[i].write(Control::new());
-        messages[i].write(message(name, part, 1, Some(control)));
+        let header = &mut messages[i].write(message(name, part, 1, None)).msg_hdr;
+        header.msg_control = std::ptr::from_mut(controls[i].write(Notes::default())).cast();
+        header.msg_controllen = size_of::<Notes>() as _;
     }
 
     let received = loop {
@@ -85,11 +88,8 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
         // initialised above. The kernel only wrote plain integers into them.
         let (message, name, control) =
             unsafe { (message.assume_init_ref(), name.assume_init_ref(), control.assume_init_ref()) };
-        heads.push(Head {
-            from: address_from_kernel(name),
-            len: message.msg_len as usize,
-            segment: control.segment(message.msg_hdr.msg_controllen as _),
-        });
+        let (segment, arrived) = control.read(message.msg_hdr.msg_controllen as _);
+        heads.push(Head { from: address_from_kernel(name), len: message.msg_len as usize, segment, arrived });
     }
     Ok(())
 }
@@ -217,13 +217,43 @@ impl Control {
         control.value[..segment.len()].copy_from_slice(&segment);
         control
     }
+}
 
-    /// Returns the segment length if the kernel has written `len` bytes of control data here.
-    fn segment(&self, len: usize) -> Option<NonZeroUsize> {
-        let Self { header, value: [a, b, c, d, ..] } = self;
-        let says = len >= size_of::<cmsghdr>() + size_of::<c_int>()
-            && (header.cmsg_level, header.cmsg_type) == (libc::SOL_UDP, libc::UDP_GRO);
-        NonZeroUsize::new(usize::try_from(c_int::from_ne_bytes([*a, *b, *c, *d])).ok()?).filter(|_| says)
+/// Room for the control messages of a received buffer: its time of arrival, and the length of the
+/// datagrams in a run.
+#[repr(C, align(8))]
+struct Notes([u8; 64]);
+
+impl Default for Notes {
+    fn default() -> Self {
+        Self([0; 64])
+    }
+}
+
+impl Notes {
+    /// Returns [`Head::segment`] and [`Head::arrived`], if the kernel has written `len` bytes here.
+    fn read(&self, len: usize) -> (Option<NonZeroUsize>, Option<u64>) {
+        // The kernel's header is a length of one word, a level and a type.
+        const WORD: usize = size_of::<usize>();
+        let int = |bytes: &[u8]| bytes.first_chunk().copied().map(c_int::from_ne_bytes);
+        let word = |bytes: &[u8]| bytes.first_chunk().copied().map(usize::from_ne_bytes);
+        let (mut rest, mut segment, mut arrived) = (&self.0[..len.min(self.0.len())], None, None);
+        while let Some(end) = word(rest)
+            && let Some(value) = rest.get(size_of::<cmsghdr>()..end)
+        {
+            match (int(&rest[WORD..]), int(&rest[WORD + size_of::<c_int>()..])) {
+                (Some(libc::SOL_UDP), Some(libc::UDP_GRO)) => {
+                    segment = int(value).and_then(|len| NonZeroUsize::new(len.try_into().ok()?));
+                }
+                (Some(libc::SOL_SOCKET), Some(libc::SCM_TIMESTAMP)) if value.len() == 2 * WORD => {
+                    let time = word(value).zip(word(&value[WORD..]));
+                    arrived = time.map(|(seconds, micros)| (seconds as u64).wrapping_mul(1_000_000) + micros as u64);
+                }
+                _ => {}
+            }
+            rest = rest.get(end.next_multiple_of(WORD)..).unwrap_or_default();
+        }
+        (segment, arrived)
     }
 }
 

@@ -28,6 +28,11 @@ pub(crate) fn receive_runs(fd: BorrowedFd<'_>) -> io::Result<()> {
     set_int(fd, libc::SOL_UDP, libc::UDP_GRO, 1)
 }
 
+/// Lets the kernel state the time of day at which each buffer has arrived.
+pub(crate) fn stamp_arrivals(fd: BorrowedFd<'_>) -> io::Result<()> {
+    set_int(fd, libc::SOL_SOCKET, libc::SO_TIMESTAMP, 1)
+}
+
 /// Returns the number of received datagrams that the kernel has dropped on this socket, modulo
 /// 2^32.
 pub(crate) fn kernel_drops(fd: BorrowedFd<'_>) -> io::Result<u32> {

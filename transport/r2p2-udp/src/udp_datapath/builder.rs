@@ -4,6 +4,8 @@ use std::net::UdpSocket;
 use std::sync::Arc;
 use std::time::Duration;
 
+use r2p2::Instant;
+
 use super::{UdpDatapath, is_on_one_core};
 use crate::datapath::SocketId;
 use crate::losses::Losses;
@@ -66,6 +68,8 @@ impl Builder {
             .map_err(SetupError::system("add the sockets to an epoll instance"))?;
         Ok(UdpDatapath {
             places: vec![sys::RECEIVE_MAX; sockets.len()],
+            // A socket may have received datagrams before, but not before the clock has started.
+            emptied: vec![Instant::ZERO; sockets.len()],
             sender: Sender { sockets, clock, transmit_wait },
             sleeper,
             poller,

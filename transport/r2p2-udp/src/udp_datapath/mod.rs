@@ -7,6 +7,7 @@ mod tests;
 
 use std::io;
 use std::os::fd::BorrowedFd;
+use std::time::Duration;
 
 use r2p2::{Address, Instant};
 
@@ -16,7 +17,7 @@ use crate::poller::Poller;
 use crate::socket::Socket;
 use crate::spin::Spin;
 use crate::waker::{Sleeper, Waker};
-use crate::{BufferSizes, Clock, Sender, sys};
+use crate::{BufferSizes, Clock, Sender, sys, wall_time};
 
 pub use builder::Builder;
 
@@ -31,6 +32,8 @@ pub struct UdpDatapath {
     heads: Vec<sys::Head>,
     /// Number of buffers that the next system call offers, by socket.
     places: Vec<usize>,
+    /// A time before which all waiting datagrams were read, by socket.
+    emptied: Vec<Instant>,
     losses: Losses,
 }
 
@@ -168,7 +171,8 @@ impl Datapath for UdpDatapath {
                 },
             }
             let (mut received, mut bytes, mut truncated) = (0, 0, 0);
-            for (i, &sys::Head { from, len, segment }) in self.heads.iter().enumerate() {
+            let (now, time_of_day) = (self.sender.clock.now(), wall_time());
+            for (i, &sys::Head { from, len, segment, arrived }) in self.heads.iter().enumerate() {
                 let Some(from) = from else {
                     counters.receive_errors.add(1);
                     taken += 1;
@@ -180,6 +184,7 @@ impl Datapath for UdpDatapath {
                     (taken, truncated) = (taken + 1, truncated + 1);
                     continue;
                 }
+                let arrived = arrived.and_then(|at| monotonic(at, (now, time_of_day), self.emptied[id.0]));
                 let kept = batch.keep(start + i * sys::BUFFER_LEN, len);
                 for datagram in cut(len, segment) {
                     taken += 1;
@@ -189,7 +194,7 @@ impl Datapath for UdpDatapath {
                     }
                     received += 1;
                     bytes += datagram.len();
-                    batch.record(id, from, kept + datagram.start..kept + datagram.end);
+                    batch.record(id, from, arrived, kept + datagram.start..kept + datagram.end);
                 }
             }
             counters.received_datagrams.add(received);
@@ -200,6 +205,7 @@ impl Datapath for UdpDatapath {
             // empty.
             self.places[id.0] = if taken > 1 { sys::RECEIVE_MAX } else { (self.places[id.0] - 1).max(2) };
             if self.heads.len() < count {
+                self.emptied[id.0] = now;
                 break;
             }
         }
@@ -223,6 +229,20 @@ impl Datapath for UdpDatapath {
         self.sender.counters(socket)
     }
 }
+
+/// Converts the time of day at which a datagram has `arrived` to the monotonic clock, given the
+/// present readings of both clocks.
+///
+/// Returns `None` if the result is long before the socket was `emptied`. The time of day has then
+/// jumped, or the process is shown another one than the kernel has.
+fn monotonic(arrived: u64, (now, time_of_day): (Instant, u64), emptied: Instant) -> Option<Instant> {
+    let waited = Duration::from_micros(time_of_day.saturating_sub(arrived));
+    (waited <= now.since(emptied) + STAMP_SLACK).then(|| now - waited)
+}
+
+/// Time by which a stamp may precede the last read. The kernel stamps a datagram before it queues it,
+/// and this thread may be preempted between a read and its look at the clock.
+const STAMP_SLACK: Duration = Duration::from_millis(20);
 
 /// Limit on the errors skipped in one receive, so that the caller regains control.
 const RECEIVE_ERRORS_MAX: usize = 16;

@@ -84,11 +84,14 @@ pub struct ClientConfig {
     pub retransmit_max: Duration,
     /// Time after the submission at which an operation is given up, whether it was sent or not.
     pub give_up: Duration,
+    /// Only with sessions: hold operations while the servers or the network have a queue
+    /// (protocol.md §9). Set `false` only to test how servers bear a flood.
+    pub congestion_control: bool,
     /// Limit on the operations in flight (1 to 32 768, which is half of all rids).
     pub outstanding_max: usize,
     /// Limit on the operations that are accepted but not yet sent (1 to 524 288). Operations are
     /// held while a session opens, while `outstanding_max` are in flight, or while the sequence
-    /// window is full.
+    /// window or a congestion window is full.
     pub held_max: usize,
     /// Limit on the admin requests in flight (1 to 1024). They do not count as operations.
     pub admin_max: usize,
@@ -155,6 +158,7 @@ impl Default for ClientConfig {
             retransmit_min: Duration::from_millis(5),
             retransmit_max: Duration::from_millis(500),
             give_up: Duration::from_secs(10),
+            congestion_control: true,
             outstanding_max: 1024,
             held_max: 1024,
             admin_max: 16,
@@ -195,6 +199,7 @@ impl ClientConfig {
         self.held_max = self.held_max.clamp(1, HELD_CEILING);
         self.admin_max = self.admin_max.clamp(1, ADMIN_CEILING);
         self.transmits_max = self.transmits_max.max(1);
+        self.congestion_control &= self.sessions;
         self.seq_window = self.seq_window.max(1);
         self.packet_max = self.packet_max.clamp(PACKET_FLOOR, UDP_PAYLOAD_CEILING);
         // Every packet carries at least this much, except the first one of a request with a

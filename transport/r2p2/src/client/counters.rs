@@ -32,6 +32,13 @@ crate::counters! {
     completed_cluster_replaced,
     /// Operations that ended as `ServiceError`.
     completed_service_error,
+    /// Operations that were not sent, because a congestion window had held them for half of their
+    /// timeout. They also count as not executed.
+    shed,
+    /// Answers that have met a standing queue in the servers.
+    answers_marked,
+    /// Copies of requests whose packets were spread over time, because the network had a queue.
+    copies_paced,
     /// Sessions opened.
     sessions_opened,
     /// Sessions replaced because they were idle.

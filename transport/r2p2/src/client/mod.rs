@@ -8,11 +8,13 @@
 //! | `Operations` | the outstanding requests, with their rids and timers |
 //! | `Sessions` | the open session and its seqs |
 //! | `SessionUpdates` | keep-alives, and the service's messages with their acknowledgements |
+//! | `Congestion` | the windows that decide when an operation is sent |
 //! | `Routing` | the nodes to which first copies and direct reads go |
 //! | `Paths` | the nodes that multicast reaches |
 //! | `Output` | packets and completions that wait for the caller |
 
 mod config;
+mod congestion;
 mod contact;
 mod counters;
 mod group_loss;
@@ -38,10 +40,11 @@ use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use crate::congestion::{PAUSE_MAX, Turns};
 use crate::message::{Message, MessageHead, write_packets};
 use crate::reassembly::{Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Extensions, Header, MessageType, Packet, Policy, ReplyStatus};
+use crate::wire::{self, Extensions, Header, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
 use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Probing, Route};
@@ -49,6 +52,7 @@ pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
+use congestion::{Congestion, Length, Sample};
 use nonces::Nonces;
 use operation::{Operation, Role};
 use operations::Operations;
@@ -81,6 +85,12 @@ use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 /// and the next packet tells the servers to ignore late copies. An operation never moves to another
 /// session after it has been sent. A DROP means *not accepted now* (protocol.md §9): the client
 /// waits and retransmits the operation.
+///
+/// # Overload
+///
+/// The client holds operations while the servers or the network have a standing queue (protocol.md
+/// §9). Short ones then pass long ones. An operation that was held for half of `give_up` ends as
+/// [`NotExecuted::Overloaded`]. Session updates, admin requests and retransmissions are never held.
 ///
 /// # Messages of the service
 ///
@@ -117,6 +127,13 @@ pub struct Client {
     operations: Operations,
     sessions: Sessions,
     updates: SessionUpdates,
+    congestion: Congestion,
+    /// The turns of short and long held operations.
+    turns: Turns,
+    /// Whether congestion control has ended the last attempt to send the held operations.
+    is_held_back: bool,
+    /// Requests whose first packets the caller has not asked for yet.
+    fresh: Vec<Ticket>,
     routing: Routing,
     paths: Paths,
     nonces: Nonces,
@@ -162,6 +179,10 @@ impl Client {
             operations: Operations::new(rng.random()),
             sessions: Sessions::new(),
             updates: SessionUpdates::new(config.session_expiry),
+            congestion: Congestion::new(&config),
+            turns: Turns::default(),
+            is_held_back: false,
+            fresh: Vec::new(),
             routing: Routing::new(&config.nodes, seed as usize),
             paths: Paths::new(&config),
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
@@ -196,13 +217,14 @@ impl Client {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.held_max });
         }
-        let may_send = self.operations.held() == 0 && self.prepare_to_send(now);
+        let (len, length) = (body.len(), Length::of(body.len(), &self.config));
+        let may_send = self.operations.held() == 0 && self.prepare_to_send(now) && self.has_room(now, length, len);
         self.counters.submitted += 1;
         let ticket = self.operations.insert(Operation::new(Role::Held, kind, body, now, now + self.config.give_up));
         if may_send {
             self.send_operation(now, ticket);
         } else {
-            self.operations.hold(ticket);
+            self.operations.hold(ticket, length);
         }
         Ok(ticket)
     }
@@ -341,7 +363,14 @@ impl Client {
     // Calls of the driver.
 
     /// Processes a UDP payload from `from`. No input causes a panic.
+    #[inline]
     pub fn handle_datagram(&mut self, now: Instant, from: Address, packet: &[u8]) {
+        self.handle_waiting_datagram(now, now, from, packet);
+    }
+
+    /// Like [`handle_datagram`](Self::handle_datagram), for a datagram that has waited in its socket
+    /// since it `arrived`. The client would otherwise take that wait for a queue in the network.
+    pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
         self.counters.packets_received += 1;
         let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
         let (header, payload) = match parsed {
@@ -349,7 +378,7 @@ impl Client {
             Err(error) => return self.counters.rejected.count(&error.into()),
         };
         match header.kind {
-            MessageType::Response => self.handle_response(now, from, &header, payload),
+            MessageType::Response => self.handle_response(now, arrived, from, &header, payload),
             MessageType::Drop => self.handle_drop(now, &header),
             MessageType::Ack => self.handle_ack(from, &header),
             MessageType::Event => self.handle_event(now, from, &header, payload),
@@ -378,16 +407,20 @@ impl Client {
         if self.output.packets() == 0 && self.operations.held() > 0 {
             self.send_held(now);
         }
+        self.output.release(now, |ticket| self.operations.find(ticket).is_some());
         if self.updates.renewal().is_some() {
             self.pursue_renewal(now);
         }
         if self.updates.owes_acknowledgement() {
             self.send_due_update(now);
         }
+        while let Some(ticket) = self.fresh.pop() {
+            self.operations.find_mut(ticket).into_iter().for_each(|operation| operation.set_left(now));
+        }
         if let Some(output) = self.output.take(&mut self.counters) {
             return output;
         }
-        let (at, why) = self.next_timeout();
+        let (at, why) = self.next_timeout(now);
         ClientOutput::Timeout(at, why)
     }
 
@@ -401,6 +434,18 @@ impl Client {
     /// Returns how many of the outstanding operations have not been sent.
     pub fn held(&self) -> usize {
         self.operations.held()
+    }
+
+    /// Returns whether congestion control holds operations, as of the last
+    /// [`poll_output`](Self::poll_output). Further submissions would only wait behind them.
+    pub fn is_held_back(&self) -> bool {
+        self.is_held_back && self.operations.held() > 0
+    }
+
+    /// Returns the number of operations that the servers' queues permit in flight. Below 1 the
+    /// client pauses between operations.
+    pub fn window(&self) -> f64 {
+        self.congestion.window()
     }
 
     /// Returns the id of the open session, or `None` without one.
@@ -499,6 +544,7 @@ impl Client {
         operations.check()?;
         self.sessions.check(operations.roles(), config.seq_window)?;
         self.updates.check(operations.roles())?;
+        self.congestion.check(operations.claims())?;
         self.routing.check(config)?;
         self.paths.check(config)?;
         invariant!(operations.held() <= config.held_max, "{} operations are held", operations.held());
@@ -550,12 +596,40 @@ impl Client {
         false
     }
 
-    /// Sends held operations, oldest first, while the limits permit.
+    /// Returns whether the congestion windows have room for a request of `len` bytes.
+    #[inline]
+    fn has_room(&mut self, now: Instant, length: Length, len: usize) -> bool {
+        !self.config.congestion_control || self.congestion.admits(now, length, len)
+    }
+
+    /// Sends held operations while the limits permit.
     fn send_held(&mut self, now: Instant) {
-        while let Some(ticket) = self.operations.oldest_held()
-            && self.prepare_to_send(now)
-        {
+        self.is_held_back = false;
+        while self.operations.held() > 0 && self.prepare_to_send(now) {
+            let Some(ticket) = self.next_held(now) else {
+                self.is_held_back = true;
+                return;
+            };
             self.send_operation(now, ticket);
+        }
+    }
+
+    /// Returns the next held operation for which the windows have room. That is the oldest one,
+    /// unless a short one may pass a long one.
+    fn next_held(&mut self, now: Instant) -> Option<Ticket> {
+        let [short, long] = [Length::Short, Length::Long]
+            .map(|length| self.operations.oldest_held_of(length).filter(|(_, len)| self.has_room(now, length, *len)));
+        let Some((long, len)) = long else { return short.map(|(short, _)| short) };
+        match short {
+            Some((short, _)) if short < long => Some(short),
+            Some((short, _)) if self.turns.is_short_next(Length::packets(len, &self.config)) => {
+                self.turns.short_passed();
+                Some(short)
+            }
+            _ => {
+                self.turns.long_taken();
+                Some(long)
+            }
         }
     }
 
@@ -565,6 +639,12 @@ impl Client {
             nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
             handshake: false,
         });
+        if self.config.congestion_control
+            && let Some(operation) = self.operations.find_mut(ticket)
+        {
+            let (len, left) = (operation.len(), operation.deadline().since(now));
+            operation.set_claim(self.congestion.claim(Length::of(len, &self.config), len, left));
+        }
         self.send_first(now, ticket, role);
     }
 
@@ -579,6 +659,7 @@ impl Client {
             wait += COLLECTED_FOR;
         }
         self.operations.start(now, ticket, role, wait);
+        self.fresh.push(ticket);
         self.send_copy(now, ticket);
     }
 
@@ -587,11 +668,19 @@ impl Client {
         let Some(operation) = self.operations.find_mut(ticket) else { return };
         let to = self.routing.choose(now, ticket, operation, &self.sessions, self.paths.unreached(), &self.config);
         let session = self.sessions.extension(operation.role(), &self.config);
+        let (left, earlier) = (operation.deadline().since(now), self.output.packets());
+        let timing = matches!(operation.role(), Role::Session { .. })
+            .then(|| Timing::of_request(left, self.congestion.link_queue(now)));
         let mut emit = |packet| self.output.send_to_all(&to, packet);
-        operation.write_copy(to.path, session, self.cluster, &self.config, &mut emit);
+        operation.write_copy(to.path, (session, timing), self.cluster, &self.config, &mut emit);
+        let paced = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
+        if !paced.is_zero() {
+            self.counters.copies_paced += 1;
+            self.output.pace(now, ticket, earlier, paced);
+        }
         self.counters.retransmissions += u64::from(operation.attempts() > 0);
         operation.sent(to.path, to.to_each);
-        let (wait, is_to_group) = (operation.wait(), to.target == Target::Group);
+        let (wait, is_to_group) = (operation.wait() + paced, to.target == Target::Group);
         self.wake_after(now, ticket, wait);
         if is_to_group && self.paths.is_probing(&self.config) {
             self.send_due_probes(now);
@@ -600,6 +689,9 @@ impl Client {
 
     /// Sends the probes that are due, after a request has gone to the group.
     fn send_due_probes(&mut self, now: Instant) {
+        if self.congestion.link_queue(now) != Mark::NONE {
+            self.paths.excuse_probe();
+        }
         let due = self.paths.take_due_probes(now, &self.config);
         if due.to_each_node {
             for at in 0..self.config.nodes.len() {
@@ -664,10 +756,19 @@ impl Client {
     fn handle_timer(&mut self, now: Instant, ticket: Ticket) {
         let Some(operation) = self.operations.find_mut(ticket) else { return };
         if now >= operation.deadline() {
+            if let Some(claim) = operation.claim() {
+                self.congestion.gave_up(now, claim, operation.left(), &mut self.rng);
+            }
             return self.give_up(now, ticket);
+        }
+        if operation.role() == Role::Held {
+            return self.shed(now, ticket);
         }
         if !operation.is_backing_off() {
             self.counters.timeouts += 1;
+            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == 0) {
+                self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
+            }
             operation.timed_out(&mut self.rtt);
             self.routing.timed_out(now, operation);
             self.paths.reopen();
@@ -676,7 +777,21 @@ impl Client {
         self.retransmit(now, ticket, wait);
     }
 
-    fn next_timeout(&self) -> (Instant, &'static str) {
+    /// Ends an operation that has been held for half of its time, if the client is slowing down.
+    /// During an election or while a session opens, it waits until its deadline.
+    fn shed(&mut self, now: Instant, ticket: Ticket) {
+        let Some(operation) = self.operations.find(ticket) else { return };
+        let (since, deadline) = (operation.submitted() - self.config.give_up, operation.deadline());
+        let reason = match self.is_held_back && !mutated!(OldOperationsSent) {
+            true if self.congestion.saw_overload(since.min(now - PAUSE_MAX * 2)) => NotExecuted::Overloaded,
+            true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
+            _ => return self.operations.arm(ticket, deadline),
+        };
+        self.counters.shed += 1;
+        self.end(ticket, Outcome::NotExecuted(reason), None, None);
+    }
+
+    fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
         let partial = self.reassembler.next_expiry().map(|at| (at, "forget partial reply"));
         let mut next = match (self.operations.next_timer(), partial) {
             (Some(operation), Some(partial)) => operation.min(partial),
@@ -685,10 +800,28 @@ impl Client {
         if let Some(at) = self.updates.contact_lost_at(&self.sessions).filter(|at| *at < next.0) {
             next = (at, "report lost contact");
         }
-        if let Some(at) = self.updates.keep_alive_at(&self.sessions).filter(|at| *at < next.0) {
+        let keep_alive = self.updates.keep_alive_at(&self.sessions).map(|at| at.max(self.updates_resume()));
+        if let Some(at) = keep_alive.filter(|at| *at < next.0) {
             next = (at, "keep the session alive");
         }
+        if let Some(at) = self.output.next_paced().filter(|at| *at < next.0) {
+            next = (at, "send the next packet of a long request");
+        }
+        if self.is_held_back {
+            for length in [Length::Short, Length::Long] {
+                let at = self.congestion.resume(length);
+                if now < at && at < next.0 && self.operations.oldest_held_of(length).is_some() {
+                    next = (at, "end the pause");
+                }
+            }
+        }
         next
+    }
+
+    /// Returns the earliest time for a session update, which no pause delays. [A lock holder pauses
+    /// for a second, and its lease expires.]
+    fn updates_resume(&self) -> Instant {
+        if mutated!(UpdatesWait) { self.congestion.resume(Length::Short) } else { Instant::ZERO }
     }
 
     /// Returns whether any operation or session request is in flight. Admin requests do not count.
@@ -698,15 +831,16 @@ impl Client {
 
     // Receiving.
 
-    fn handle_response(&mut self, now: Instant, from: Address, header: &Header, payload: &[u8]) {
+    fn handle_response(&mut self, now: Instant, arrived: Instant, from: Address, header: &Header, payload: &[u8]) {
         let (found, extensions) = (self.operations.find_rid(header.rid), &header.extensions);
         let is_of_cluster = extensions.session.is_none() || self.is_of_cluster(extensions);
         if let Some((ticket, role)) = found
             && is_of_cluster
             && role.is_named_in(extensions)
         {
+            let arrived = self.operations.find_mut(ticket).map_or(arrived, |operation| operation.note_answer(arrived));
             match self.reassembler.accept_parsed(now, from, header, payload) {
-                Ok(Some(answer)) => self.handle_answer(now, from, ticket, answer),
+                Ok(Some(answer)) => self.handle_answer(now, arrived, from, ticket, answer),
                 Ok(None) => {}
                 Err(reject) => self.counters.rejected.count(&reject),
             }
@@ -728,8 +862,8 @@ impl Client {
         self.cluster == 0 || message.cluster.map_or(self.config.nonce_seed.is_none(), |cluster| cluster == self.cluster)
     }
 
-    /// Processes a complete answer to the request `ticket`.
-    fn handle_answer(&mut self, now: Instant, from: Address, ticket: Ticket, answer: Message) {
+    /// Processes a complete answer to the request `ticket`. Its first packet has `arrived` then.
+    fn handle_answer(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, answer: Message) {
         if let Some(epoch) = answer.extensions.epoch
             && self.newest.is_none_or(|newest| epoch >= newest.epoch)
         {
@@ -744,13 +878,25 @@ impl Client {
         if let Some(round_trip) = operation.round_trip(now) {
             self.rtt.sample(round_trip);
         }
+        if operation.claim().is_some() || self.config.congestion_control && matches!(role, Role::Open { .. }) {
+            let (timing, len, was_repeated) = (answer.extensions.timing, answer.body.len(), operation.attempts() > 1);
+            self.counters.answers_marked += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
+            let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };
+            self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
+        }
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);
             self.updates.heard();
             self.routing.answered(now, from, operation.kind(), &self.config);
             self.paths.heard(from);
-            if operation.timeouts() >= self.config.unicast_after {
-                self.paths.doubt(&self.config);
+            let needed_unicast = operation.timeouts() >= self.config.unicast_after;
+            if !needed_unicast || !self.congestion.sees_overload(now) {
+                if matches!(role, Role::Session { .. } | Role::Plain { .. }) {
+                    self.routing.completed(operation, &self.config);
+                }
+                if needed_unicast {
+                    self.paths.doubt(&self.config);
+                }
             }
         }
         match role {
@@ -812,6 +958,9 @@ impl Client {
         if matches!(operation.role(), Role::Plain { .. }) {
             return self.end(ticket, Outcome::NotExecuted(NotExecuted::Dropped), None, None);
         }
+        if operation.claim().is_some() {
+            self.congestion.dropped(now, operation.left());
+        }
         operation.dropped(&self.rtt);
         let wait = operation.wait();
         self.wake_after(now, ticket, wait);
@@ -861,7 +1010,8 @@ impl Client {
         if let Role::Session { client, seq } = role {
             self.sessions.gave_up(client, seq);
         }
-        let outcome = if role == Role::Held { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
+        let is_unsent = role == Role::Held || mutated!(SentNotExecuted);
+        let outcome = if is_unsent { Outcome::NotExecuted(NotExecuted::NeverSent) } else { Outcome::Unknown };
         self.end(ticket, outcome, None, None);
     }
 
@@ -879,8 +1029,8 @@ impl Client {
             Role::Session { client, seq } => self.sessions.end(client, seq),
             Role::Plain { .. } | Role::Admin { .. } => {}
         }
-        if from.is_some() {
-            self.routing.completed(&operation, &self.config);
+        if let Some(claim) = operation.claim() {
+            self.congestion.release(claim);
         }
         self.output.complete(operation.completion(ticket, outcome, entry_index, from), &mut self.counters);
     }
@@ -917,6 +1067,7 @@ impl Client {
     /// Sends a keep-alive or an acknowledgement if the open session needs one.
     fn send_due_update(&mut self, now: Instant) {
         if let Some(client) = self.session()
+            && now >= self.updates_resume()
             && self.updates.is_due(now, &self.sessions)
         {
             self.send_update(now, client, Fate::Lives);

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use rand::Rng;
 
 use super::config::ClientConfig;
+use super::congestion::Claim;
 use super::outcome::{Completion, Kind, Outcome, Ticket};
 use crate::message::{MessageHead, write_first_packet, write_later_packets, write_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Digest, Extensions, MessageType, Policy, digest};
+use crate::wire::{self, Digest, Extensions, MessageType, Policy, Timing, digest};
 use crate::{Address, Instant};
 
 /// Kind and state of an operation.
@@ -102,6 +103,12 @@ pub(super) struct Operation {
     /// Digest of the body, computed for the first multi-packet copy.
     digest: Option<Digest>,
     first_sent: Instant,
+    /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
+    left: Instant,
+    /// Time at which the first packet of an answer has arrived.
+    answer_began: Option<Instant>,
+    /// The room in the congestion windows, if the operation needs any.
+    claim: Option<Claim>,
     attempts: u32,
     timeouts: u32,
     /// Current retransmission timeout, without jitter.
@@ -126,6 +133,9 @@ impl Operation {
             rid: 0,
             digest: None,
             first_sent: now,
+            left: now,
+            answer_began: None,
+            claim: None,
             attempts: 0,
             timeouts: 0,
             wait: Duration::ZERO,
@@ -158,6 +168,45 @@ impl Operation {
     /// Returns the time at which the first copy was sent.
     pub(super) const fn first_sent(&self) -> Instant {
         self.first_sent
+    }
+
+    /// Returns the time at which the operation was submitted.
+    pub(super) const fn submitted(&self) -> Instant {
+        self.submitted
+    }
+
+    /// Returns the time after which a held operation is too old to be sent into an overload. [Each
+    /// operation is sent just before its deadline, and none is answered in time.]
+    pub(super) fn half_time(&self) -> Instant {
+        self.submitted + self.deadline.since(self.submitted) / 2
+    }
+
+    /// Returns the length of the body in bytes.
+    pub(super) fn len(&self) -> usize {
+        self.body.len()
+    }
+
+    /// Returns the operation's room in the congestion windows.
+    pub(super) const fn claim(&self) -> Option<Claim> {
+        self.claim
+    }
+
+    pub(super) const fn set_claim(&mut self, claim: Claim) {
+        self.claim = Some(claim);
+    }
+
+    /// Returns the time at which the caller has taken the first packet.
+    pub(super) const fn left(&self) -> Instant {
+        self.left
+    }
+
+    pub(super) const fn set_left(&mut self, now: Instant) {
+        self.left = now;
+    }
+
+    /// Records the arrival of a packet of an answer, and returns the arrival of the first one.
+    pub(super) fn note_answer(&mut self, arrived: Instant) -> Instant {
+        *self.answer_began.get_or_insert(arrived)
     }
 
     /// Returns the number of copies sent.
@@ -211,7 +260,7 @@ impl Operation {
 
     /// Prepares the first copy, whose retransmission timeout is `wait`.
     pub(super) const fn start(&mut self, now: Instant, role: Role, rid: u16, wait: Duration) {
-        (self.role, self.rid, self.first_sent, self.wait) = (role, rid, now, wait);
+        (self.role, self.rid, self.first_sent, self.left, self.wait) = (role, rid, now, now, wait);
     }
 
     /// Emits the packets of a copy. `cluster` is 0 while the id of the cluster is not known.
@@ -222,18 +271,19 @@ impl Operation {
     pub(super) fn write_copy(
         &mut self,
         path: Path,
-        session: Option<wire::Session>,
+        (session, timing): (Option<wire::Session>, Option<Timing>),
         cluster: u64,
         config: &ClientConfig,
         emit: &mut impl FnMut(Bytes),
     ) {
         let admin = self.role.is_admin();
         let cluster = Some(cluster).filter(|cluster| *cluster != 0 && session.is_some());
+        let entry_index = self.role.nonce();
         let mut head = MessageHead {
             kind: MessageType::Request,
             policy: if admin || matches!(path, Path::Reader(_)) { Policy::Fixed } else { self.policy(config) },
             rid: self.rid,
-            extensions: Extensions { session, entry_index: self.role.nonce(), admin, cluster, ..Extensions::default() },
+            extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
         };
         let has_several_packets = head.extensions.header_len() + self.body.len() > config.packet_max;
         let written = match &mut self.role {
@@ -396,7 +446,7 @@ mod tests {
     #[test]
     fn a_long_request_without_a_session_waits_for_one_ack() {
         let (mut operation, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
-        operation.write_copy(Path::Full, None, 0, &config, &mut |packet| packets.push(packet));
+        operation.write_copy(Path::Full, (None, None), 0, &config, &mut |packet| packets.push(packet));
         assert_eq!(packets.len(), 1);
         assert!(operation.write_remainder(&config, &mut |packet| packets.push(packet)));
         assert!(packets.iter().map(Bytes::len).sum::<usize>() > 4000);

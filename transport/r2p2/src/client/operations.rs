@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::congestion::{Claim, Length};
 use super::operation::{Operation, Role};
 use super::outcome::Ticket;
 use super::rids::Rids;
@@ -22,8 +23,8 @@ pub(super) struct Operations {
     slots: Vec<Slot>,
     vacant: Vec<u32>,
     serial: u64,
-    /// Operations with [`Role::Held`], oldest first.
-    held: BTreeSet<Ticket>,
+    /// Operations with [`Role::Held`], by [`Length`] and oldest first.
+    held: [BTreeSet<Ticket>; 2],
     /// Number of operations with [`Role::Session`] or [`Role::Plain`].
     in_flight: usize,
     /// Number of operations with [`Role::Admin`].
@@ -48,7 +49,7 @@ impl Operations {
             slots: Vec::new(),
             vacant: Vec::new(),
             serial: 0,
-            held: BTreeSet::new(),
+            held: [BTreeSet::new(), BTreeSet::new()],
             in_flight: 0,
             admin_in_flight: 0,
             rids: Rids::new(first_rid),
@@ -63,7 +64,7 @@ impl Operations {
 
     /// Returns the number of operations that have not been sent.
     pub(super) fn held(&self) -> usize {
-        self.held.len()
+        self.held[0].len() + self.held[1].len()
     }
 
     /// Returns the number of operations in flight, without admin requests and session requests.
@@ -92,19 +93,29 @@ impl Operations {
         ticket
     }
 
-    /// Queues a new operation that cannot be sent yet. Its timer fires at its deadline.
-    pub(super) fn hold(&mut self, ticket: Ticket) {
+    /// Queues a new operation that cannot be sent yet. Its timer fires at its half time.
+    pub(super) fn hold(&mut self, ticket: Ticket, length: Length) {
         let Some(operation) = self.find(ticket) else { return };
-        self.arm(ticket, operation.deadline());
-        self.held.insert(ticket);
+        self.arm(ticket, operation.half_time());
+        self.held[length as usize].insert(ticket);
     }
 
     /// Returns the held operation that was submitted first.
     pub(super) fn oldest_held(&self) -> Option<Ticket> {
-        self.held.first().copied()
+        self.held.iter().filter_map(BTreeSet::first).min().copied()
     }
 
-    /// Puts a new operation or the oldest held one in flight with `role`, and assigns it a rid.
+    /// Returns the held operation of this length that was submitted first, and the bytes of its body.
+    pub(super) fn oldest_held_of(&self, length: Length) -> Option<(Ticket, usize)> {
+        let ticket = *self.held[length as usize].first()?;
+        Some((ticket, self.find(ticket)?.len()))
+    }
+
+    fn unhold(&mut self, ticket: Ticket) {
+        _ = self.held.iter_mut().any(|held| !held.is_empty() && held.remove(&ticket));
+    }
+
+    /// Puts a new operation or a held one in flight with `role`, and assigns it a rid.
     /// `wait` is its first retransmission timeout.
     pub(super) fn start(&mut self, now: Instant, ticket: Ticket, role: Role, wait: Duration) {
         let (Some(rid), Some(operation)) = (self.rids.allocate(ticket), self.find_mut(ticket)) else {
@@ -117,9 +128,7 @@ impl Operations {
             Role::Admin { .. } => self.admin_in_flight += 1,
             Role::Held | Role::Open { .. } | Role::Update { .. } => {}
         }
-        if !self.held.is_empty() {
-            self.held.remove(&ticket);
-        }
+        self.unhold(ticket);
     }
 
     pub(super) fn find(&self, ticket: Ticket) -> Option<&Operation> {
@@ -165,6 +174,11 @@ impl Operations {
         self.iter().map(|(_, operation)| operation.role())
     }
 
+    /// Returns the room of all operations in the congestion windows.
+    pub(super) fn claims(&self) -> impl Iterator<Item = Claim> {
+        self.iter().filter_map(|(_, operation)| operation.claim())
+    }
+
     /// Removes an operation with its timer, and frees its rid.
     #[inline]
     pub(super) fn remove(&mut self, ticket: Ticket) -> Option<Operation> {
@@ -176,7 +190,7 @@ impl Operations {
         }
         match operation.role() {
             Role::Held => {
-                self.held.remove(&ticket);
+                self.unhold(ticket);
                 return Some(operation);
             }
             Role::Session { .. } | Role::Plain { .. } => self.in_flight -= 1,
@@ -218,7 +232,10 @@ impl Operations {
             invariant!(has_timer, "{ticket:?} has no timer by its deadline");
             match operation.role() {
                 Role::Held => {
-                    invariant!(self.held.contains(&ticket), "{ticket:?} is held but not queued");
+                    invariant!(
+                        self.held.iter().any(|held| held.contains(&ticket)),
+                        "{ticket:?} is held but not queued"
+                    );
                     held += 1;
                     continue;
                 }
@@ -228,7 +245,7 @@ impl Operations {
             }
             invariant!(self.rids.find(operation.rid()) == Some(ticket), "{ticket:?} does not own its rid");
         }
-        let stated = [self.timers.len(), self.rids.len(), self.held.len(), self.in_flight, self.admin_in_flight];
+        let stated = [self.timers.len(), self.rids.len(), self.held(), self.in_flight, self.admin_in_flight];
         let counted = [self.len(), self.len() - held, held, in_flight, admin];
         invariant!(stated == counted, "timers, rids, held, in flight and admin are {stated:?}, not {counted:?}");
         Ok(())
@@ -290,9 +307,9 @@ mod tests {
         let mut operations = Operations::new(5);
         let ticket = operations.insert(operation(9));
         assert!(operations.check().is_err(), "neither held nor in flight");
-        operations.hold(ticket);
+        operations.hold(ticket, Length::Short);
         assert_eq!((operations.oldest_held(), operations.check()), (Some(ticket), Ok(())));
-        assert_eq!(operations.next_timer(), Some((Instant::from_nanos(9), "give up held operation")));
+        assert_eq!(operations.next_timer(), Some((Instant::from_nanos(4), "give up held operation")));
 
         operations.start(Instant::ZERO, ticket, PLAIN, Duration::ZERO);
         operations.find_mut(ticket).unwrap().sent(Path::Full, false);

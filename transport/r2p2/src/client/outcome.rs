@@ -131,6 +131,9 @@ pub enum NotExecuted {
     Dropped,
     /// The operation was given up or cancelled before it was sent.
     NeverSent,
+    /// The operation was not sent, because the servers or the network are overloaded. It has waited
+    /// in the client for half of its timeout.
+    Overloaded,
     /// The operation was not sent, because the servers refuse the client's key.
     Key(KeyRefusal),
     /// The servers have refused the operation, for example because their service does not know the

@@ -1,18 +1,22 @@
 //! Packets and completions that wait for the caller.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::config::ClientConfig;
 use super::counters::ClientCounters;
-use super::outcome::{ClientOutput, Completion, Outcome, Target};
+use super::outcome::{ClientOutput, Completion, Outcome, Target, Ticket};
 use super::routing::Destinations;
+use crate::Instant;
 
 /// The queues from which the caller takes packets and completions.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     transmits: VecDeque<(Target, Bytes)>,
+    /// Packets of long requests that are not due yet, by their time and their position in the copy.
+    paced: BTreeMap<(Instant, Ticket, usize), (Target, Bytes)>,
     completions: VecDeque<Completion>,
 }
 
@@ -25,7 +29,7 @@ impl Output {
     /// Returns whether so many packets wait that the client must hold operations and skip
     /// retransmissions.
     pub(super) fn is_congested(&self, config: &ClientConfig) -> bool {
-        self.transmits.len() >= config.transmits_max
+        self.transmits.len() + self.paced.len() >= config.transmits_max
     }
 
     /// Returns whether so many completions wait that the client must refuse operations.
@@ -49,6 +53,29 @@ impl Output {
         // as a copy of the packet to all nodes.
         for node in to.copies.iter().chain(&to.in_turn) {
             self.send(Target::Address(*node), Bytes::copy_from_slice(&packet));
+        }
+    }
+
+    /// Spreads the packets behind the first `skipped` evenly over the time from `now` to
+    /// `now + over`. They are a copy of the request `ticket`.
+    pub(super) fn pace(&mut self, now: Instant, ticket: Ticket, skipped: usize, over: Duration) {
+        let packets = self.transmits.drain(skipped..);
+        let gaps = packets.len().saturating_sub(1).max(1) as u32;
+        self.paced
+            .extend(packets.enumerate().map(|(at, packet)| ((now + over * at as u32 / gaps, ticket, at), packet)));
+    }
+
+    /// Returns the time at which the next paced packet is due.
+    pub(super) fn next_paced(&self) -> Option<Instant> {
+        self.paced.first_key_value().map(|((at, ..), _)| *at)
+    }
+
+    /// Queues the paced packets that are due, unless their request has ended.
+    #[inline]
+    pub(super) fn release(&mut self, now: Instant, is_outstanding: impl Fn(Ticket) -> bool) {
+        while let Some(first) = self.paced.first_entry().filter(|first| first.key().0 <= now) {
+            let ((_, ticket, _), packet) = first.remove_entry();
+            self.transmits.extend(is_outstanding(ticket).then_some(packet));
         }
     }
 

@@ -98,6 +98,12 @@ impl Paths {
         DueProbes { to_each_node, to_group }
     }
 
+    /// Stops waiting for the answers to the last probe, because a full queue may have dropped them.
+    /// Copies of all requests would only fill it further.
+    pub(super) fn excuse_probe(&mut self) {
+        self.awaited.clear();
+    }
+
     /// Records the head of the probe to the group, or `None` if that probe could not be sent.
     pub(super) fn group_probed(&mut self, probe: Option<MessageHead>) {
         self.probe = probe.map(|head| (head.rid, head.extensions.entry_index));

@@ -97,7 +97,7 @@ impl Routing {
 
     /// Records that `operation` has ended with an answer, which shows whether the group has worked.
     pub(super) fn completed(&mut self, operation: &Operation, config: &ClientConfig) {
-        if !config.has_multicast() && !operation.went_to_each() && !operation.role().is_admin() {
+        if !config.has_multicast() && !operation.went_to_each() {
             self.group_loss.answered(operation.timeouts() >= config.unicast_after);
         }
     }

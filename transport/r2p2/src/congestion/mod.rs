@@ -5,6 +5,7 @@
 //! | [`Window`] | how much a sender may have in flight, and how long it pauses |
 //! | [`StandingQueue`] | whether waiting times show a queue that does not drain |
 //! | [`PathDelay`] | which part of a round trip is such a queue, and not distance |
+//! | [`Turns`] | whether a short message passes a long one |
 //!
 //! A sender asks its window before each message. With each acknowledgement it passes on what the
 //! path says about a queue. All parts are deterministic, and take the time as an argument.
@@ -27,12 +28,14 @@
 
 mod path_delay;
 mod standing_queue;
+mod turns;
 mod window;
 
 use std::time::Duration;
 
 pub use path_delay::PathDelay;
 pub use standing_queue::StandingQueue;
+pub use turns::Turns;
 pub use window::{InFlight, PAUSE_MAX, Window, WindowLimits};
 
 /// Time that messages may wait in a queue without slowing their senders down.

@@ -2,52 +2,78 @@
 
 use std::time::Duration;
 
-use super::StandingQueue;
+use super::{StandingQueue, TARGET_DELAY};
 use crate::Instant;
 
-/// Time after which a delay that has not fallen counts as distance. Senders have slowed down for so
-/// long in vain, so the route is longer now, or the queue is that of other traffic.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// Minimum number of samples for that conclusion. A sender that pauses has few.
-const SAMPLES_MIN: u32 = 6;
+/// Least length of a period. The shortest round trip of each period shows the trend of the delay.
+const PERIOD: Duration = Duration::from_millis(50);
+/// Number of periods after which a delay that has not changed counts as distance.
+const STEADY_PERIODS: u32 = 4;
+/// Number of periods after which any delay counts as distance.
+const PERIODS_MAX: u32 = 24;
 
 /// Watches the round trips of one path. The shortest one is its *base*, and the rest is queueing.
+///
+/// A delay that stays although the senders slow down becomes the new base: the route is longer now,
+/// or the queue is that of other traffic. [A sender gives way to a TCP flow until it sends nothing.]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathDelay {
     base: Option<Duration>,
     queue: StandingQueue,
-    /// Number of the samples since the queue has last drained, and the shortest of them.
-    above: (u32, Duration),
+    /// The round trips since the queue has last drained.
+    trend: Option<Trend>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Trend {
+    /// Start of the current period, and its shortest round trip.
+    period: (Instant, Duration),
+    /// Number of complete periods, and their shortest round trip.
+    all: (u32, Duration),
+    /// Number of the latest periods that have about the same delay, and the first of these delays.
+    steady: (u32, Duration),
 }
 
 impl PathDelay {
     /// Records a round trip. If the path has a [`StandingQueue`], returns its excess.
     ///
-    /// `round_trip` may be too long now and then, for example after a retransmission. It must never
-    /// be too short, because the base would then be wrong for a second.
+    /// `round_trip` may be too long now and then, for example after a retransmission. It must not
+    /// be too short, because the sender would slow down until the base has risen again.
     #[inline]
     pub fn observe(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
         let base = self.base.map_or(round_trip, |base| base.min(round_trip));
         self.base = Some(base);
         // A long path has more hops, and so more jitter.
         let excess = self.queue.observe(now, (round_trip - base).saturating_sub(base / 8));
-        let Some(since) = self.queue.since() else {
-            self.above.0 = 0;
-            return None;
-        };
-        let (samples, least) = self.above;
-        let least = if samples == 0 { round_trip } else { least.min(round_trip) };
-        self.above = (samples.saturating_add(1), least);
-        if self.above.0 >= SAMPLES_MIN && now.since(since) >= PATIENCE {
-            *self = Self { base: Some(least), ..Self::default() };
+        if self.queue.since().is_none() {
+            self.trend = None;
             return None;
         }
-        excess
+        let begun = Trend { period: (now, round_trip), all: (0, round_trip), steady: (0, round_trip) };
+        let Some(base) = self.trend.get_or_insert(begun).distance(now, round_trip) else { return excess };
+        *self = Self { base: Some(base), ..Self::default() };
+        None
     }
 
     /// Returns the round trip of the empty path, or `None` before the first sample.
     pub const fn base(&self) -> Option<Duration> {
         self.base
+    }
+}
+
+impl Trend {
+    /// Records a round trip, and returns the new base if the delay has turned out to be distance.
+    fn distance(&mut self, now: Instant, round_trip: Duration) -> Option<Duration> {
+        let (start, least) = self.period;
+        if now.since(start) < PERIOD {
+            self.period.1 = least.min(round_trip);
+            return None;
+        }
+        self.period = (now, round_trip);
+        self.all = (self.all.0 + 1, self.all.1.min(least));
+        let is_steady = least.abs_diff(self.steady.1) <= TARGET_DELAY / 4 + least / 32;
+        self.steady = if is_steady { (self.steady.0 + 1, self.steady.1) } else { (1, least) };
+        (self.steady.0 >= STEADY_PERIODS || self.all.0 >= PERIODS_MAX).then_some(self.all.1)
     }
 }
 
@@ -68,11 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_that_stays_for_a_second_becomes_the_base() {
-        let mut path = PathDelay::default();
-        path.observe(Instant::ZERO, ms(1));
-        let queued = (1..200).filter(|step| path.observe(Instant::ZERO + ms(10 * step), ms(30 + step % 2)).is_some());
-        assert_eq!(queued.last(), Some(100));
-        assert_eq!(path.base(), Some(ms(30)));
+    fn a_steady_delay_soon_becomes_the_base_and_a_changing_one_later() {
+        let last_queue = |delay: fn(u64) -> u64| {
+            let mut path = PathDelay::default();
+            path.observe(Instant::ZERO, ms(1));
+            let has_queue = |at: &u64| path.observe(Instant::ZERO + ms(*at), ms(delay(*at))).is_some();
+            ((0..1250).step_by(10).filter(has_queue).last(), path.base())
+        };
+        assert_eq!(last_queue(|at| 30 + at % 20), (Some(190), Some(ms(30))));
+        assert_eq!(last_queue(|at| 30 + at / 50 % 2 * 5), (Some(1190), Some(ms(30))));
     }
 }

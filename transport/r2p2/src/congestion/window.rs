@@ -102,10 +102,10 @@ impl Window {
             let share = excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
             return self.shrink(now, message, 1.0 - share.min(0.5));
         }
-        if self.filled < Some(message.sent) && self.size >= self.unit && !mutated!(UnusedWindowGrows) {
+        let cost = message.cost as f64;
+        if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) && !mutated!(UnusedWindowGrows) {
             return;
         }
-        let cost = message.cost as f64;
         let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
         let step = match self.shrunk.max(self.loss.map(|(at, _)| at)).is_none_or(is_calm) {
             true => cost,

@@ -60,8 +60,8 @@ type Serial = u64;
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub(crate) enum Progress {
-    /// The packet completed its message.
-    Complete(Message),
+    /// The packet completed its message, whose earliest packet has arrived at this time.
+    Complete(Message, Instant),
     /// The packet is the first one of its message, and others are still missing.
     Started,
     /// Other packets of the message are still missing.
@@ -110,7 +110,7 @@ impl Reassembler {
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
         match self.advance(now, from, header, payload)? {
-            Progress::Complete(message) => Ok(Some(message)),
+            Progress::Complete(message, _) => Ok(Some(message)),
             Progress::Started | Progress::Partial | Progress::Copy => Ok(None),
         }
     }
@@ -171,7 +171,7 @@ impl Reassembler {
         body: &[u8],
     ) -> Result<Progress, Reject> {
         if header.first && header.last {
-            return self.pass_through(header, body).map(Progress::Complete);
+            return self.pass_through(header, body).map(|message| Progress::Complete(message, now));
         }
         let piece = Piece { header, body };
         let key = Key::new(from, header);
@@ -280,7 +280,7 @@ impl Reassembler {
         let Some(slot) = self.slots.get_mut(&serial) else { return Ok(Progress::Partial) };
         slot.insert(piece, limit);
         debug_assert!(slot.charge() <= needed, "charge_with is an upper bound on the charge after insert");
-        let complete = slot.complete();
+        let (complete, started) = (slot.complete(), slot.started);
         self.bytes.change(slot.key.client_key, before, slot.charge());
 
         let Some((head, body)) = complete else {
@@ -289,7 +289,7 @@ impl Reassembler {
         self.remove(serial);
         self.check_digest(&head, &body)?;
         let MessageHead { kind, policy, rid, extensions } = head;
-        Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }))
+        Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }, started))
     }
 
     /// Drops other messages, oldest first, until the slot `serial` may grow from `before` to

@@ -114,6 +114,8 @@ pub struct IncomingRequest {
     /// Address that received the request. For several packets that of the packet which completed
     /// it.
     pub via: Via,
+    /// Time of its earliest packet.
+    pub began: Instant,
     /// The request.
     pub message: Message,
 }
@@ -161,6 +163,9 @@ impl Server {
     }
 
     /// Processes a UDP payload from `from`. No input causes a panic.
+    ///
+    /// `now` may be the time at which the datagram has arrived in its socket, even if that is before
+    /// the time of an earlier call.
     pub fn handle_datagram(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
         self.now = now;
         self.counters.packets_received += 1;
@@ -320,9 +325,9 @@ impl Server {
             }
         }
         match self.reassembler.advance(self.now, from, header, body) {
-            Ok(Progress::Complete(message)) => {
+            Ok(Progress::Complete(message, began)) => {
                 self.acknowledged.complete((from, header.rid));
-                if self.push_event(ServerEvent::Request(IncomingRequest { from, via, message })) {
+                if self.push_event(ServerEvent::Request(IncomingRequest { from, via, began, message })) {
                     self.counters.requests_received += 1;
                 }
             }

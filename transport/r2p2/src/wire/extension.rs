@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Digest, HEADER_LEN, ParseError};
+use super::{Digest, HEADER_LEN, Mark, ParseError, Timing};
 use crate::Address;
 
 /// Extensions of a header: the fields beyond its fixed part.
@@ -26,6 +26,7 @@ use crate::Address;
 /// | 10 | 17 | answered: see [`Answered`](super::Answered) | FEEDBACK |
 /// | 11 | 24 | nodes: see [`Nodes`](super::Nodes) | FEEDBACK |
 /// | 12 | 8 | cluster | every packet of a message with a session |
+/// | 13 | 5 | [timing](Timing): µs u32, mark u8 | first packet of an operation's request and response |
 ///
 /// This struct does not store types 10 and 11: receivers of FEEDBACK read them separately. Never
 /// send an extension to the C implementation, which treats everything after the first 8 bytes as
@@ -34,6 +35,8 @@ use crate::Address;
 pub struct Extensions {
     /// The client's operation that this message belongs to.
     pub session: Option<Session>,
+    /// The signals of congestion control. Only a message with a session has them.
+    pub timing: Option<Timing>,
     /// Index of the log entry at which the request was executed. In a request without a session it
     /// is a nonce instead, which every answer repeats.
     pub entry_index: Option<u64>,
@@ -190,6 +193,7 @@ const FORWARDED: u8 = 6;
 const ADMIN: u8 = 7;
 const EPOCH: u8 = 9;
 const CLUSTER: u8 = 12;
+const TIMING: u8 = 13;
 /// Type of the extension *key*.
 pub const KEY: u8 = 8;
 const PADDING: u8 = 0;
@@ -207,6 +211,8 @@ const DIGEST_LEN: usize = 16;
 const FORWARDED_LEN: usize = Address::LEN + 1;
 const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
+const TIMING_LEN: usize = 5;
+const TIMING_LEN_BYTE: u8 = TIMING_LEN as u8;
 /// Length of the extension *key* in a packet that is not sealed.
 pub const KEY_LEN: usize = 5;
 const KEY_LEN_BYTE: u8 = KEY_LEN as u8;
@@ -235,8 +241,9 @@ impl Extensions {
 
     /// Length of a header with every extension, in bytes.
     pub const HEADER_LEN_MAX: usize = HEADER_LEN
-        + 10 * PREFIX_LEN
+        + 11 * PREFIX_LEN
         + SESSION_LEN
+        + TIMING_LEN
         + ENTRY_INDEX_LEN
         + STATUS_LEN
         + DIGEST_LEN
@@ -252,6 +259,7 @@ impl Extensions {
         }
         HEADER_LEN
             + len(self.session.is_some(), SESSION_LEN)
+            + len(self.timing.is_some(), TIMING_LEN)
             + len(self.entry_index.is_some(), ENTRY_INDEX_LEN)
             + len(self.status.is_some(), STATUS_LEN)
             + len(self.digest.is_some(), DIGEST_LEN)
@@ -268,6 +276,7 @@ impl Extensions {
     pub const fn of_later_packets(&self) -> Self {
         Self {
             session: self.session,
+            timing: None,
             entry_index: self.entry_index,
             status: None,
             digest: None,
@@ -282,11 +291,15 @@ impl Extensions {
 
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
-        // Fast path: most requests have the session, the cluster and the key, and no other
-        // extension.
+        // Fast path: most requests have the session, the timing, the cluster and the key, and no
+        // other extension.
         if let Some((&[SESSION, SESSION_LEN_BYTE, ref session @ ..], rest)) =
             raw.rest.split_first_chunk::<SESSION_END>()
         {
+            let (timing, rest) = match rest.split_first_chunk::<{ PREFIX_LEN + TIMING_LEN }>() {
+                Some((&[TIMING, TIMING_LEN_BYTE, ref timing @ ..], rest)) => (Some(timing_of(*timing)), rest),
+                _ => (None, rest),
+            };
             let (cluster, rest) = match rest.split_first_chunk::<{ PREFIX_LEN + CLUSTER_LEN }>() {
                 Some((&[CLUSTER, CLUSTER_LEN_BYTE, ref cluster @ ..], rest)) => (Some(cluster), rest),
                 _ => (None, rest),
@@ -297,6 +310,7 @@ impl Extensions {
             };
             if rest.is_empty() {
                 extensions.set(SESSION, session)?;
+                extensions.timing = timing;
                 cluster.map_or(Ok(()), |cluster| extensions.set(CLUSTER, cluster))?;
                 key.map_or(Ok(()), |key| extensions.set(KEY, key))?;
                 return Ok(extensions);
@@ -305,7 +319,7 @@ impl Extensions {
         let mut seen = 0u16;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
-            if kind > EPOCH && kind != CLUSTER {
+            if kind > EPOCH && kind != CLUSTER && kind != TIMING {
                 continue;
             }
             if seen & 1 << kind != 0 {
@@ -326,6 +340,7 @@ impl Extensions {
                 let [client, seq, first_unacked] = [0, 8, 16].map(|at| u64_at(value, at));
                 self.session = Some(Session { client, seq, first_unacked });
             }
+            TIMING => self.timing = Some(timing_of(value.try_into().map_err(|_| bad)?)),
             ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             STATUS => {
                 let [status] = value else { return Err(bad) };
@@ -363,6 +378,11 @@ impl Extensions {
             value[..8].copy_from_slice(&client.to_be_bytes());
             value[8..16].copy_from_slice(&seq.to_be_bytes());
             value[16..].copy_from_slice(&first_unacked.to_be_bytes());
+        }
+        if let Some(Timing { micros, mark }) = self.timing {
+            let value = put(&mut rest, TIMING, TIMING_LEN);
+            value[..4].copy_from_slice(&micros.to_be_bytes());
+            value[4] = mark.to_bits();
         }
         if let Some(index) = self.entry_index {
             put(&mut rest, ENTRY_INDEX, ENTRY_INDEX_LEN).copy_from_slice(&index.to_be_bytes());
@@ -407,6 +427,17 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (prefix, value) = extension.split_at_mut(PREFIX_LEN);
     prefix.copy_from_slice(&[kind, len as u8]);
     value
+}
+
+const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {
+    Timing { micros: u32::from_be_bytes([a, b, c, d]), mark: Mark::from_bits(mark) }
+}
+
+/// Returns the offset of the value of *timing* in a header that this module has written.
+pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
+    const AT: usize = HEADER_LEN + SESSION_END;
+    let has_timing = header.len() > AT && header[HEADER_LEN] == SESSION && header[AT] == TIMING;
+    if has_timing { Some(AT + PREFIX_LEN) } else { None }
 }
 
 fn u64_at(value: &[u8; SESSION_LEN], at: usize) -> u64 {
@@ -476,6 +507,9 @@ impl fmt::Display for Extensions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(Session { client, seq, first_unacked }) = self.session {
             write!(f, ", session {client} seq {seq} unacked {first_unacked}")?;
+        }
+        if let Some(timing) = self.timing {
+            write!(f, ", {timing}")?;
         }
         if let Some(index) = self.entry_index {
             write!(f, ", index {index}")?;

@@ -11,6 +11,7 @@ mod extension;
 mod header;
 mod nodes;
 mod packet;
+mod timing;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -27,6 +28,7 @@ pub use extension::{
 pub use header::{Header, MessageType, Policy};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
+pub use timing::{Mark, Timing, stamp};
 
 /// First byte of every packet.
 pub const MAGIC: u8 = 0xCC;

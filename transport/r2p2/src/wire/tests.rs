@@ -23,6 +23,7 @@ const FIRST_HEADER: Header = Header {
     order: 3,
     extensions: Extensions {
         session: Some(Session { client: 7, seq: 256, first_unacked: 255 }),
+        timing: None,
         entry_index: None,
         status: None,
         digest: None,
@@ -36,9 +37,10 @@ const FIRST_HEADER: Header = Header {
 };
 
 /// A header with every extension, as bytes and as value. No real packet has all of them.
-const FULL: [u8; 117] = [
-    0xcc, 117, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
+const FULL: [u8; 124] = [
+    0xcc, 124, 0x11, 0xc0, 0xff, 0xfe, 0x00, 0x01, // RESPONSE fixed, first and last
     0x01, 24, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, // session
+    0x0d, 5, 0, 0, 1, 2, 9, // timing
     0x02, 8, 0, 0, 0, 0, 0, 1, 2, 3, // entry index
     0x03, 1, 4, // status
     0x04, 16, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, // digest
@@ -62,6 +64,7 @@ const FULL_HEADER: Header = Header {
             seq: 0x090a_0b0c_0d0e_0f10,
             first_unacked: 0x1112_1314_1516_1718,
         }),
+        timing: Some(Timing { micros: 0x0102, mark: Mark::from_bits(9) }),
         entry_index: Some(0x01_0203),
         status: Some(ReplyStatus::ServiceError),
         digest: Some(Digest(0x0001_0203_0405_0607_0809_0a0b_0c0d_0e0f)),
@@ -353,13 +356,14 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
         ReplyStatus::Refused,
     ]));
     let forwarded = prop::option::of(any::<(u32, u16, u8)>());
-    let flags = any::<(bool, bool)>();
+    let flags = any::<(bool, bool, Option<(u32, u8)>)>();
     let key = prop::option::of((1..=u32::MAX, any::<u8>()));
     let numbers = (any::<(Option<u64>, Option<u64>, Option<u64>)>(), key);
     (session, numbers, status, any::<Option<u128>>(), forwarded, flags).prop_map(
-        |(session, ((entry_index, epoch, cluster), key), status, digest, forwarded, (no_handshake, admin))| {
+        |(session, ((entry_index, epoch, cluster), key), status, digest, forwarded, (no_handshake, admin, timing))| {
             Extensions {
                 session: session.map(|[client, seq, first_unacked]| Session { client, seq, first_unacked }),
+                timing: timing.map(|(micros, mark)| Timing { micros, mark: Mark::from_bits(mark) }),
                 entry_index,
                 status,
                 digest: digest.map(Digest),
@@ -378,7 +382,7 @@ pub(crate) fn any_extensions() -> impl Strategy<Value = Extensions> {
 /// and extensions of known types.
 pub(crate) fn plausible_packet() -> impl Strategy<Value = Vec<u8>> {
     let extension =
-        (0..13u8, prop_oneof![Just(0), Just(1), Just(5), Just(7), Just(8), Just(16), Just(24), any::<u8>()]);
+        (0..14u8, prop_oneof![Just(0), Just(1), Just(5), Just(7), Just(8), Just(16), Just(24), any::<u8>()]);
     let extension = extension.prop_flat_map(|(kind, len)| {
         prop::collection::vec(any::<u8>(), usize::from(len)).prop_map(move |value| (kind, len, value))
     });

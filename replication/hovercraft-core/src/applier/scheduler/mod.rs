@@ -551,7 +551,7 @@ impl Scheduler {
             partitions,
             body: request.body.clone(),
             context: QueryContext { caller, ..QueryContext::at(index).with_time(time) },
-            answer_to: request.is_answered.then_some((head, lender.origin)),
+            answer_to: request.is_answered.then_some((head, lender.origin.with_timing(slot.work.timing()))),
             is_direct: matches!(slot.work, Work::Query { .. }),
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());

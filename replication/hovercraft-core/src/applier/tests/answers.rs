@@ -169,8 +169,15 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
     group.apply((opening, body));
     for (key, status, seen) in [(2, None, &[1][..]), (3, Some(ReplyStatus::Expired), &[])] {
         let (entry, body) = group.request(1, Some((1, 1, 1)), "read client");
-        let (work, mut packets) =
-            (Work::Query { request: RequestHead { key, ..entry.request }, body, received: Instant::ZERO }, Vec::new());
+        let (work, mut packets) = (
+            Work::Query {
+                request: RequestHead { key, ..entry.request },
+                body,
+                received: Instant::ZERO,
+                mark: Default::default(),
+            },
+            Vec::new(),
+        );
         group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
         let answer = only(packets);
         assert_eq!((answer.extensions.status, &answer.body[..]), (status, seen));

@@ -76,7 +76,7 @@ impl Node {
         let request = RequestHead { body_len: body.len() as u32, ..entry.request };
         let entry = Entry { time, replier: NodeId(replier), request, ..entry };
         let (index, sent) = (self.applier.applied() + 1, &mut self.sent);
-        let work = Work::Apply(Committed { index, entry, body, replayed: false });
+        let work = Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false });
         self.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet)))
     }
 

@@ -7,7 +7,13 @@ fn a_panic_in_apply_names_index_and_request() {
     let (entry, body) = group.request(1, Some((session, 1, 1)), "panic \"now\"\n");
     let (index, time) = (group.index + 1, entry.time);
     let mut sent = 0;
-    let work = Work::Apply(Committed { index, entry: Entry { time, ..entry }, body, replayed: false });
+    let work = Work::Apply(Committed {
+        index,
+        entry: Entry { time, ..entry },
+        body,
+        received: Instant::ZERO,
+        replayed: false,
+    });
     let failure = group.nodes[0].handle(work, &mut |_, _| sent += 1).unwrap_err();
     assert_eq!(sent, 0);
     assert_eq!((failure.index, failure.identity), (index, entry.request.identity));
@@ -26,7 +32,7 @@ fn after_a_panic_in_apply_the_applier_ignores_work_until_it_is_reset() {
     let before = group.nodes[0].state_hash();
     let session = group.open();
     let (entry, body) = group.request(1, Some((session, 1, 1)), "panic");
-    let work = Work::Apply(Committed { index: 2, entry, body, replayed: false });
+    let work = Work::Apply(Committed { index: 2, entry, body, received: Instant::ZERO, replayed: false });
     let node = &mut group.nodes[0];
     assert!(node.handle(work.clone(), &mut |_, _| ()).is_err());
     assert_eq!((node.handle(work, &mut |_, _| ()), node.halted()), (Ok(Effect::Halted), Some(2)));

@@ -135,7 +135,13 @@ impl Group {
         self.index += 1;
         self.time += TICK;
         let time = if entry.kind == EntryKind::TermStart { entry.time } else { self.time };
-        let committed = Committed { index: self.index, entry: Entry { time, ..entry }, body, replayed: false };
+        let committed = Committed {
+            index: self.index,
+            entry: Entry { time, ..entry },
+            body,
+            received: Instant::ZERO,
+            replayed: false,
+        };
         let mut packets = Vec::new();
         let mut effects = Vec::new();
         for node in &mut self.nodes {
@@ -194,7 +200,14 @@ impl Group {
             ..RequestHead::NONE
         };
         let read_only = Text::classify(&body) == Class::Read;
-        let entry = Entry { kind: EntryKind::Request, read_only, replier: NodeId(replier), request, time: self.time };
+        let entry = Entry {
+            kind: EntryKind::Request,
+            read_only,
+            mark: Default::default(),
+            replier: NodeId(replier),
+            request,
+            time: self.time,
+        };
         (entry, body)
     }
 

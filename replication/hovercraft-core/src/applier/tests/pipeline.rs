@@ -46,7 +46,13 @@ fn random_log(rng: &mut SmallRng) -> Vec<Work> {
             _ => group.request(rng.random_range(1..=2), Some(session), body),
         };
         log.extend(rng.random_ratio(1, 30).then_some(Work::Skip(index)));
-        log.push(Work::Apply(Committed { index, entry, body, replayed: rng.random_ratio(1, 10) }));
+        log.push(Work::Apply(Committed {
+            index,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: rng.random_ratio(1, 10),
+        }));
     }
     log
 }

@@ -20,14 +20,21 @@ fn a_frozen_state_does_not_change_and_any_reader_can_restore_it() {
             ..RequestHead::NONE
         };
         let kind = EntryKind::Request;
-        let entry = Entry { kind, read_only: false, replier: NodeId(9), request, time: Instant::ZERO };
+        let entry = Entry {
+            kind,
+            read_only: false,
+            mark: Default::default(),
+            replier: NodeId(9),
+            request,
+            time: Instant::ZERO,
+        };
         (entry, Bytes::from(body))
     };
     let mut applier = Applier::new(Piecewise::default(), ApplierConfig::new(NodeId(1)));
     let apply = |applier: &mut Applier, body: Vec<u8>| {
         let (entry, body) = request(body);
         let index = applier.applied() + 1;
-        let work = Work::Apply(Committed { index, entry, body, replayed: false });
+        let work = Work::Apply(Committed { index, entry, body, received: Instant::ZERO, replayed: false });
         applier.handle(work, &mut |_, _| ()).unwrap();
     };
     let state: Vec<u8> = (0..len).map(|at| (at / 7) as u8).collect();

@@ -82,7 +82,13 @@ impl Driven {
     /// Returns false if the request has to wait outside.
     fn offer(&mut self, body: &str) -> bool {
         let (entry, body) = self.group.request(1, None, body);
-        let work = Work::Apply(Committed { index: self.group.index + 1, entry, body, replayed: false });
+        let work = Work::Apply(Committed {
+            index: self.group.index + 1,
+            entry,
+            body,
+            received: Instant::ZERO,
+            replayed: false,
+        });
         match self.applier.route([&work].into_iter()) {
             Route::Wait => return false,
             Route::Schedule(plan) => _ = self.applier.schedule(work, plan),

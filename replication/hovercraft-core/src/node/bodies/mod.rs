@@ -23,7 +23,7 @@ use crate::log::{Log, LogRecord};
 use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
 use crate::requests::fetcher::Fetcher;
 use crate::requests::sessionless_dedup::SessionlessDedup;
-use crate::requests::unordered::UnorderedSet;
+use crate::requests::unordered::{Arrival, UnorderedSet};
 
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {
@@ -56,6 +56,8 @@ pub(super) struct Queued {
     pub(super) identity: Digest,
     /// Number of the request's stay in the unordered set.
     pub(super) stay: u64,
+    /// Length of the body in bytes.
+    pub(super) len: usize,
 }
 
 /// The unordered set.
@@ -121,9 +123,10 @@ impl Bodies {
     }
 
     /// Adds a request to the unordered set. Returns `None` if the set is full.
-    pub(super) fn insert(&mut self, now: Instant, head: RequestHead, body: Bytes) -> Option<Queued> {
-        let stay = self.unordered.insert(now, head, body).ok()?;
-        Some(Queued { key: head.key, identity: head.identity, stay })
+    pub(super) fn insert(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) -> Option<Queued> {
+        let len = body.len();
+        let stay = self.unordered.insert(now, arrival, head, body).ok()?;
+        Some(Queued { key: head.key, identity: head.identity, stay, len })
     }
 
     /// Adds a body for which an entry waits, even if the unordered set is full.
@@ -213,7 +216,8 @@ impl Bodies {
         {
             self.return_paths.insert(log.last() + 1, &entry.request, waiting.head.client);
         }
-        let waiting = waiting.or(own.filter(|_| !entry.needs_body())).map(|waiting| (waiting.body, waiting.at));
+        let waiting =
+            waiting.or(own.filter(|_| !entry.needs_body())).map(|waiting| (waiting.body, waiting.arrival.began));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.
         let body = waiting.or_else(|| body_in_log(&identity, log).map(|body| (body, now)));
@@ -426,7 +430,7 @@ mod tests {
         let mut parts = Parts::following(|config| config.limits.unordered.count_max = 1);
         parts.insert_request(1);
         let (head, body) = request(2);
-        assert_eq!(parts.bodies.insert(START, head, body.clone()), None);
+        assert_eq!(parts.bodies.insert(START, Arrival::at(START), head, body.clone()), None);
         parts.bodies.insert_needed(START, head, body);
         assert_eq!((parts.bodies.unordered().len(), parts.bodies.check()), (2, Ok(())));
     }

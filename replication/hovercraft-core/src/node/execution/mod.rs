@@ -6,6 +6,7 @@
 //!
 //! After a restart the state is unverified until the replay has given the stored hashes (§7.13).
 
+mod backlog;
 mod divergence;
 mod lag;
 mod replay;
@@ -15,7 +16,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use r2p2::Instant;
+use r2p2::wire::Mark;
 
+pub(super) use self::backlog::Backlog;
 use self::divergence::Divergence;
 use self::lag::Lag;
 use self::replay::{Comparison, Replay};
@@ -30,6 +33,7 @@ use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind};
 use crate::message::StateHash;
+use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Misfit};
 use crate::snapshot::{ArchiveWork, SnapshotInfo};
 use crate::storage::hashes::ConfirmedHashes;
@@ -61,6 +65,7 @@ pub(super) struct Execution {
     /// Entries given to the applier and not reported applied yet, of which this node is the
     /// replier.
     owed: VecDeque<LogIndex>,
+    backlog: Backlog,
     lag: Lag,
     divergence: Divergence,
     replay: Replay,
@@ -84,6 +89,7 @@ impl Execution {
             skipped: BTreeSet::new(),
             installing: None,
             owed: VecDeque::new(),
+            backlog: Backlog::new(config),
             lag: Lag::default(),
             divergence: Divergence::new(config),
             replay: Replay::new(config),
@@ -104,6 +110,19 @@ impl Execution {
     /// Whether the applier has a whole window of entries that it has not executed yet.
     pub(super) fn is_window_full(&self) -> bool {
         self.dispatched - self.applied >= self.config.limits.window_entries_max as u64
+    }
+
+    /// The work that the applier has not finished, which decides the marks of requests.
+    pub(super) fn backlog_mut(&mut self) -> &mut Backlog {
+        &mut self.backlog
+    }
+
+    /// Ends a round of work for the applier, which has included this number of direct reads.
+    pub(super) fn end_round(&mut self, now: Instant, reads: usize) {
+        self.backlog.add(reads as u64);
+        // The applier reports no reads. It executes them behind the entries that it has.
+        let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().copied() };
+        self.backlog.end_round(now, answered.filter(|index| *index > self.applied));
     }
 
     /// Index of the snapshot that the applier is installing.
@@ -153,6 +172,7 @@ impl Execution {
         assert!(index <= self.dispatched, "the applier executes only entries that it was given");
         self.applied = index;
         self.handle_installed(index);
+        self.backlog.applied(index);
         let mut answered = 0;
         while self.owed.front().is_some_and(|owed| *owed <= index) {
             self.owed.pop_front();
@@ -225,6 +245,8 @@ impl Execution {
         invariant!(self.installing <= Some(dispatched), "the applier has a later snapshot than entry {dispatched}");
         let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|owed| *owed > applied);
         invariant!(is_ordered, "answers are owed for {:?}, and entry {applied} is applied", self.owed);
+        let rounds = self.backlog.len() as u64;
+        invariant!(rounds <= self.reached.max(dispatched) - applied, "{rounds} rounds wait behind entry {applied}");
         Ok(())
     }
 }
@@ -251,7 +273,8 @@ impl Execution {
             let log = raft.log();
             let record = log.get(index).expect("the log keeps entries until they are applied");
             let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
-            let committed = Committed { index, entry: record.entry, body: record.body.clone(), replayed };
+            let (entry, body) = (record.entry, record.body.clone());
+            let committed = Committed { index, entry, body, received: record.at, replayed };
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
             {
@@ -271,7 +294,9 @@ impl Execution {
             self.dispatched = index;
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
-            if committed.entry.replier == self.config.me.node() && !replayed && is_new {
+            let is_mine = committed.entry.replier == self.config.me.node();
+            self.backlog.add(u64::from(is_mine || !committed.entry.read_only));
+            if is_mine && !replayed && is_new {
                 self.owed.push_back(index);
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
                     out.apply(Work::AnswerAt(index, seen));
@@ -288,9 +313,23 @@ impl Execution {
     }
 
     /// Gives the applier the next entry in mode `unreplicated`, which has no log.
-    pub(super) fn dispatch_alone(&mut self, entry: Entry, body: Bytes, out: &mut Outbox) {
+    pub(super) fn dispatch_alone(
+        &mut self,
+        now: Instant,
+        arrival: Arrival,
+        mut entry: Entry,
+        body: Bytes,
+        out: &mut Outbox,
+    ) {
         self.dispatched += 1;
-        out.apply(Work::Apply(Committed { index: self.dispatched, entry, body, replayed: false }));
+        if entry.is_request() {
+            entry.mark = self.backlog.mark(now, arrival.queued, false);
+            out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
+            self.backlog.add(1);
+            self.backlog.end_round(now, Some(self.dispatched));
+        }
+        let (index, received) = (self.dispatched, arrival.began);
+        out.apply(Work::Apply(Committed { index, entry, body, received, replayed: false }));
     }
 
     /// Whether the applier can be given entries. If the service has panicked on an entry that is
@@ -651,7 +690,7 @@ mod tests {
     fn check_finds_an_uncommitted_entry_with_the_applier() {
         let mut parts = Parts::following(|_| {});
         assert_eq!(parts.execution.check(parts.replica.raft()), Ok(()));
-        parts.execution.dispatch_alone(Entry::term_start(), Bytes::new(), &mut parts.out);
+        parts.execution.dispatch_alone(START, Arrival::at(START), Entry::term_start(), Bytes::new(), &mut parts.out);
         assert_broken(parts.execution.check(parts.replica.raft()), "not committed");
     }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::message::Message;
 use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
-use r2p2::wire::{ClientKey, Extensions, Policy, ReplyStatus, Session, write_drop_for};
+use r2p2::wire::{ClientKey, Extensions, Mark, Policy, ReplyStatus, Session, write_drop_for};
 use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
@@ -25,6 +25,7 @@ use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::message::NUMBER_MAX;
+use crate::requests::unordered::Arrival;
 use crate::service::{Class, DESCRIPTOR_LEN_MAX};
 
 /// The endpoint for clients.
@@ -41,15 +42,19 @@ pub(super) struct Intake {
     /// the one that they name.
     serves: ClusterId,
     forwarders: Forwarders,
+    /// Time at which the latest datagram has arrived in its socket.
+    arrived: Instant,
+    /// Times at which the latest datagram for all nodes was read, and had arrived.
+    shared: (Instant, Instant),
 }
 
 /// A message of a client that has passed all checks.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A request for the log.
-    Request { via: Via, head: RequestHead, body: Bytes },
+    Request { via: Via, arrival: Arrival, head: RequestHead, body: Bytes },
     /// A read that this node answers without an entry of its own (§5.8).
-    DirectRead { head: RequestHead, body: Bytes },
+    DirectRead { arrival: Arrival, head: RequestHead, body: Bytes },
     /// A keep-alive or the end of a session (§5.9).
     SessionUpdate { via: Via, head: RequestHead, body: Bytes },
     /// The first packet of a sessionless request of several packets. Its client waits for an
@@ -70,6 +75,8 @@ impl Intake {
             request_max: config.limits.request_max,
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
+            arrived: now,
+            shared: (now, now),
         }
     }
 
@@ -93,12 +100,17 @@ impl Intake {
         }
     }
 
-    /// Takes a datagram. [`Self::poll`] returns the request that it completes.
-    pub(super) fn handle_packet(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+    /// Takes a datagram that has waited in its socket since it `arrived`. [`Self::poll`] returns the
+    /// request that it completes.
+    pub(super) fn handle_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
+        self.arrived = arrived;
         if via == Via::Group {
             self.forwarders.received_shared(from);
+            self.shared = (now, arrived);
+        } else if self.shared.0 != now {
+            self.shared = (now, now);
         }
-        self.server.handle_datagram(now, via, from, packet);
+        self.server.handle_datagram(arrived, via, from, packet);
     }
 
     /// Forgets incomplete requests that are too old.
@@ -134,7 +146,7 @@ impl Intake {
         bodies: &Bodies,
         out: &mut Outbox,
     ) -> Option<Incoming> {
-        let IncomingRequest { from, via, message } = request;
+        let IncomingRequest { from, via, began, message } = request;
         if message.extensions.admin {
             let Extensions { key, entry_index: nonce, .. } = message.extensions;
             let admin = AdminRequest { from, rid: message.rid, key, nonce, body: message.body };
@@ -155,8 +167,15 @@ impl Intake {
         }
         let mut head = RequestHead::new(from, message.rid, &message.extensions);
         head.body_len = message.body.len() as u32;
+        let timing = message.extensions.timing;
+        out.counters_mut().requests_over_full_link += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
+        // A copy for this node alone passes the queue in the shared socket. Its short wait must not
+        // suggest that this queue has drained.
+        let queued = if mutated!(SocketTimeIgnored) { self.shared.0 } else { self.arrived.min(self.shared.1) };
+        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.duration());
+        let arrival = Arrival { began, queued, deadline };
         if !head.updates_session() && self.is_direct_read(&message) {
-            return Some(Incoming::DirectRead { head, body: message.body });
+            return Some(Incoming::DirectRead { arrival, head, body: message.body });
         }
         head.identity = bodies.identity_of(&head, &message.body);
         if head.updates_session() {
@@ -172,7 +191,7 @@ impl Intake {
             out.counters_mut().requests_ignored_not_leader += 1;
             return None;
         }
-        Some(Incoming::Request { via, head, body: message.body })
+        Some(Incoming::Request { via, arrival, head, body: message.body })
     }
 
     /// Whether this node answers a request by itself, without an entry for it. The client may only
@@ -193,7 +212,7 @@ impl Intake {
     /// Makes the entry that orders a request.
     pub(super) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
-        Entry { kind, read_only: self.is_read(head, body), replier, request: *head, time }
+        Entry { kind, read_only: self.is_read(head, body), mark: Mark::NONE, replier, request: *head, time }
     }
 
     /// Refuses the requests that were too long, and sends what the R2P2 server has written. Returns
@@ -283,7 +302,7 @@ impl Intake {
     pub(super) fn take(
         &mut self,
         now: Instant,
-        (head, body): (RequestHead, Bytes),
+        (arrival, head, body): (Arrival, RequestHead, Bytes),
         raft: &Consensus,
         applied: LogIndex,
         bodies: &mut Bodies,
@@ -301,20 +320,19 @@ impl Intake {
             bodies.note_opening(head);
         }
         out.counters_mut().requests_received += 1;
-        self.insert(now, head, body, raft, bodies, out)
+        self.insert(now, (arrival, head, body), raft, bodies, out)
     }
 
     /// Adds a request to the unordered set. If that is full, the leader refuses the request.
     pub(super) fn insert(
         &mut self,
         now: Instant,
-        head: RequestHead,
-        body: Bytes,
+        (arrival, head, body): (Arrival, RequestHead, Bytes),
         raft: &Consensus,
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) -> Option<Queued> {
-        let queued = bodies.insert(now, head, body);
+        let queued = bodies.insert(now, arrival, head, body);
         if queued.is_none() {
             out.counters_mut().requests_refused_full += 1;
             if raft.is_leader() {
@@ -375,6 +393,7 @@ impl Intake {
     pub(super) fn execute_alone(
         &self,
         now: Instant,
+        arrival: Arrival,
         head: &RequestHead,
         body: Bytes,
         execution: &mut Execution,
@@ -382,7 +401,7 @@ impl Intake {
     ) {
         out.counters_mut().requests_received += 1;
         out.counters_mut().replies_assigned += 1;
-        execution.dispatch_alone(self.entry_for(head, &body, self.config.me.node(), now), body, out);
+        execution.dispatch_alone(now, arrival, self.entry_for(head, &body, self.config.me.node(), now), body, out);
     }
 
     /// Refuses a request by DROP, which means "not accepted now".
@@ -463,7 +482,7 @@ mod tests {
         let (session, key) =
             (Some(Session { client: 7, seq, first_unacked: 1 }), rights.map(|rights| ClientKey { number: 5, rights }));
         let packet = packet(MessageType::Request, policy, Extensions { session, key, ..Extensions::default() }, body);
-        parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet);
+        parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
         parts.intake.poll(parts.replica.raft(), &parts.bodies, &mut parts.out)
     }
 
@@ -501,7 +520,16 @@ mod tests {
             (Parts::following(no_room), head.session, 0),
         ] {
             let (head, raft) = (RequestHead { session, ..head }, parts.replica.raft());
-            assert_eq!(parts.intake.insert(START, head, body.clone(), raft, &mut parts.bodies, &mut parts.out), None);
+            assert_eq!(
+                parts.intake.insert(
+                    START,
+                    (Arrival::at(START), head, body.clone()),
+                    raft,
+                    &mut parts.bodies,
+                    &mut parts.out
+                ),
+                None
+            );
             assert_eq!(parts.outputs().len(), drops);
         }
     }
@@ -511,8 +539,9 @@ mod tests {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, answers) in [(1, 0), (2, 1)] {
+            let copy = (Arrival::at(START), request(1).0, request(1).1);
             assert_eq!(
-                parts.intake.take(START, request(1), parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
+                parts.intake.take(START, copy, parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
                 None
             );
             assert_eq!(parts.work().iter().filter(|work| matches!(work, Work::Answer { .. })).count(), answers);

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::wire::Mark;
 use r2p2::{Digest, Instant};
 
 use self::aggregation::Aggregation;
@@ -33,6 +34,7 @@ use self::replicator::Replicator;
 use self::upgrade::{Offer, Upgrade};
 use super::bodies::Bodies;
 use super::election::Election;
+use super::execution::Execution;
 use super::intake::Intake;
 use super::output::Outbox;
 use super::peers::Peers;
@@ -207,8 +209,8 @@ impl Leader {
         &mut self,
         now: Instant,
         raft: &Consensus,
-        applied: LogIndex,
         intake: &Intake,
+        execution: &mut Execution,
         bodies: &Bodies,
         out: &mut Outbox,
     ) -> Option<Vec<AppendEntry>> {
@@ -219,8 +221,9 @@ impl Leader {
             out.counters_mut().ordering_stalls += 1;
             return None;
         }
-        let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        let (entries, is_stalled) = self.orderer.next_batch(now, at, &self.replicator, raft, intake, bodies);
+        let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
+        let (entries, is_stalled) =
+            self.orderer.next_batch(now, at, (&self.replicator, raft), intake, execution.backlog_mut(), bodies);
         out.counters_mut().ordering_stalls += u64::from(is_stalled);
         (!entries.is_empty()).then_some(entries)
     }
@@ -231,6 +234,8 @@ impl Leader {
         for index in first..=log.last() {
             let is_by_hint = self.orderer.pop();
             self.health.ordered(is_by_hint.then(|| log.get(index).map_or(0, |record| record.entry.request.key)));
+            let is_marked = log.get(index).is_some_and(|record| record.entry.mark != Mark::NONE);
+            out.counters_mut().requests_marked += u64::from(is_marked);
             out.counters_mut().requests_ordered += 1;
             out.counters_mut().requests_ordered_by_hint += u64::from(is_by_hint);
         }

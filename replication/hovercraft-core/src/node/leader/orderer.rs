@@ -12,10 +12,12 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::message::AppendEntry;
 use crate::node::bodies::{Bodies, Queued};
+use crate::node::execution::Backlog;
 use crate::node::intake::Intake;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
 use crate::requests::repliers::Repliers;
+use crate::requests::unordered::Waiting;
 
 /// The requests that wait for a leader, and the nodes that owe answers.
 #[derive(Debug)]
@@ -62,7 +64,7 @@ impl Orderer {
         }
         let mut pending = FairQueue::default();
         for waiting in bodies.unordered().in_arrival_order().filter(|_| !mutated!(WaitingForgotten)) {
-            pending.push(waiting.head.key, (waiting.head.identity, waiting.stay));
+            pending.push_sized(waiting.head.key, waiting.body.len(), (waiting.head.identity, waiting.stay));
         }
         Self { config: Arc::clone(config), pending, by_hint: BTreeSet::new(), window: ByteWindow::default(), repliers }
     }
@@ -84,8 +86,8 @@ impl Orderer {
 
     /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
     /// ordered or dropped.
-    pub(crate) fn push(&mut self, Queued { key, identity, stay }: Queued, is_by_hint: bool) {
-        self.pending.push(key, (identity, stay));
+    pub(crate) fn push(&mut self, Queued { key, identity, stay, len }: Queued, is_by_hint: bool) {
+        self.pending.push_sized(key, len, (identity, stay));
         if is_by_hint {
             self.by_hint.insert(identity);
         }
@@ -93,6 +95,9 @@ impl Orderer {
 
     /// Drops requests from the front of the queue that have left the unordered set, those of
     /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
+    ///
+    /// It also drops those whose client has given up (§9), but they stay in the unordered set. [A
+    /// Hint that was under way brings the request back, without its deadline.]
     pub(crate) fn drop_unorderable(
         &mut self,
         now: Instant,
@@ -104,7 +109,10 @@ impl Orderer {
         let age_max = self.config.timing.order_age_max;
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             let waiting = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay);
-            if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
+            if let Some(given_up) = waiting.filter(|waiting| is_given_up(now, waiting)) {
+                out.counters_mut().requests_refused_given_up += 1;
+                intake.forwarders_mut().finished(&given_up.head);
+            } else if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
                 if raft.settings().revokes(head.key) {
                     out.counters_mut().requests_refused_revoked += 1;
                 } else if now.since(at) >= age_max {
@@ -126,9 +134,9 @@ impl Orderer {
         &mut self,
         now: Instant,
         at: Position,
-        replicator: &Replicator,
-        raft: &Consensus,
+        (replicator, raft): (&Replicator, &Consensus),
         intake: &Intake,
+        backlog: &mut Backlog,
         bodies: &Bodies,
     ) -> (Vec<AppendEntry>, bool) {
         let Position { mut last, applied, time } = at;
@@ -140,7 +148,8 @@ impl Orderer {
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
-            if now.since(waiting.at) >= self.config.timing.order_age_max || raft.settings().revokes(waiting.head.key) {
+            let is_old = now.since(waiting.at) >= self.config.timing.order_age_max || is_given_up(now, waiting);
+            if is_old || raft.settings().revokes(waiting.head.key) {
                 break;
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
@@ -156,6 +165,7 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
+            entry.mark = backlog.mark(now, waiting.arrival.queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
@@ -210,6 +220,11 @@ impl Orderer {
         invariant!(bodies.back().is_none_or(|(index, _)| *index <= last), "a body is announced beyond entry {last}");
         Ok(())
     }
+}
+
+/// Whether the client of a request has stopped waiting for its answer.
+fn is_given_up(now: Instant, waiting: &Waiting) -> bool {
+    now >= waiting.arrival.deadline && !mutated!(GivenUpOrdered)
 }
 
 /// Bytes of the bodies that were announced and are not applied here yet. `window_bytes_max` limits
@@ -273,8 +288,9 @@ mod tests {
         (1..=count).for_each(|seq| parts.insert_request(seq));
         let (raft, at) = (parts.replica.raft(), Position { last: 1, applied: 1, time: START });
         let mut orderer = Orderer::new(&parts.config, raft, 1, &parts.bodies);
+        let backlog = parts.execution.backlog_mut();
         let (entries, is_stalled) =
-            orderer.next_batch(START, at, leader.replicator(), raft, &parts.intake, &parts.bodies);
+            orderer.next_batch(START, at, (leader.replicator(), raft), &parts.intake, backlog, &parts.bodies);
         (orderer, (entries.len(), is_stalled))
     }
 

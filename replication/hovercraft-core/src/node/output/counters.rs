@@ -46,6 +46,12 @@ r2p2::counters! {
     requests_refused_full,
     /// Requests dropped by the leader because they had waited too long to be ordered.
     requests_refused_waited_too_long,
+    /// Requests that were not ordered, because their client had given up.
+    requests_refused_given_up,
+    /// Requests that were marked, because they have met a standing queue. Their clients slow down.
+    requests_marked,
+    /// Requests whose client sees a standing queue in the network, and slows down.
+    requests_over_full_link,
     /// Requests ignored in mode `raft`, because only the leader takes them.
     requests_ignored_not_leader,
     /// First packets of sessionless requests to the group that this node did not acknowledge,

@@ -100,6 +100,7 @@ impl Group {
         };
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let workers = config.workers.unwrap_or(default_workers(cores));
+        node_config.workers = service.partitions().map_or(0, |_| workers);
         let mut applier_config =
             ApplierConfig { workers, feedback_epoch: !feedback_epoch, ..config.applier_config(id) };
         (node_config.settings.cluster, applier_config.settings.cluster) = (cluster, cluster);
@@ -160,11 +161,6 @@ impl Group {
         self.node.consensus().is_leader()
     }
 
-    /// Tells the node core that the next datagrams of clients may have waited in their sockets.
-    pub(super) fn note_delayed(&mut self, now: Instant) {
-        self.node.note_delayed(now);
-    }
-
     /// Hands datagrams to the node core, and then the members whose processes have `ended`. The
     /// datagrams of clients come first, so that the core does not treat a received body as missing.
     pub(super) fn deliver(
@@ -180,7 +176,7 @@ impl Group {
         }
         for received in from_clients.iter() {
             let via = if received.socket == REQUESTS { Via::Unicast } else { Via::Group };
-            self.node.handle_client_packet(now, via, received.from, received.bytes);
+            self.node.handle_client_packet(now, received.arrived.unwrap_or(now), via, received.from, received.bytes);
         }
         for received in from_peers.iter() {
             self.node.handle_peer_packet(now, received.from, received.bytes);

@@ -226,6 +226,9 @@ impl Process {
 
     /// Sends the queued datagrams, those for other nodes first.
     pub(super) fn transmit(&mut self) -> Result<(), NodeError> {
+        if !self.to_clients.is_empty() {
+            self.to_clients.stamp(self.clock.now());
+        }
         for batch in [&mut self.to_peers, &mut self.to_clients] {
             if !batch.is_empty() {
                 self.sockets.transmit(batch).map_err(NodeError::Sockets)?;

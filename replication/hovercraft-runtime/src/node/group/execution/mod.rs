@@ -198,6 +198,7 @@ mod tests {
             index: 1,
             entry: hovercraft_core::log::entry::Entry::term_start(),
             body: bytes::Bytes::new(),
+            received: Instant::ZERO,
             replayed: false,
         };
         backlog.push((Work::Apply(committed), None));

@@ -312,6 +312,7 @@ impl ApplyThread {
         let batch = &mut self.batch;
         self.applier.flush_feedback(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {
+            self.batch.stamp(self.last_flush);
             self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
         }
         self.recorder.answered(self.clock.now());

@@ -57,7 +57,13 @@ mod tests {
     /// The deferral of node 1 after writes with this replier and length.
     fn after(count: usize, replier: u16, len: usize) -> Deferral {
         let entry = Entry { kind: EntryKind::Request, ..Entry::upkeep(NodeId(replier), len, Instant::ZERO) };
-        let work = Work::Apply(Committed { index: 1, entry, body: vec![0; len].into(), replayed: false });
+        let work = Work::Apply(Committed {
+            index: 1,
+            entry,
+            body: vec![0; len].into(),
+            received: Instant::ZERO,
+            replayed: false,
+        });
         let mut deferral = Deferral::new(Instant::ZERO);
         (0..count).for_each(|_| deferral.add(&work, NodeId(1)));
         deferral

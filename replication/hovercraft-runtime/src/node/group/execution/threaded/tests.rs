@@ -136,8 +136,9 @@ fn committed(index: LogIndex) -> Committed {
         ..RequestHead::NONE
     };
     let kind = EntryKind::Request;
-    let entry = Entry { kind, read_only: false, replier: NodeId(2), request, time: Instant::ZERO };
-    Committed { index, entry, body: Bytes::from_static(b"x"), replayed: false }
+    let entry =
+        Entry { kind, read_only: false, mark: Default::default(), replier: NodeId(2), request, time: Instant::ZERO };
+    Committed { index, entry, body: Bytes::from_static(b"x"), received: Instant::ZERO, replayed: false }
 }
 
 /// Blocks operations until it is opened, and records them.

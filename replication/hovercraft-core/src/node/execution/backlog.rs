@@ -1,0 +1,123 @@
+//! Decides which requests are marked, so that their clients slow down (protocol.md §9).
+//!
+//! A request waits in three places: in its socket, in the leader's queue, and behind the work that
+//! the applier has. The last wait lies in the future when the request is marked, so the wait of the
+//! oldest unanswered request stands in for it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::congestion::{StandingQueue, TARGET_DELAY};
+use r2p2::wire::Mark;
+
+use crate::config::NodeConfig;
+use crate::id::LogIndex;
+
+/// Number of requests that the applier needs in order to stay busy, in addition to two for each
+/// worker. Fewer are no queue, however long each of them takes.
+const BUSY: u64 = 8;
+
+/// The work that the applier has not finished, and whether the node has a standing queue.
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    /// The rounds in which the applier got requests that this node answers, oldest first.
+    rounds: VecDeque<Round>,
+    /// Number of all requests that the applier was given to execute.
+    requests: u64,
+    /// The value of `requests` before the present round.
+    before: u64,
+    busy: u64,
+    queue: StandingQueue,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    at: Instant,
+    /// The entry whose execution ends the round.
+    last: LogIndex,
+    /// Number of the requests before the round.
+    before: u64,
+}
+
+impl Backlog {
+    pub(super) fn new(config: &NodeConfig) -> Self {
+        let busy = BUSY + 2 * config.workers as u64;
+        Self { rounds: VecDeque::new(), requests: 0, before: 0, busy, queue: StandingQueue::default() }
+    }
+
+    /// Counts requests that the applier was given, and has to execute.
+    #[inline]
+    pub(super) fn add(&mut self, requests: u64) {
+        self.requests += requests;
+    }
+
+    /// Ends a round. `answered` is its last entry behind which this node owes an answer. The applier
+    /// may defer other rounds, so their age says nothing.
+    #[inline]
+    pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>) {
+        let before = std::mem::replace(&mut self.before, self.requests);
+        if let Some(last) = answered.filter(|last| self.rounds.back().is_none_or(|round| round.last < *last)) {
+            self.rounds.push_back(Round { at: now, last, before });
+        }
+    }
+
+    /// Forgets the rounds up to the entry `index`, which is executed.
+    #[inline]
+    pub(super) fn applied(&mut self, index: LogIndex) {
+        while self.rounds.front().is_some_and(|round| round.last <= index) {
+            self.rounds.pop_front();
+        }
+    }
+
+    /// Time for which the oldest unanswered request has waited for the applier.
+    #[inline]
+    pub(crate) fn wait(&self, now: Instant) -> Duration {
+        let is_queue = |round: &&Round| self.requests - round.before >= self.busy && !mutated!(CommittedQueueIgnored);
+        self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
+    }
+
+    /// Returns the mark of a request that has been `queued` in this node until now.
+    ///
+    /// `has_passed`: the request may have passed others that wait longer, so that a short wait does
+    /// not show that the queue has drained.
+    #[inline]
+    pub(crate) fn mark(&mut self, now: Instant, queued: Instant, has_passed: bool) -> Mark {
+        let wait = now.since(queued) + self.wait(now);
+        if has_passed && wait <= TARGET_DELAY { Mark::NONE } else { Mark::of(self.queue.observe(now, wait)) }
+    }
+
+    /// Number of the rounds, of which each has an entry of its own with the applier.
+    pub(super) fn len(&self) -> usize {
+        self.rounds.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    #[test]
+    fn a_few_long_requests_are_no_queue() {
+        let mut backlog = Backlog::new(&Parts::new(|config| config.workers = 2).config);
+        for (index, requests) in [(5, 5), (11, 6)] {
+            backlog.add(requests);
+            backlog.end_round(at(index), Some(index));
+        }
+        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+        backlog.add(1);
+        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
+        backlog.applied(5);
+        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_request_that_has_passed_the_queue_is_not_marked_and_does_not_end_the_marks() {
+        let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+        let mut is_marked = |now, wait, has_passed| backlog.mark(at(now), at(now - wait), has_passed) != Mark::NONE;
+        assert!(!is_marked(10, 5, false) && is_marked(30, 5, false));
+        assert!(!is_marked(31, 0, true) && is_marked(32, 5, true));
+        assert!(!is_marked(33, 0, false) && !is_marked(34, 5, false));
+    }
+}

@@ -1,0 +1,288 @@
+//! The client's congestion control (protocol.md §9): when the next operation may be sent.
+//!
+//! As in Swift (SIGCOMM 2020) the client has two windows, and an operation needs room in both.
+//!
+//! | window | counts | shrinks for |
+//! |---|---|---|
+//! | `nodes` | operations | marked answers, DROPs, operations that were given up, silence |
+//! | `network` | bytes of requests and of their expected replies | a round trip that is longer than its base, without the time in the servers; loss |
+//!
+//! Short and long requests each have the whole `network` window, so a short one never waits for a
+//! long one that exceeds it.
+
+use std::time::Duration;
+
+use rand::Rng;
+
+use super::config::ClientConfig;
+use crate::congestion::{InFlight, PathDelay, Window, WindowLimits};
+use crate::wire::{Mark, Timing};
+use crate::{Address, Instant};
+
+/// The cost of an operation in the window for the nodes, which can fall to 1/1024 of it.
+const OPERATION: usize = 1024;
+/// Number of operations or packets with which the windows begin.
+const INITIAL: usize = 32;
+/// Bytes of a full packet on the wire.
+const PACKET: usize = 1500;
+/// Bytes that headers and the seal add to a request.
+const OVERHEAD: usize = 150;
+/// Longest time over which the packets of a request are spread. The signals about its first packet
+/// grow old meanwhile, and the servers hold the incomplete request.
+const PACING_MAX: Duration = Duration::from_millis(20);
+/// Time after a signal for which its queue is taken to exist.
+const MEMORY: Duration = Duration::from_secs(1);
+/// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
+const PATHS_MAX: usize = 16;
+
+/// Whether a request has one packet or several.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Length {
+    Short,
+    Long,
+}
+
+impl Length {
+    /// Returns the number of packets for a body of `len` bytes, roughly.
+    pub(super) const fn packets(len: usize, config: &ClientConfig) -> usize {
+        (len + OVERHEAD).div_ceil(config.packet_max)
+    }
+
+    pub(super) const fn of(len: usize, config: &ClientConfig) -> Self {
+        if len + OVERHEAD <= config.packet_max { Self::Short } else { Self::Long }
+    }
+}
+
+/// The room that an operation in flight has in the windows.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Claim {
+    length: Length,
+    bytes: usize,
+    /// Time between the first and the last packet of its first copy.
+    paced: Duration,
+}
+
+/// An answer, as congestion control sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sample {
+    pub(super) from: Address,
+    /// Time at which the first packet of the request's first copy has left.
+    pub(super) sent: Instant,
+    /// Time at which the first packet of the answer has arrived.
+    pub(super) arrived: Instant,
+    pub(super) timing: Option<Timing>,
+    /// Length of the reply in bytes.
+    pub(super) len: usize,
+    /// Whether the request was sent more than once. If its first copy was lost, the round trip is
+    /// too long, which is a reason to slow down but no evidence of a queue.
+    pub(super) was_repeated: bool,
+}
+
+/// The windows of a client, and the signals that it has received.
+#[derive(Debug)]
+pub(super) struct Congestion {
+    nodes: Window,
+    network: Window,
+    paths: Vec<(Address, PathDelay)>,
+    operations: usize,
+    /// Bytes in flight, by [`Length`].
+    bytes: [usize; 2],
+    /// End of the pause, by [`Length`].
+    resume: [Instant; 2],
+    /// Smoothed length of the replies in bytes.
+    reply_len: usize,
+    /// Latest round trip, from the last packet of a request on.
+    round_trip: Duration,
+    /// Latest queue in the network, and when it was seen.
+    link_queue: Option<(Instant, Mark)>,
+    /// Latest time of a mark, a DROP or a queue in the network.
+    overloaded: Option<Instant>,
+    /// Latest time at which an operation in flight was given up.
+    gave_up: Option<Instant>,
+}
+
+impl Congestion {
+    pub(super) fn new(config: &ClientConfig) -> Self {
+        let window = |unit: usize, max| Window::new(WindowLimits { unit, initial: INITIAL * unit, min: 1, max });
+        Self {
+            nodes: window(OPERATION, config.outstanding_max * OPERATION),
+            network: window(PACKET, usize::MAX),
+            paths: Vec::new(),
+            operations: 0,
+            bytes: [0; 2],
+            resume: [Instant::ZERO; 2],
+            reply_len: 0,
+            round_trip: Duration::ZERO,
+            link_queue: None,
+            overloaded: None,
+            gave_up: None,
+        }
+    }
+
+    /// Returns the window for the nodes, in operations.
+    pub(super) fn window(&self) -> f64 {
+        self.nodes.size() as f64 / OPERATION as f64
+    }
+
+    /// Returns whether a request with a body of `len` bytes may be sent now.
+    #[inline]
+    pub(super) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
+        now >= self.resume[length as usize]
+            && self.nodes.admits(now, self.operations * OPERATION, OPERATION)
+            && self.network.admits(now, self.bytes[length as usize], self.cost(len))
+    }
+
+    /// Returns the end of the pause for requests of this length.
+    pub(super) const fn resume(&self, length: Length) -> Instant {
+        self.resume[length as usize]
+    }
+
+    /// Gives room to a request that is sent now, and whose client waits for `left`.
+    #[inline]
+    pub(super) fn claim(&mut self, length: Length, len: usize, left: Duration) -> Claim {
+        let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO };
+        claim.paced = self.pacing(claim, left);
+        self.operations += 1;
+        self.bytes[length as usize] += claim.bytes;
+        claim
+    }
+
+    /// Returns the time over which to spread the packets of a copy. It is a part of the pause that
+    /// the request would cause anyway.
+    #[inline]
+    pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
+        match claim.length {
+            Length::Short => Duration::ZERO,
+            Length::Long => self.network.pause(claim.bytes, self.round_trip).min(PACING_MAX).min(left / 4),
+        }
+    }
+
+    /// Takes the signals in an answer. A request for a session has no claim.
+    #[inline]
+    pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
+        let Sample { from, sent, arrived, timing, len, was_repeated } = sample;
+        let in_nodes = timing.and_then(|timing| timing.mark.excess()).filter(|_| !mutated!(MarksIgnored));
+        let in_network = timing
+            .and_then(|timing| self.path(from).observe(now, arrived.since(sent).saturating_sub(timing.duration())))
+            .filter(|_| !mutated!(NetworkDelayIgnored));
+        let is_link_full = in_network.is_some() && !was_repeated;
+        if is_link_full {
+            self.link_queue = Some((now, Mark::of(in_network)));
+        }
+        if in_nodes.is_some() || is_link_full {
+            self.overloaded = Some(now);
+        }
+        if claim.is_some() || in_nodes.is_some() {
+            self.nodes.acknowledged(now, self.in_nodes(sent), in_nodes);
+        }
+        let Some(claim) = claim else { return };
+        self.round_trip = arrived.since(sent + claim.paced);
+        self.reply_len = (7 * self.reply_len + len) / 8;
+        self.network.acknowledged(now, self.in_network(claim, sent), in_network);
+        self.pause(now, claim, rng);
+    }
+
+    /// Records a DROP of an operation from `sent`.
+    pub(super) fn dropped(&mut self, now: Instant, sent: Instant) {
+        self.overloaded = Some(now);
+        self.nodes.refused(now, self.in_nodes(sent));
+    }
+
+    /// Records that an operation from `sent` has reached its deadline. Servers that are far behind
+    /// give no other signal.
+    pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
+        self.gave_up = Some(now);
+        self.nodes.refused(now, self.in_nodes(sent));
+        self.pause(now, claim, rng);
+    }
+
+    /// Records the first timeout of an operation. `is_silent`: no operation was answered since
+    /// `sent`, so more than one datagram may be missing.
+    pub(super) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
+        self.network.lost(now, self.in_network(claim, sent));
+        if is_silent {
+            self.nodes.lost(now, self.in_nodes(sent));
+        }
+    }
+
+    /// Takes back the room of an operation that has ended.
+    #[inline]
+    pub(super) const fn release(&mut self, claim: Claim) {
+        self.operations -= 1;
+        self.bytes[claim.length as usize] -= claim.bytes;
+    }
+
+    /// Begins the pause after an operation that exceeded a window.
+    #[inline]
+    fn pause(&mut self, now: Instant, claim: Claim, rng: &mut impl Rng) {
+        let for_nodes = self.nodes.pause(OPERATION, self.round_trip);
+        let for_network = self.network.pause(claim.bytes, self.round_trip).saturating_sub(claim.paced);
+        if for_nodes.is_zero() && for_network.is_zero() {
+            return;
+        }
+        // Clients that were marked together must not return together.
+        let jitter = rng.random_range(512..1536);
+        for (resume, length) in self.resume.iter_mut().zip([Length::Short, Length::Long]) {
+            let pause = if length == claim.length { for_nodes.max(for_network) } else { for_nodes };
+            *resume = (*resume).max(now + pause * jitter / 1024);
+        }
+    }
+
+    /// Returns the queue that this client has lately seen in the network.
+    #[inline]
+    pub(super) fn link_queue(&self, now: Instant) -> Mark {
+        self.link_queue.filter(|(at, _)| now.since(*at) < MEMORY).map_or(Mark::NONE, |(_, mark)| mark)
+    }
+
+    /// Returns whether the servers or the network have lately shown a queue. A missing answer is
+    /// then no evidence of a broken path.
+    pub(super) fn sees_overload(&self, now: Instant) -> bool {
+        self.saw_overload(now - MEMORY)
+    }
+
+    /// Returns whether the servers or the network have shown a queue since `since`.
+    pub(super) fn saw_overload(&self, since: Instant) -> bool {
+        self.overloaded >= Some(since)
+    }
+
+    /// Returns whether an operation in flight was given up since `since`.
+    pub(super) fn has_given_up(&self, since: Instant) -> bool {
+        self.gave_up >= Some(since)
+    }
+
+    /// Checks that the windows count exactly these claims.
+    pub(super) fn check(&self, claims: impl Iterator<Item = Claim>) -> Result<(), String> {
+        let (mut operations, mut bytes) = (0, [0; 2]);
+        for claim in claims {
+            operations += 1;
+            bytes[claim.length as usize] += claim.bytes;
+        }
+        let stated = (self.operations, self.bytes);
+        invariant!(stated == (operations, bytes), "the windows count {stated:?}, not {:?}", (operations, bytes));
+        Ok(())
+    }
+
+    const fn cost(&self, len: usize) -> usize {
+        len + OVERHEAD + self.reply_len
+    }
+
+    const fn in_nodes(&self, sent: Instant) -> InFlight {
+        InFlight { sent, cost: OPERATION, total: self.operations * OPERATION }
+    }
+
+    fn in_network(&self, claim: Claim, sent: Instant) -> InFlight {
+        InFlight { sent: sent + claim.paced, cost: claim.bytes, total: self.bytes[0] + self.bytes[1] }
+    }
+
+    /// Returns the path to a node. Each has its own base, because repliers may be at several sites.
+    fn path(&mut self, node: Address) -> &mut PathDelay {
+        let at = self.paths.iter().position(|(known, _)| *known == node).unwrap_or_else(|| {
+            if self.paths.len() == PATHS_MAX {
+                self.paths.remove(0);
+            }
+            self.paths.push((node, PathDelay::default()));
+            self.paths.len() - 1
+        });
+        &mut self.paths[at].1
+    }
+}

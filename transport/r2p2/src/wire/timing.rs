@@ -1,0 +1,140 @@
+//! The extension *timing*, which carries the signals of congestion control (protocol.md §9).
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+
+use super::extension::timing_offset;
+use super::{MessageType, Packet};
+use crate::Instant;
+
+/// Says that a message has met a standing queue, and roughly how long that queue is.
+///
+/// It has 6 bits, so that it fits the flags of a log entry. Each step is a factor of √2.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Mark(u8);
+
+impl Mark {
+    /// No standing queue.
+    pub const NONE: Self = Self(0);
+
+    /// Returns the mark for a queue that exceeds the target delay by `excess`.
+    #[inline]
+    pub fn of(excess: Option<Duration>) -> Self {
+        excess.map_or(Self::NONE, |excess| {
+            let micros = excess.as_micros().clamp(1, 1 << 31) as u64;
+            Self(1 + (micros * micros).ilog2() as u8)
+        })
+    }
+
+    /// Returns the time by which the queue exceeds the target delay, or `None` without a queue.
+    #[inline]
+    pub fn excess(self) -> Option<Duration> {
+        self.0.checked_sub(1).map(|step| Duration::from_micros((1_u64 << step).isqrt()))
+    }
+
+    /// Decodes the lowest 6 bits.
+    pub const fn from_bits(bits: u8) -> Self {
+        Self(bits & 0x3f)
+    }
+
+    /// Encodes the mark as a number below 64.
+    pub const fn to_bits(self) -> u8 {
+        self.0
+    }
+}
+
+/// The timing of an operation, in the first packet of its request and of its response.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Timing {
+    /// In a request: the time until the client gives up, in µs. In a response: the time for which
+    /// the server has held the request, from its first packet on, in µs.
+    pub micros: u32,
+    /// In a request: the queue that the client sees in the network. In a response: the queue that
+    /// the request has met in the servers.
+    pub mark: Mark,
+}
+
+impl Timing {
+    /// Returns the timing of a request whose client waits for `left`. More than 71 minutes count as
+    /// 71 minutes.
+    #[inline]
+    pub fn of_request(left: Duration, mark: Mark) -> Self {
+        Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark }
+    }
+
+    /// Returns the timing of the response to a request that has `arrived`. The response is complete
+    /// only after [`stamp`] has added the time of its departure.
+    #[inline]
+    pub const fn of_response(arrived: Instant, mark: Mark) -> Self {
+        Self { micros: micros_of(arrived).wrapping_neg(), mark }
+    }
+
+    /// Returns [`micros`](Self::micros) as a duration.
+    #[inline]
+    pub const fn duration(self) -> Duration {
+        Duration::from_micros(self.micros as u64)
+    }
+}
+
+impl fmt::Display for Timing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "timing {} µs", self.micros)?;
+        self.mark.excess().map_or(Ok(()), |excess| write!(f, " queue {} µs", excess.as_micros()))
+    }
+}
+
+/// Completes the [`Timing`] of a response that leaves `now`, and returns any other packet unchanged.
+///
+/// A driver calls this once for each packet to a client, as late as possible. The code that writes
+/// a response reads no clock, and cannot know how long the execution and the batch have taken.
+#[inline]
+pub fn stamp(now: Instant, packet: Bytes) -> Bytes {
+    let response = Packet::new_checked(&packet[..]).ok().filter(|view| view.kind() == MessageType::Response);
+    let Some(at) = response.and_then(|view| timing_offset(&packet[..view.header_len()])) else { return packet };
+    let mut packet = BytesMut::from(packet);
+    if let Some(micros) = packet[at..].first_chunk_mut() {
+        *micros = u32::from_be_bytes(*micros).wrapping_add(micros_of(now)).to_be_bytes();
+    }
+    packet.freeze()
+}
+
+/// Returns the lowest 32 bits of a time in µs.
+const fn micros_of(time: Instant) -> u32 {
+    (time.as_nanos() / 1000) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::write_response;
+    use crate::wire::{Extensions, Header, Session};
+
+    #[test]
+    fn a_mark_keeps_its_excess_within_a_factor_of_one_and_a_half() {
+        for micros in [1, 3, 700, 2000, 99_999, 1 << 31] {
+            let mark = Mark::from_bits(Mark::of(Some(Duration::from_micros(micros))).to_bits());
+            let kept = mark.excess().unwrap().as_micros() as u64;
+            assert!(kept <= micros && kept * 3 >= micros * 2, "{micros} became {kept}");
+        }
+        assert_eq!(Mark::of(Some(Duration::MAX)).to_bits(), 63);
+        assert_eq!((Mark::of(None).excess(), Mark::of(Some(Duration::ZERO)).to_bits()), (None, 1));
+    }
+
+    #[test]
+    fn the_stamp_gives_the_time_since_the_arrival_also_when_the_microseconds_wrap() {
+        let arrived = Instant::ZERO + Duration::from_micros(u64::from(u32::MAX) - 5);
+        let session = Some(Session { client: 1, seq: 2, first_unacked: 2 });
+        let timing = Some(Timing::of_response(arrived, Mark::NONE));
+        let mut stamped = Vec::new();
+        write_response(7, Extensions { session, timing, ..Extensions::default() }, &[0xd; 200], 150, &mut |packet| {
+            let packet = stamp(arrived + Duration::from_micros(70), packet);
+            let packet = Packet::new_checked(&packet[..]).unwrap();
+            assert!(packet.payload().iter().all(|byte| *byte == 0xd));
+            stamped.push(Header::parse(&packet).unwrap().extensions.timing.map(|timing| timing.micros));
+        })
+        .unwrap();
+        assert_eq!(stamped, [Some(70), None]);
+    }
+}
