@@ -156,8 +156,8 @@ pub struct NodeConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// Length of one Raft tick. The leader sends a heartbeat every [`Timing::HEARTBEAT_TICKS`]
-    /// ticks. A follower starts an election after 20 to 40 ticks without one, and later after
-    /// several terms without a leader: see [`Timing::ELECTION_TICKS`].
+    /// ticks. A follower suspects its leader after 7 to 80 silent ticks (protocol.md §7.3). Without
+    /// a leader it starts an election after 20 to 40 ticks: see [`Timing::ELECTION_TICKS`].
     pub tick: Duration,
     /// R: maximum time since a node's last acknowledgement for the node to be chosen as a replier
     /// and to count as in step.

@@ -398,6 +398,28 @@ mutations! {
     VotesInherited "votes-inherited" "§7.5" "A node counts votes for an earlier process that had its identity";
     NoticesOmitted "notices-omitted" "§5.6" "The leader sends no commit notices";
     SilenceTolerated "silence-tolerated" "§7.3" "A follower does not suspect a silent leader";
+    WaitingRequestsIgnored "waiting-requests-ignored" "§7.3"
+        "Under load a follower waits as long for a silent leader as without load";
+    StallsForgotten "stalls-forgotten" "§7.3"
+        "Under load a follower gives a leader that has stalled before no more time";
+    OwnStallsIgnored "own-stalls-ignored" "§7.3"
+        "A follower shortens its wait although its own machine stalls";
+    OnlyHeartbeatsHeard "only-heartbeats-heard" "§7.3"
+        "A follower suspects a leader of which other packets than heartbeats and Appends arrive";
+    AnyPacketLeads "any-packet-leads" "§7.3"
+        "Other packets keep a leader in office for ever, although it sends no heartbeats";
+    HeartbeatsQueued "heartbeats-queued" "§7.3"
+        "Heartbeats and votes leave behind the other datagrams of their batch";
+    OnlyAcknowledgementsHeard "only-acknowledgements-heard" "§7.7"
+        "A leader stops its heartbeats although other packets of its followers arrive";
+    BusyTakenForStuck "busy-taken-for-stuck" "§7.7"
+        "A leader hands over because an entry takes long on every node";
+    OverloadTakenForDeafness "overload-taken-for-deafness" "§7.1"
+        "A leader hands over because its full link or socket drops requests";
+    HeartbeatCopiesLate "heartbeat-copies-late" "§7.15"
+        "Copies of heartbeats begin only after followers under load have suspected the leader";
+    DropsTakenForLostMulticast "drops-taken-for-lost-multicast" "§7.15"
+        "A leader sends copies of its Appends because a full link drops heartbeats";
     DeadLeaderBelieved "dead-leader-believed" "§7.3"
         "A late message makes a node believe that a dead leader lives";
     DeafLeaderStays "deaf-leader-stays" "§7.1" "A leader that does not hear clients goes on leading";
@@ -687,6 +709,17 @@ impl Mutation {
                 | Self::DeadLeaderBelieved
                 | Self::LeaderRemovesItself
                 | Self::SilenceTolerated
+                | Self::WaitingRequestsIgnored
+                | Self::StallsForgotten
+                | Self::OwnStallsIgnored
+                | Self::OnlyHeartbeatsHeard
+                | Self::AnyPacketLeads
+                | Self::HeartbeatsQueued
+                | Self::OnlyAcknowledgementsHeard
+                | Self::BusyTakenForStuck
+                | Self::OverloadTakenForDeafness
+                | Self::HeartbeatCopiesLate
+                | Self::DropsTakenForLostMulticast
                 | Self::KeepAliveBacksOff
                 | Self::RouterBelievesOldProcess
                 | Self::DeafTransfersNeverPause

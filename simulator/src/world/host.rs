@@ -508,6 +508,7 @@ impl Host {
     pub(super) fn drain(&mut self, now: Instant, checkers: &mut Checkers) -> Drained {
         let mut drained = Drained::new();
         drained.end = self.take_outputs(now, checkers, &mut drained);
+        drained.sends.sort_by_key(|output| !output.is_urgent());
         if drained.found.is_ok() && checkers.are_on() {
             // A node that crashes or stops in the middle of its work may leave its queues unsettled.
             let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::{Address, Instant};
+use socket2::SockRef;
 
 use crate::datapath::{Outgoing, SocketCounters, SocketId, TransmitBatch};
 use crate::runs::{Run, Runs, WINDOW, all_of};
@@ -47,6 +48,23 @@ impl Sender {
         if let Ok(mut present) = self.sockets[socket.0].source.lock() {
             *present = source;
         }
+    }
+
+    /// Sets the DSCP (RFC 2474) of all later datagrams of a socket, from 0 to 63. It is 0 at first.
+    ///
+    /// # Errors
+    /// If the system refuses the option.
+    ///
+    /// # Panics
+    /// If the socket does not belong to the datapath.
+    pub fn set_dscp(&self, socket: SocketId, dscp: u8) -> io::Result<()> {
+        let socket = &self.sockets[socket.0];
+        let (fd, class) = (socket.fd(), u32::from(dscp) << 2);
+        if socket.local.ip().is_ipv6() {
+            SockRef::from(&fd).set_tclass_v6(class)?;
+        }
+        // An IPv6 socket uses this option for its IPv4 destinations.
+        SockRef::from(&fd).set_tos_v4(class)
     }
 
     /// Returns the counters of one socket.
@@ -298,6 +316,19 @@ mod tests {
         transmit_all(&batch(&[(A, 3), (B, 2), (A, WINDOW + 1)]), &mut script).expect("the socket is usable");
         assert_eq!(script.calls, [(A, 1), (B, 1), (A, 1), (A, 1)]);
         assert!(script.sent.iter().map(|&number| usize::from(number)).eq(0..5 + WINDOW + 1));
+    }
+
+    #[test]
+    fn a_dscp_is_the_upper_six_bits_of_the_type_of_service() {
+        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has a free port");
+        let same = socket.try_clone().expect("a descriptor is free");
+        let mut builder = UdpDatapath::builder(Clock::new());
+        let id = builder.socket(socket, SocketOptions::default());
+        let sender = builder.build().expect("the options are valid").sender();
+        for (dscp, class) in [(36, 0x90), (0, 0)] {
+            sender.set_dscp(id, dscp).expect("the option needs no privilege");
+            assert_eq!(SockRef::from(&same).tos_v4().ok(), Some(class));
+        }
     }
 
     #[test]

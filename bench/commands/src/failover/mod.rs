@@ -65,7 +65,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "10k")]
     rate: f64,
     /// Duration of the fault `pause`, in ms, 1 to 10000.
-    #[arg(long, value_name = "MS", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    #[arg(long, value_name = "MS", default_value_t = 15, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pause_ms: u64,
     #[command(flatten)]
     group: GroupArgs,

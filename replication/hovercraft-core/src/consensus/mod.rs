@@ -628,6 +628,14 @@ impl Consensus {
         }
     }
 
+    /// Counts the leader as heard, although neither a heartbeat nor an Append has come. Otherwise
+    /// the crate would let this follower grant votes after an election timeout.
+    pub fn excuse_leader(&mut self) {
+        if self.other_leader().is_some() {
+            self.raft.election_elapsed = 0;
+        }
+    }
+
     /// Transfers leadership to `to` as soon as that node has the whole log.
     pub fn transfer(&mut self, to: MemberId) {
         if self.is_leader() && self.raft.prs().get(to.raft()).is_some() {

@@ -16,6 +16,7 @@ mod snapshot;
 
 use bytes::Bytes;
 use r2p2::Instant;
+use r2p2::wire::Packet;
 
 pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Body, Fetch, FetchItem, Hint, ITEMS_MAX};
@@ -532,6 +533,13 @@ impl Message {
             Self::AggCommit(_) => kind::AGG_COMMIT,
         }
     }
+}
+
+/// Whether a datagram between nodes is a heartbeat, a Vote or a Vote reply.
+pub(crate) fn is_urgent(packet: &[u8]) -> bool {
+    // An envelope begins with the version and the kind.
+    let has_urgent_kind = |body: &[u8]| matches!(body, [_, kind::HEARTBEAT | kind::VOTE | kind::VOTE_REPLY, ..]);
+    Packet::new_checked(packet).is_ok_and(|packet| packet.is_first() && has_urgent_kind(packet.payload()))
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@
 //! - The driver states when each datagram of a client has arrived in its socket, and
 //!   [stamps](r2p2::wire::stamp) the applier's answers when they leave.
 //! - Outputs of the same kind are carried out in the order in which they were returned.
+//! - As an exception, urgent datagrams ([`Output::is_urgent`]) leave before all other datagrams of
+//!   their batch.
 //! - Outputs of different kinds do not wait for each other. If a message must not leave before a
 //!   batch is persisted, it stays inside the node until the driver has reported that batch.
 //! - [`Output::Stop`] is final. A stopped node ignores all inputs.
@@ -301,8 +303,14 @@ impl Node {
             // A process that was paused does not make up for the ticks that it has missed. It would
             // conclude from its own absence that the leader has failed, although datagrams of the
             // leader may be waiting in its sockets.
+            if now.since(self.next_tick) >= self.config.timing.tick {
+                self.election.note_missed_tick();
+            }
             self.next_tick = now + self.config.timing.tick;
             self.tick(now);
+        }
+        if self.election.take_overdue(now) {
+            self.suspect_leader(now, SuspicionReason::Silence);
         }
         if let Some(append) = self.follower.take_overdue(now, self.replica.raft())
             && let Some(leader) = self.replica.raft().leader()
@@ -360,7 +368,7 @@ impl Node {
         at(self.time.wake_at(), "fire timers, or keep sessions alive");
         if !self.is_unreplicated() {
             at(Some(self.next_tick), "tick");
-            at(self.election.next_due(), "stand for election");
+            at(self.election.next_due(), "suspect the leader, or stand for election");
             at(self.bodies.next_due(), "ask for missing bodies");
             at(self.follower.next_overdue(self.replica.raft()), "give up on a missing Append");
             at(self.follower.report_at(), "report applied entries");
@@ -464,6 +472,7 @@ impl Node {
     /// that time the node cannot see the queue in its socket.
     pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         if self.takes_input() {
+            self.out.counters_mut().client_packets_for_all += u64::from(via == Via::Group || self.config.unicast);
             if now >= arrived + STALE_AFTER {
                 self.follower.note_behind(now);
             }
@@ -550,6 +559,9 @@ impl Node {
             &mut self.bodies,
             &mut self.out,
         );
+        if self.leader.is_none() && (queued.is_some() || self.bodies.unordered().contains(&head.identity)) {
+            self.election.note_request();
+        }
         self.enqueue(now, queued, false);
     }
 
@@ -596,6 +608,11 @@ impl Node {
         }
         match self.peers.receive(now, from, packet, &mut self.replica, &mut self.out) {
             Received::Nothing => {}
+            Received::Part => {
+                if let Some(member) = self.peers.member_at(from) {
+                    self.election.note_packet(now, member, &mut self.replica);
+                }
+            }
             // No message may replace the state of a node that has no group.
             Received::Member(..) if self.is_unreplicated() => {
                 self.out.counters_mut().peer_messages_ignored_unexpected += 1
@@ -609,6 +626,13 @@ impl Node {
 
     /// Hands the message of a member to the part that handles it.
     fn handle_message(&mut self, now: Instant, from: MemberId, term: Term, message: Message) {
+        // Replication has its own signs of life, and a node that takes part in an election neither
+        // leads nor follows.
+        let is_replication = matches!(message, Message::Append(_) | Message::AppendAck(_) | Message::Heartbeat(_));
+        let is_election = matches!(message, Message::Vote(_) | Message::VoteReply(_));
+        if !is_replication && !is_election && term == self.replica.raft().term() {
+            self.election.note_packet(now, from, &mut self.replica);
+        }
         let (raft, out) = (self.replica.raft(), &mut self.out);
         let leader = self.leader.as_mut().filter(|_| term == raft.term());
         match (message, leader) {
@@ -758,7 +782,7 @@ impl Node {
         let is_accepted = term >= ours && self.replica.raft().leader() == Some(from);
         if is_accepted {
             self.peers.heard_leader(now);
-            self.election.note_leader_alive(from, term, &mut self.out);
+            self.election.note_leader_alive(now, from, term, &mut self.out);
         }
         is_accepted
     }

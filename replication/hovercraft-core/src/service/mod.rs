@@ -76,7 +76,7 @@ pub use wall_clock::{AgreedClock, UnixTime};
 /// # Threads
 /// One thread at a time uses the service, but that may be a different thread later. While a call
 /// runs, the node executes no other request. On a node with a single thread heartbeats and
-/// elections wait for it too. The other nodes may suspect a leader after 60 ms of silence, so every
+/// elections wait for it too. The other nodes may suspect a leader after 35 ms of silence, so every
 /// call should return well before that. A [`ParallelMachine`] executes long requests on worker
 /// threads.
 ///

@@ -84,7 +84,7 @@ section! {
     #[derive(Copy, Eq)]
     pub struct TimingSection as timing {
         /// Interval of the Raft clock, in milliseconds. The leader sends a heartbeat every 2 ticks.
-        /// A follower starts an election after 12 to 80 ticks without one. At most half of
+        /// A follower starts an election after 7 to 80 ticks of silence. At most half of
         /// `acknowledged_within_ms`.
         pub tick_ms: u64 = millis(Timing::default().tick),
             range 1..=(timing.acknowledged_within_ms / Timing::HEARTBEAT_TICKS as u64).clamp(1, 10_000);

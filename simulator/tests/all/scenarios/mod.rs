@@ -87,6 +87,8 @@
 //!   `elections::the_leader_answers_for_a_dead_replier`
 //! - §7.3, no node is told of the leader's end:
 //!   `elections::a_dead_leader_is_replaced_after_silence_alone`
+//! - §7.1, 7.3, 7.7, 7.15, the leader falls silent under load, or overload makes it seem so:
+//!   `silence`
 //! - §7.4, 7.6, a new node catches up from the log and becomes a voter:
 //!   `members::a_learner_catches_up_from_the_log_and_becomes_a_voter`
 //! - §7.4, 7.6, the log that a new node reads names only nodes that are gone:
@@ -193,6 +195,7 @@ mod reads;
 mod recordings;
 mod replay;
 mod routers;
+mod silence;
 mod strangers;
 mod time;
 mod timers_and_messages;

@@ -9,13 +9,13 @@ mod patience;
 mod transfer_pause;
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2::Instant;
 
-use self::patience::{Patience, TICKS_MAX};
+use self::patience::Patience;
 use self::transfer_pause::TransferPause;
 use super::output::Outbox;
 use super::replica::Replica;
@@ -67,6 +67,14 @@ pub(super) struct Election {
     /// The leader that was heard last, and its term.
     leader: Option<(Term, MemberId)>,
     patience: Patience,
+    /// When the last packet of the leader came.
+    heard_at: Instant,
+    /// When the silence reaches the short limit, once this node has counted enough ticks. Ticks
+    /// alone would end the wait up to one tick early.
+    overdue_at: Option<Instant>,
+    /// As the leader: the followers that have sent other packets than acknowledgements since a
+    /// quorum was last heard.
+    alive: BTreeSet<MemberId>,
     /// When and why a leader was last suspected.
     suspected: Option<(Instant, SuspicionReason)>,
     /// Whether the suspected leader has not been heard again.
@@ -104,6 +112,9 @@ impl Election {
             config: Arc::clone(config),
             leader: None,
             patience: Patience::default(),
+            heard_at: Instant::ZERO,
+            overdue_at: None,
+            alive: BTreeSet::new(),
             suspected: None,
             is_suspected: false,
             stand_at: None,
@@ -133,10 +144,10 @@ impl Election {
 
     /// Notes that `from` leads the current `term` and is alive. If it was suspected in the same
     /// term, that was a false alarm.
-    pub(super) fn note_leader_alive(&mut self, from: MemberId, term: Term, out: &mut Outbox) {
+    pub(super) fn note_leader_alive(&mut self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) {
         let heard = Some((term, from));
         if self.leader == heard {
-            self.patience.heard();
+            self.patience.confirmed();
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
             }
@@ -145,32 +156,72 @@ impl Election {
             self.leader = heard;
         }
         self.is_suspected = false;
-        self.stand_at = None;
+        (self.heard_at, self.overdue_at, self.stand_at) = (now, None, None);
     }
 
-    /// Counts the silence of the leader, at every tick of a follower. Returns whether it is too
-    /// long.
+    /// Notes a packet of `from` that shows only that this member lives. A full link may drop or
+    /// delay all heartbeats, or all acknowledgements, while such packets arrive.
+    pub(super) fn note_packet(&mut self, now: Instant, from: MemberId, replica: &mut Replica) {
+        if replica.raft().is_leader() {
+            self.alive.extend((!mutated!(OnlyAcknowledgementsHeard)).then_some(from));
+        } else if replica.raft().leader() == Some(from) && !mutated!(OnlyHeartbeatsHeard) {
+            self.patience.heard();
+            (self.heard_at, self.overdue_at) = (now, None);
+            replica.excuse_leader();
+        }
+    }
+
+    /// Notes that this follower has received a request which its leader has not ordered yet.
+    pub(super) fn note_request(&mut self) {
+        self.patience.await_append();
+    }
+
+    /// Notes that this node has missed a tick, because it did not run.
+    pub(super) fn note_missed_tick(&mut self) {
+        self.patience.missed_tick();
+    }
+
+    /// Counts the silence of the leader, at every tick of a follower. Returns whether it has
+    /// reached the usual limit.
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.patience.tick() && !mutated!(SilenceTolerated);
-        is_too_long && raft.leader().is_some() && raft.is_voter()
+        let may_suspect = raft.leader().is_some() && raft.is_voter();
+        let short_limit = self.patience.reached_short_limit().filter(|_| may_suspect && !mutated!(SilenceTolerated));
+        self.overdue_at = short_limit.map(|ticks| self.heard_at + self.config.timing.tick * ticks);
+        is_too_long && may_suspect
     }
 
-    /// Counts how long this leader has not heard a quorum, at every tick. Returns whether that is
-    /// too long.
+    /// Whether the silence of the leader has reached the short limit. That is reported once.
+    pub(super) fn take_overdue(&mut self, now: Instant) -> bool {
+        self.overdue_at.take_if(|at| now >= *at).is_some()
+    }
+
+    /// Counts how long this leader has not heard a quorum, at every tick. `has_acknowledged` says
+    /// which voters have acknowledged since a quorum last did. Returns whether the silence is too
+    /// long.
     ///
     /// The leader counts its own ticks, as followers do, and tolerates as much as they would. On an
     /// overloaded machine, a node often does not run for longer than an election timeout. A leader
     /// that went by the clock would then stop its heartbeats, although followers would answer them.
-    pub(super) fn is_quorum_silent(&mut self, has_heard_quorum: bool, replica: &mut Replica) -> bool {
-        let patience = &mut self.patience;
-        if has_heard_quorum {
+    pub(super) fn is_quorum_silent(
+        &mut self,
+        has_acknowledged: impl Fn(MemberId) -> bool,
+        replica: &mut Replica,
+    ) -> bool {
+        let (Self { patience, alive, .. }, membership) = (self, replica.raft().membership());
+        if membership.is_quorum(&has_acknowledged) {
+            patience.confirmed();
+            alive.clear();
+        } else if membership.is_quorum(|id| has_acknowledged(id) || alive.contains(&id)) {
             patience.heard();
+            alive.clear();
         }
-        let is_too_long = patience.tick() && patience.silent() >= Timing::ELECTION_TICKS as u32;
+        let is_too_long =
+            patience.tick() && patience.silent() >= Timing::ELECTION_TICKS as u32 || patience.is_exhausted();
         // The `raft` crate deposes a leader that has not heard a quorum in an election timeout. But
         // followers that do not run cannot elect another leader, and will answer the heartbeats
         // that wait in their sockets.
-        if patience.silent() < TICKS_MAX && !mutated!(FollowersNotExcused) {
+        if !patience.is_exhausted() && !mutated!(FollowersNotExcused) {
             replica.excuse_followers();
         }
         is_too_long
@@ -201,7 +252,7 @@ impl Election {
         tracing::info!(node = %self.config.me.node(), reason = reason.name(), "the leader is suspected");
         let leader = replica.raft().leader();
         replica.doubt_leader();
-        self.is_suspected = true;
+        (self.is_suspected, self.overdue_at) = (true, None);
         let is_earlier = |id: &MemberId| *id < self.config.me && Some(*id) != leader;
         let turns = replica.raft().membership().incoming().filter(is_earlier).count() as u32;
         self.stand_at = Some(now + turn(&self.config.timing) * turns);
@@ -300,10 +351,11 @@ impl Election {
         }
     }
 
-    /// Time at which this node stands for election, or repeats its requests for votes.
+    /// Time at which this node suspects its leader, stands for election, or repeats its requests
+    /// for votes.
     pub(super) fn next_due(&self) -> Option<Instant> {
         let again = self.standing.map(|standing| standing.again_at);
-        self.stand_at.into_iter().chain(again).min()
+        self.stand_at.into_iter().chain(again).chain(self.overdue_at).min()
     }
 
     /// Begins the new term or role of this node. `before` are the former ones.
@@ -316,7 +368,8 @@ impl Election {
         self.standing =
             (role == Role::Candidate).then_some(Standing { since: now, again_at: now + wait, wait, is_transfer });
         self.elected = (role == Role::Leader).then_some(now);
-        self.committed = None;
+        (self.committed, self.overdue_at) = (None, None);
+        self.alive.clear();
         if role != Role::Follower || term > before.0 {
             self.stand_at = None;
         }
@@ -374,7 +427,7 @@ mod tests {
     fn suspecting(me: u16) -> (Parts, Election) {
         let mut parts = Parts::following(|config| config.me = member(me));
         let mut election = Election::new(&parts.config);
-        election.note_leader_alive(member(2), 1, &mut parts.out);
+        election.note_leader_alive(START, member(2), 1, &mut parts.out);
         assert_eq!(election.suspect(START, SuspicionReason::ConnectionEnded, &mut parts.replica, &mut parts.out), []);
         (parts, election)
     }

@@ -1,18 +1,40 @@
-//! Maximum silence of a leader before a follower suspects it (protocol.md §7.3). It is four times
-//! the longest silence in the last 10 to 20 seconds after which the leader was heard again, within
-//! bounds. So a leader on a busy machine gets more time, and keeps that time for a while.
+//! Maximum silence of a leader before a follower suspects it (protocol.md §7.3).
 //!
-//! A leader tolerates the silence of its followers in the same way.
+//! A *silence* is a time in which no packet at all arrives from the leader. There are two limits.
+//! Both follow the silences of the last 10 to 20 seconds after which the leader was heard again. So
+//! a leader on a busy machine gets more time, and keeps that time for a while.
+//!
+//! - The *usual limit* is four times the longest silence. It allows for the gaps between
+//!   heartbeats.
+//! - The *short limit* applies while a request waits to be ordered, because the leader then owes an
+//!   Append at once. It is three times the longest *stall*: the part of a silence in which the
+//!   leader owed an Append or a heartbeat. A request alone never causes a suspicion, because each
+//!   heartbeat ends the silence.
+//!
+//! A leader tolerates the silence of its followers up to the usual limit.
 //!
 //! The follower counts silence in its own ticks. Ticks that it has missed are not made up for, so a
 //! process that did not run concludes nothing from its own absence.
 
-/// Minimum number of silent ticks until a leader is suspected: six heartbeats.
+use crate::config::Timing;
+
+/// Minimum of the usual limit, in ticks: six heartbeats.
 const TICKS_MIN: u32 = 12;
-/// Maximum number of silent ticks until a leader is suspected.
+/// Maximum number of ticks without a heartbeat or an Append until a leader is suspected.
 pub(super) const TICKS_MAX: u32 = 80;
-/// Factor between the longest silence so far and the one that makes a leader suspected.
+/// Factor between the longest silence so far and the usual limit.
 const FACTOR: u32 = 4;
+/// Minimum of the short limit, in ticks. It outlasts three heartbeats, and with the default tick a
+/// queue of 30 ms that appears in front of a link.
+const SHORT_TICKS_MIN: u32 = 7;
+/// Factor between the longest stall so far and the short limit.
+const SHORT_FACTOR: u32 = 3;
+/// Maximum number of a follower's ticks between two punctual heartbeats. The ticks of two nodes
+/// drift against each other.
+const HEARTBEAT_GAP: u32 = Timing::HEARTBEAT_TICKS as u32 + 1;
+/// Number of ticks after a late tick in which only the usual limit applies. A machine that keeps
+/// this node waiting may keep the leader waiting too, for longer than any stall so far.
+const SHAKY_TICKS: u32 = 40;
 /// Number of ticks for which the longest silence is remembered at least. At most it is remembered
 /// for twice as long.
 const MEMORY: u32 = 2000;
@@ -20,32 +42,67 @@ const MEMORY: u32 = 2000;
 /// The silence of a leader, and how much of it is tolerated.
 #[derive(Debug)]
 pub(super) struct Patience {
-    /// Ticks since the leader was heard.
+    /// Ticks since the last packet of the leader.
     silent: u32,
-    /// The longest silence in the last `age` ticks, and in the `MEMORY` ticks before those.
-    longest: [u32; 2],
+    /// Ticks since the leader has last shown that it leads.
+    unconfirmed: u32,
+    /// Ticks since the first request of the present silence, if one has come.
+    awaited: Option<u32>,
+    /// Number of further ticks in which the short limit does not apply.
+    shaky: u32,
+    /// The records of the last `age` ticks, and of the `MEMORY` ticks before those.
+    longest: [Longest; 2],
     /// Ticks since the present period of `MEMORY` ticks began.
     age: u32,
 }
 
+/// The longest silence and the longest stall of a period, in ticks.
+#[derive(Clone, Copy, Debug, Default)]
+struct Longest {
+    silence: u32,
+    stall: u32,
+}
+
 impl Default for Patience {
     fn default() -> Self {
-        // Nothing is known about the machine yet, so the leader gets a little more than the
-        // minimum.
-        Self { silent: 0, longest: [TICKS_MAX / FACTOR / 4, 0], age: 0 }
+        // Nothing is known about the machine yet, so the usual limit is a little above its minimum.
+        let first = Longest { silence: TICKS_MAX / FACTOR / 4, stall: 0 };
+        Self { silent: 0, unconfirmed: 0, awaited: None, shaky: 0, longest: [first, Longest::default()], age: 0 }
     }
 }
 
 impl Patience {
     /// Notes that a new leader is heard. The silence before its election does not count.
     pub(super) fn begin(&mut self) {
-        self.silent = 0;
+        (self.silent, self.unconfirmed, self.awaited) = (0, 0, None);
     }
 
-    /// Notes that the same leader is heard again.
+    /// Notes that the same leader shows again that it leads, by a heartbeat or an Append.
+    pub(super) fn confirmed(&mut self) {
+        self.heard();
+        self.unconfirmed = 0;
+    }
+
+    /// Notes any other packet of the leader. It ends the silence, but such packets keep a leader in
+    /// office for at most [`TICKS_MAX`] ticks. A node that has stopped leading sends them too.
     pub(super) fn heard(&mut self) {
-        self.longest[0] = self.longest[0].max(self.silent);
-        self.silent = 0;
+        let awaited = self.awaited.take().unwrap_or(0);
+        if self.silent > 0 {
+            let Longest { silence, stall } = &mut self.longest[0];
+            *silence = self.silent.max(*silence);
+            *stall = awaited.max(self.silent.saturating_sub(HEARTBEAT_GAP)).max(*stall);
+            self.silent = 0;
+        }
+    }
+
+    /// Notes that a request has arrived which the leader has not ordered yet.
+    pub(super) fn await_append(&mut self) {
+        self.awaited.get_or_insert(0);
+    }
+
+    /// Notes that this node has missed a tick, because it did not run.
+    pub(super) fn missed_tick(&mut self) {
+        self.shaky = SHAKY_TICKS;
     }
 
     /// Number of ticks since the last sign of life.
@@ -53,20 +110,32 @@ impl Patience {
         self.silent
     }
 
-    /// Counts a tick without a sign of life. Returns whether the silence is too long.
-    pub(super) fn tick(&mut self) -> bool {
-        self.silent = self.silent.saturating_add(1);
-        self.age += 1;
-        if self.age == MEMORY {
-            (self.age, self.longest) = (0, [0, self.longest[0]]);
-        }
-        self.silent >= self.ticks()
+    /// Whether other packets can no longer make up for the missing heartbeats and Appends.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.unconfirmed >= TICKS_MAX && !mutated!(AnyPacketLeads) || self.silent >= TICKS_MAX
     }
 
-    /// Number of silent ticks from which the silence is too long.
-    fn ticks(&self) -> u32 {
-        let longest = self.longest[0].max(self.longest[1]);
-        longest.saturating_mul(FACTOR).clamp(TICKS_MIN, TICKS_MAX)
+    /// Counts a tick. Returns whether the silence has reached the usual limit.
+    pub(super) fn tick(&mut self) -> bool {
+        self.silent = self.silent.saturating_add(1);
+        self.unconfirmed = self.unconfirmed.saturating_add(1);
+        self.awaited = self.awaited.map(|ticks| ticks.saturating_add(1));
+        self.shaky = self.shaky.saturating_sub(1);
+        self.age += 1;
+        if self.age == MEMORY {
+            (self.age, self.longest) = (0, [Longest::default(), self.longest[0]]);
+        }
+        let longest = self.longest[0].silence.max(self.longest[1].silence);
+        self.silent >= longest.saturating_mul(FACTOR).max(TICKS_MIN) || self.is_exhausted()
+    }
+
+    /// Returns the short limit in ticks, if it applies and the silence has reached it.
+    pub(super) fn reached_short_limit(&self) -> Option<u32> {
+        let longest = if mutated!(StallsForgotten) { 0 } else { self.longest[0].stall.max(self.longest[1].stall) };
+        let limit = longest.saturating_mul(SHORT_FACTOR).max(SHORT_TICKS_MIN);
+        let is_owed = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP) && !mutated!(WaitingRequestsIgnored);
+        let is_steady = self.shaky == 0 || mutated!(OwnStallsIgnored);
+        (is_owed && is_steady && self.silent >= limit).then_some(limit)
     }
 }
 
@@ -76,17 +145,17 @@ mod tests {
 
     /// The number of ticks after which a silence is too long.
     fn limit(patience: &mut Patience) -> u32 {
-        patience.heard();
+        patience.confirmed();
         (1..).find(|_| patience.tick()).expect("the limit is bounded")
     }
 
     fn heard_every(patience: &mut Patience, silence: u32, ticks: u32) {
-        patience.heard();
+        patience.confirmed();
         for _ in 0..ticks / silence {
             for _ in 0..silence {
                 assert!(!patience.tick());
             }
-            patience.heard();
+            patience.confirmed();
         }
     }
 
@@ -109,5 +178,59 @@ mod tests {
         let silence = limit(&mut patience);
         assert!(limit(&mut patience) > 3 * silence);
         assert_eq!(limit(&mut patience), TICKS_MAX);
+    }
+
+    /// The number of ticks after which a silence is too long, if a request comes after `idle` ticks.
+    fn limit_under_load(patience: &mut Patience, idle: u32) -> u32 {
+        patience.begin();
+        let is_too_long = |ticks: &u32| {
+            if *ticks > idle {
+                patience.await_append();
+            }
+            patience.tick() || patience.reached_short_limit().is_some()
+        };
+        (1..).find(is_too_long).expect("the limit is bounded")
+    }
+
+    #[test]
+    fn the_short_limit_needs_a_request_that_has_waited_for_a_heartbeat_gap() {
+        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut Patience::default(), idle));
+        assert_eq!(limits, [7, 7, 8, 20]);
+    }
+
+    #[test]
+    fn stalls_raise_the_short_limit_for_a_while_and_gaps_between_heartbeats_do_not() {
+        for (silence, has_request, expected) in [(3, false, 7), (2, true, 7), (3, true, 9), (8, false, 15)] {
+            let mut patience = Patience::default();
+            if has_request {
+                patience.await_append();
+            }
+            (0..silence).for_each(|_| _ = patience.tick());
+            heard_every(&mut patience, 2, MEMORY);
+            assert_eq!(limit_under_load(&mut patience, 0), expected);
+            patience.begin();
+            heard_every(&mut patience, 2, MEMORY);
+            assert_eq!(limit_under_load(&mut patience, 0), SHORT_TICKS_MIN);
+        }
+    }
+
+    #[test]
+    fn a_missed_tick_suspends_the_short_limit() {
+        for (since, expected) in [(0, 20), (SHAKY_TICKS - 8, 8), (SHAKY_TICKS - 7, 7)] {
+            let mut patience = Patience::default();
+            patience.missed_tick();
+            heard_every(&mut patience, 1, since);
+            assert_eq!(limit_under_load(&mut patience, 0), expected);
+        }
+    }
+
+    #[test]
+    fn other_packets_replace_heartbeats_up_to_the_maximum() {
+        let mut patience = Patience::default();
+        let is_too_long = |_: &u32| {
+            patience.heard();
+            patience.tick()
+        };
+        assert_eq!((1..1000).find(is_too_long), Some(TICKS_MAX));
     }
 }

@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::wire::ClientKey;
+use r2p2::wire::{BASE_PACKET_MAX, ClientKey};
 use r2p2::{Instant, Recurring};
 
 use crate::config::{NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
+use crate::log::entry::RequestHead;
 use crate::message::Message;
 use crate::node::election::Election;
 use crate::node::output::Outbox;
@@ -29,6 +30,7 @@ pub(super) struct Health {
     /// Ordered requests that the leader knew only because a follower had sent a Hint, by client
     /// key.
     by_hint: BTreeMap<u32, u64>,
+    losses: Losses,
     /// Windows in which only one client made this leader seem deaf.
     doubted: Recurring,
     /// Windows in which this leader was deaf, but had to wait for the pause between transfers.
@@ -47,18 +49,54 @@ pub(super) struct Health {
     committed: (LogIndex, Duration),
 }
 
+/// Tells an overloaded leader from a deaf one. Both miss requests, but the overloaded one keeps
+/// receiving packets of clients meanwhile.
+///
+/// The comparison is in packets, because one dropped packet spoils a long request. A link that
+/// drops a third of the packets may spoil all requests, and still delivers most packets.
+#[derive(Debug, Default)]
+struct Losses {
+    /// Number of hints in the window at requests that this leader had missed.
+    missed: u64,
+    /// Number of packets that the requests need which were ordered by hint in the window.
+    hinted_packets: u64,
+    /// The node's count of packets for all nodes, at the first miss of the window.
+    packets_before: u64,
+    /// Time until which followers may hint at requests that were dropped under overload.
+    excused_until: Instant,
+}
+
+impl Losses {
+    /// Ends a window. `packets` is the node's count of packets for all nodes, and followers keep
+    /// requests for `kept_for`. Returns whether overload explains the missed requests.
+    fn end_window(&mut self, now: Instant, packets: u64, kept_for: Duration) -> bool {
+        let arrived = packets - self.packets_before;
+        if self.missed.min(arrived) >= DEAF_MIN && arrived * 2 > self.hinted_packets {
+            self.excused_until = now + kept_for;
+        }
+        (self.missed, self.hinted_packets) = (0, 0);
+        now < self.excused_until
+    }
+}
+
 impl Health {
-    /// Counts an ordered request. `hinted` is the key of its client, if it came by hint.
-    pub(super) fn ordered(&mut self, hinted: Option<u32>) {
+    /// Counts an ordered request. `hinted` is its head, if it came by hint.
+    pub(super) fn ordered(&mut self, hinted: Option<&RequestHead>) {
         self.ordered += 1;
-        if let Some(key) = hinted {
-            *self.by_hint.entry(key).or_default() += 1;
+        if let Some(head) = hinted {
+            *self.by_hint.entry(head.key).or_default() += 1;
+            self.losses.hinted_packets += (head.body_len as usize).div_ceil(BASE_PACKET_MAX).max(1) as u64;
         }
     }
 
-    /// Notes that a follower has received a request that this leader has not.
-    pub(super) fn hinted_by(&mut self, follower: MemberId) {
+    /// Notes that a follower has received a request that this leader has not. `packets` is the
+    /// node's count of packets for all nodes.
+    pub(super) fn hinted_by(&mut self, follower: MemberId, packets: u64) {
         self.hinter = Some(follower);
+        if self.losses.missed == 0 {
+            self.losses.packets_before = packets;
+        }
+        self.losses.missed += 1;
     }
 
     /// Returns a follower that hears the clients and shall lead, if this leader learns of most
@@ -73,7 +111,13 @@ impl Health {
     ) -> Option<MemberId> {
         let window = config.timing.deaf_window;
         let has_keys = config.has_keys() && !mutated!(OneClientBelieved);
-        let hinter = self.deaf(now, window, has_keys).filter(|_| !mutated!(DeafLeaderStays))?;
+        if now.since(*self.since.get_or_insert(now)) < window {
+            return None;
+        }
+        let packets = out.counters().client_packets_for_all;
+        let is_overloaded = self.losses.end_window(now, packets, config.limits.unordered.age_max);
+        let is_excused = is_overloaded && !mutated!(OverloadTakenForDeafness);
+        let hinter = self.deaf(now, has_keys, is_excused).filter(|_| !mutated!(DeafLeaderStays))?;
         let pause = election.transfer_pause().remaining(now, window);
         if !pause.is_zero() && !mutated!(DeafTransfersNeverPause) {
             out.counters_mut().leadership_transfers_postponed += 1;
@@ -105,6 +149,10 @@ impl Health {
     /// Whether the disk or the service of this leader hangs. The whole group would stop, because
     /// the heartbeats go on while the window fills. A disk that hangs briefly at each sync limits
     /// the group in the same way. `time` is the log time.
+    ///
+    /// This node has executed the log up to `applied`, and the fastest follower up to `ahead`. Only
+    /// entries that the follower has executed count as waiting. A service that is merely busy needs
+    /// as long on every node.
     pub(super) fn hangs(
         &mut self,
         now: Instant,
@@ -112,6 +160,7 @@ impl Health {
         timing: &Timing,
         raft: &Consensus,
         applied: LogIndex,
+        ahead: LogIndex,
     ) -> bool {
         let (commit, patience) = (raft.commit(), timing.stuck_after);
         if self.committed.0 != commit {
@@ -122,7 +171,8 @@ impl Health {
         let long = timing.election_min().max(self.committed.1 * 2);
         let lag = self.lag(now, raft.persisted(), commit, long);
         let is_slow = lag >= patience && !raft.is_transferring() && !mutated!(SlowLeaderStays);
-        (self.is_stuck(now, applied, commit, patience) || is_slow) && !mutated!(StuckLeaderStays)
+        let due = if mutated!(BusyTakenForStuck) { commit } else { commit.min(ahead) };
+        (self.is_stuck(now, applied, due, patience) || is_slow) && !mutated!(StuckLeaderStays)
     }
 
     /// Begins anew to count the waits for the disk, because a transfer has begun.
@@ -130,15 +180,12 @@ impl Health {
         self.lagged = Duration::ZERO;
     }
 
-    /// Decides at the end of each window whether this leader is deaf. Returns the follower that
-    /// shall lead instead.
-    fn deaf(&mut self, now: Instant, window: Duration, has_keys: bool) -> Option<MemberId> {
-        let since = *self.since.get_or_insert(now);
-        if now.since(since) < window {
-            return None;
-        }
+    /// Ends a window, and decides whether this leader is deaf. Returns the follower that shall lead
+    /// instead. `is_excused` says that overload explains the hints.
+    fn deaf(&mut self, now: Instant, has_keys: bool, is_excused: bool) -> Option<MemberId> {
         let by_hint: u64 = self.by_hint.values().sum();
-        let is_deaf_without = |some| by_hint - some >= DEAF_MIN && (by_hint - some) * 2 > self.ordered - some;
+        let is_deaf_without =
+            |some| !is_excused && by_hint - some >= DEAF_MIN && (by_hint - some) * 2 > self.ordered - some;
         let is_deaf = is_deaf_without(if has_keys { self.of_one_client() } else { 0 });
         if !is_deaf && is_deaf_without(0) && self.doubted.occurs(now) {
             tracing::warn!(
@@ -202,16 +249,27 @@ mod tests {
 
     #[test]
     fn a_leader_is_deaf_if_at_least_16_requests_and_the_majority_came_by_hint() {
-        let window = Duration::from_millis(100);
         for (own, by_hint, is_deaf) in [(15, 16, true), (16, 16, false), (0, 15, false), (0, 16, true)] {
             let mut health = Health::default();
-            health.hinted_by(PEER);
-            assert_eq!(health.deaf(at(0), window, false), None, "the window begins");
+            health.hinted_by(PEER, 0);
             (0..own).for_each(|_| health.ordered(None));
-            (0..by_hint).for_each(|_| health.ordered(Some(0)));
-            assert_eq!(health.deaf(at(99), window, false), None);
-            assert_eq!(health.deaf(at(100), window, false).is_some(), is_deaf, "{own} {by_hint}");
-            assert_eq!(health.deaf(at(200), window, false), None, "each window counts anew");
+            (0..by_hint).for_each(|_| health.ordered(Some(&RequestHead::NONE)));
+            assert_eq!(health.deaf(at(100), false, false).is_some(), is_deaf, "{own} {by_hint}");
+            assert_eq!(health.deaf(at(200), false, false), None, "each window counts anew");
+        }
+    }
+
+    #[test]
+    fn overload_explains_hints_while_followers_keep_the_dropped_requests() {
+        let kept_for = Duration::from_secs(3);
+        for (packets, is_overloaded) in [(16, false), (17, true)] {
+            let mut health = Health::default();
+            for _ in 0..DEAF_MIN {
+                health.hinted_by(PEER, 1000);
+                health.ordered(Some(&RequestHead { body_len: 2000, ..RequestHead::NONE }));
+            }
+            let excused = [0, 2999, 3000].map(|millis| health.losses.end_window(at(millis), 1000 + packets, kept_for));
+            assert_eq!(excused, [is_overloaded, is_overloaded, false]);
         }
     }
 

@@ -233,7 +233,7 @@ impl Leader {
         out.counters_mut().batches_proposed += 1;
         for index in first..=log.last() {
             let is_by_hint = self.orderer.pop();
-            self.health.ordered(is_by_hint.then(|| log.get(index).map_or(0, |record| record.entry.request.key)));
+            self.health.ordered(is_by_hint.then(|| log.get(index)).flatten().map(|record| &record.entry.request));
             let is_marked = log.get(index).is_some_and(|record| record.entry.mark != Mark::NONE);
             out.counters_mut().requests_marked += u64::from(is_marked);
             out.counters_mut().requests_ordered += 1;
@@ -275,7 +275,7 @@ impl Leader {
             if self.wants_hinted(now, from, identity, raft, bodies) {
                 bodies.note_missing(now, *identity, 0, Some(from), out);
                 if raft.membership().may_lead(from) {
-                    self.health.hinted_by(from);
+                    self.health.hinted_by(from, out.counters().client_packets_for_all);
                 }
             }
         }
@@ -507,7 +507,9 @@ impl Leader {
         applied: LogIndex,
         out: &mut Outbox,
     ) -> Option<MemberId> {
-        if !self.health.hangs(now, self.time(now), &self.config.timing, raft, applied) {
+        let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
+        let ahead = followers.map(|follower| follower.applied()).max().unwrap_or(0);
+        if !self.health.hangs(now, self.time(now), &self.config.timing, raft, applied, ahead) {
             return None;
         }
         let (to, _) = self.replicator.most_applied(now, raft).filter(|(_, theirs)| *theirs > applied)?;

@@ -2,9 +2,15 @@
 
 use crate::message::AppendAck;
 
+/// Number of heartbeats to the group without an answer after which a follower gets copies of
+/// heartbeats. They must begin before it suspects its leader, which under load takes three.
+const DOUBTED: u32 = 1;
 /// Number of heartbeats to the group without an answer from which a follower counts as unreachable
-/// by multicast. The copies must begin well before its election timeout of ten heartbeats.
+/// by multicast.
 const LOST: u32 = 5;
+/// Number of consecutive answers to copies which shows that unicast works better than multicast. A
+/// full link drops heartbeats and their copies alike, and more copies would only add to its load.
+const PROVED: u32 = 3;
 /// Number of consecutive answers to copies from which the operator is told.
 const PERSISTENT: u32 = 20;
 
@@ -13,6 +19,8 @@ const PERSISTENT: u32 = 20;
 pub(super) struct Reach {
     /// Heartbeats since the follower has answered one that went to the group.
     since_group: u32,
+    /// Whether the follower has answered a heartbeat to the group in this term.
+    has_worked: bool,
     /// Heartbeats since any acknowledgement.
     since_any: u32,
     /// Consecutive answers to copies of heartbeats.
@@ -24,20 +32,21 @@ impl Reach {
     /// copies of the first heartbeats, a follower that multicast does not reach would start the
     /// next election.
     pub(super) fn new() -> Self {
-        Self { since_group: LOST, since_any: 0, copies_answered: 0 }
+        Self { since_group: LOST, has_worked: false, since_any: 0, copies_answered: 0 }
     }
 
     /// Notes a heartbeat to the group. Returns whether the follower gets a copy.
     pub(super) fn heartbeat(&mut self) -> bool {
         self.since_group = self.since_group.saturating_add(1);
         self.since_any = self.since_any.saturating_add(1);
-        self.since_group > LOST
+        self.since_group > if mutated!(HeartbeatCopiesLate) { LOST } else { DOUBTED }
     }
 
     /// Whether the follower gets copies of all other messages to the group: it answers copies, but
     /// not the heartbeats to the group.
     pub(super) fn needs_copies(&self) -> bool {
-        self.since_group > LOST && self.since_any <= LOST
+        let is_proved = self.copies_answered >= PROVED || !self.has_worked || mutated!(DropsTakenForLostMulticast);
+        self.since_group > LOST && self.since_any <= LOST && is_proved
     }
 
     /// Whether the follower has answered only copies for so long that the operator is told.
@@ -53,7 +62,7 @@ impl Reach {
         if ack.of_copy {
             self.copies_answered = self.copies_answered.saturating_add(1);
         } else if ack.heartbeat {
-            (self.since_group, self.copies_answered) = (0, 0);
+            (self.since_group, self.copies_answered, self.has_worked) = (0, 0, true);
         }
         (self.is_deaf() != was_deaf).then_some(!was_deaf)
     }
@@ -69,8 +78,10 @@ mod tests {
         let ack = |heartbeat, of_copy| AppendAck { heartbeat, of_copy, ..AppendAck::default() };
         assert!(reach.heartbeat(), "nothing is known yet");
         reach.acknowledged(&ack(true, false));
-        assert!((0..LOST).all(|_| !reach.heartbeat() && !reach.needs_copies()));
-        assert!(reach.heartbeat() && !reach.needs_copies(), "it may be down");
+        assert!(!reach.heartbeat());
+        assert!((0..LOST).all(|_| reach.heartbeat() && !reach.needs_copies()), "it may be down");
+        reach.acknowledged(&ack(false, false));
+        assert!(!reach.needs_copies(), "its link may be full");
         let reported = (0..100).filter_map(|_| reach.acknowledged(&ack(true, true))).count();
         assert_eq!(reported, 1);
         assert!(reach.needs_copies());

@@ -208,11 +208,12 @@ impl Replicator {
     /// Counts how long this leader has not heard a quorum, at every tick.
     pub(crate) fn count_silence(&mut self, now: Instant, election: &mut Election, replica: &mut Replica) {
         let is_heard = |id| self.follower(id).and_then(|follower| follower.heard).is_some_and(|at| at > self.quorum_at);
-        let has_heard_quorum = replica.raft().membership().is_quorum(|id| id == self.config.me || is_heard(id));
+        let has_acknowledged = |id| id == self.config.me || is_heard(id);
+        let has_heard_quorum = replica.raft().membership().is_quorum(has_acknowledged);
+        self.is_cut_off = election.is_quorum_silent(has_acknowledged, replica);
         if has_heard_quorum {
             self.quorum_at = now;
         }
-        self.is_cut_off = election.is_quorum_silent(has_heard_quorum, replica);
     }
 
     /// Notes a follower's applied index, clock and program from an acknowledgement, which arrives

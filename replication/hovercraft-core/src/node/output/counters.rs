@@ -146,6 +146,8 @@ r2p2::counters! {
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.
     fetches_skipped,
+    /// Packets of clients that were addressed to all nodes. Without multicast, all their packets.
+    client_packets_for_all,
     /// Hints sent.
     hints_sent,
     /// Hints received as leader.

@@ -52,6 +52,16 @@ pub enum Output {
     Timeout(Instant, &'static str),
 }
 
+impl Output {
+    /// Whether this is a heartbeat, a request for a vote, or the answer to one. Such a datagram must
+    /// not wait behind others, because its delay can cause or prolong an election (protocol.md
+    /// §7.3).
+    #[inline]
+    pub fn is_urgent(&self) -> bool {
+        matches!(self, Self::Peers { packet, .. } if crate::message::is_urgent(packet)) && !mutated!(HeartbeatsQueued)
+    }
+}
+
 /// The receivers of a datagram between nodes. The core chooses them, and the driver decides how to
 /// reach them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

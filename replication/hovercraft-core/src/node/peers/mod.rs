@@ -77,8 +77,10 @@ pub(super) struct Peers {
 /// The result of a datagram from another node or from the aggregator.
 #[derive(Debug)]
 pub(super) enum Received {
-    /// The datagram was refused, was a part of a message, or needs nothing further.
+    /// The datagram was refused, or needs nothing further.
     Nothing,
+    /// A part of a message, from the address of a member.
+    Part,
     /// This node may have learnt a membership or an address, so the roster may be outdated.
     News,
     /// A member has welcomed this process.
@@ -136,6 +138,11 @@ impl Peers {
     /// this node knows, even if its log lacks that one.
     pub(super) fn sources(&self) -> &[MemberId] {
         self.roster.sources()
+    }
+
+    /// The other member that sends from this address.
+    pub(super) fn member_at(&self, address: Address) -> Option<MemberId> {
+        self.members().iter().copied().find(|member| self.roster.address(member.node()) == Some(address))
     }
 
     /// The boot id with which this node has first heard a member.
@@ -339,7 +346,7 @@ impl Peers {
         }
         let message = match self.packets.accept(now, from, packet) {
             Ok(Some(message)) if message.kind == MessageType::RaftMessage => message,
-            Ok(None) => return Received::Nothing,
+            Ok(None) => return Received::Part,
             Ok(Some(_)) | Err(_) => {
                 out.counters_mut().peer_packets_malformed += 1;
                 return Received::Nothing;

@@ -285,6 +285,11 @@ impl Replica {
         self.raft.excuse_followers();
     }
 
+    /// Lets Raft count the leader as heard; see [`Consensus::excuse_leader`].
+    pub(super) fn excuse_leader(&mut self) {
+        self.raft.excuse_leader();
+    }
+
     /// Drops applied entries from the log, as far as its limits demand. A follower that receives a
     /// snapshot needs the entries behind `held`, so those have higher limits.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {

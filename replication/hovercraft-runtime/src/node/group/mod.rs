@@ -271,12 +271,14 @@ impl Group {
     /// Carries out all pending outputs of the node core. Work for the applier is only queued.
     fn settle(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
         loop {
-            match self.node.poll_output(now) {
+            let output = self.node.poll_output(now);
+            let is_urgent = output.is_urgent();
+            match output {
                 Output::Peers { to: Destination::Group, packet } => {
-                    process.send_to_peers(self.destinations.addresses(), packet);
+                    process.send_to_peers(self.destinations.addresses(), packet, is_urgent);
                 }
                 Output::Peers { to: Destination::Peer { at, .. } | Destination::Aggregator { at }, packet } => {
-                    process.send_to_peer(at, packet);
+                    process.send_to_peer(at, packet, is_urgent);
                 }
                 Output::Members(members) => {
                     self.destinations.set_members(self.node.me(), &members);

@@ -126,6 +126,8 @@ pub(super) struct Process {
     clock: Clock,
     from_clients: ReceiveBatch,
     from_peers: ReceiveBatch,
+    /// Heartbeats and votes, which leave before `to_peers`.
+    urgent: TransmitBatch,
     to_peers: TransmitBatch,
     to_clients: TransmitBatch,
     counters: LoopCounters,
@@ -159,6 +161,7 @@ impl Process {
             clock,
             from_clients: ReceiveBatch::new(),
             from_peers: ReceiveBatch::new(),
+            urgent: TransmitBatch::new(),
             to_peers: TransmitBatch::new(),
             to_clients: TransmitBatch::new(),
             counters: LoopCounters::default(),
@@ -210,13 +213,15 @@ impl Process {
     }
 
     /// Queues a datagram for a node or the aggregator, until [`Process::transmit`].
-    pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes) {
-        self.to_peers.push(PEERS, to, packet);
+    pub(super) fn send_to_peer(&mut self, to: Address, packet: Bytes, is_urgent: bool) {
+        let batch = if is_urgent { &mut self.urgent } else { &mut self.to_peers };
+        batch.push(PEERS, to, packet);
     }
 
     /// Queues one copy of a datagram for each address, until [`Process::transmit`].
-    pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes) {
-        self.to_peers.push_many(PEERS, to, packet);
+    pub(super) fn send_to_peers(&mut self, to: &[Address], packet: Bytes, is_urgent: bool) {
+        let batch = if is_urgent { &mut self.urgent } else { &mut self.to_peers };
+        batch.push_many(PEERS, to, packet);
     }
 
     /// The queue of datagrams for clients. They leave through the socket [`REQUESTS`].
@@ -224,8 +229,11 @@ impl Process {
         &mut self.to_clients
     }
 
-    /// Sends the queued datagrams, those for other nodes first.
+    /// Sends the queued datagrams: the urgent ones, the others for nodes, and those for clients.
     pub(super) fn transmit(&mut self) -> Result<(), NodeError> {
+        if !self.urgent.is_empty() {
+            self.sockets.transmit_urgent(&mut self.urgent).map_err(NodeError::Sockets)?;
+        }
         if !self.to_clients.is_empty() {
             self.to_clients.stamp(self.clock.now());
         }

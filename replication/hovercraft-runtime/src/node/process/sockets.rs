@@ -27,6 +27,10 @@ pub(super) const PEERS: SocketId = SocketId(2);
 /// Receives messages of other nodes for all nodes. It exists only with multicast.
 pub(super) const PEER_GROUP: SocketId = SocketId(3);
 
+/// DSCP of heartbeats and votes: AF42. Linux puts it into the first band of its priority queues.
+/// Some networks drop the classes CS6 and EF at their edge, or above a rate.
+const URGENT_DSCP: u8 = 36;
+
 /// Names of the sockets in counters.
 const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 
@@ -199,6 +203,17 @@ impl Sockets {
             Network::Plain(udp) => udp.defer(socket, deferred),
             Network::Faulty(faulty) => faulty.inner_mut().defer(socket, deferred),
         }
+    }
+
+    /// Sends datagrams from the socket [`PEERS`] with a mark that asks the network for priority.
+    ///
+    /// The socket has no mark otherwise, or snapshots would displace the traffic of clients.
+    pub(super) fn transmit_urgent(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        // If the system refuses the mark, the datagrams are still worth sending.
+        _ = self.udp().sender().set_dscp(PEERS, URGENT_DSCP);
+        let result = self.transmit(batch);
+        _ = self.udp().sender().set_dscp(PEERS, 0);
+        result
     }
 
     pub(crate) fn clock(&self) -> Clock {

@@ -1,0 +1,262 @@
+//! A leader that falls silent is replaced soon, and overload never looks like that (protocol.md
+//! §7.1, §7.3, §7.7, §7.15). All scenarios have the default tick of 5 ms.
+
+use std::time::Duration;
+
+use r2p2::client::Kind;
+use r2p2::server::Via;
+use simulator::registers::Request::Add;
+use simulator::{NetworkConfig, Party, Scenario, WorldConfig};
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Three nodes with two clients, of which the second has an open session.
+fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
+    let setup = Scenario::cluster(3).clients(2).with(|config| {
+        (config.node.timing.tick, config.network.in_order) = (5 * MS, true);
+        // Each request is sent once to all nodes, so the load does not depend on the answers.
+        config.plain_clients = 1;
+    });
+    let mut s = setup.patient_clients().with(change).registers();
+    let nodes = s.cast();
+    assert_eq!(s.client(1).value(Add(1, 1)), 1);
+    s.run_for(20 * MS);
+    (s, nodes)
+}
+
+/// Sends one write in each of the next milliseconds.
+fn load(s: &mut Scenario, millis: u32) {
+    for _ in 0..millis {
+        s.client(0).begin(Add(2, 1));
+        s.run_for(MS);
+    }
+}
+
+/// Pauses some nodes under load.
+fn stall(s: &mut Scenario, nodes: &[u16], millis: u32) {
+    nodes.iter().for_each(|id| s.pause(*id));
+    load(s, millis);
+    nodes.iter().for_each(|id| s.resume(*id));
+}
+
+fn suspicions(s: &Scenario) -> u64 {
+    (1..=3).map(|id| s.counters(id).leader_suspected_silent).sum()
+}
+
+#[track_caller]
+fn assert_one_election(s: &Scenario, leader: u16) {
+    let won: u64 = (1..=3).map(|id| s.counters(id).elections_won).sum();
+    assert_eq!((s.leader(), won), (Some(leader), 1), "the first leader stays");
+}
+
+/// §7.3: the leader's machine fails, at any phase of the ticks. No client retransmits.
+#[test]
+pub(crate) fn under_load_a_silent_leader_is_replaced_within_37_ms() {
+    for phase in 0..5 {
+        let (mut s, [old, ..]) = cluster(|_| {});
+        load(&mut s, 20 + phase);
+        s.pause(old);
+        s.client(1).begin(Add(1, 1));
+        s.client(1).end_within(37 * MS, 1);
+    }
+}
+
+/// §7.3: the first pause of a leader is tolerated if it is shorter than the short limit.
+#[test]
+fn a_first_pause_of_33_ms_causes_no_suspicion() {
+    for phase in 0..5 {
+        let (mut s, [leader, ..]) = cluster(|_| {});
+        load(&mut s, 20 + phase);
+        stall(&mut s, &[leader], 33);
+        load(&mut s, 10);
+        assert_eq!(suspicions(&s), 0);
+    }
+}
+
+/// §7.3 [a client that sends only to followers moves the leader]
+#[test]
+fn requests_that_reach_only_followers_cause_no_suspicion() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    s.lose("request|hint").to(leader);
+    load(&mut s, 300);
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// §7.3: the leader has a small share of a core, and its debts to the scheduler grow with the load.
+#[test]
+pub(crate) fn a_leader_that_stalls_under_load_gets_more_time() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    for millis in [9, 9, 19, 29, 49, 99] {
+        load(&mut s, 1);
+        stall(&mut s, &[leader], millis);
+    }
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// §7.3 [busy processes appear, and the first long stall of the leader causes an election]
+#[test]
+pub(crate) fn followers_that_stall_themselves_do_not_shorten_their_wait() {
+    let (mut s, [leader, a, b]) = cluster(|_| {});
+    stall(&mut s, &[a, b], 11);
+    load(&mut s, 10);
+    stall(&mut s, &[leader], 50);
+    assert_eq!(suspicions(&s), 0);
+}
+
+/// Links of 10 Mbit/s, whose queues hold `millis` of traffic.
+fn narrow(s: &mut Scenario, millis: usize) {
+    let (bandwidth, queue_max) = (Some(10_000_000), millis * 1250);
+    s.set_network(NetworkConfig { bandwidth, queue_max, in_order: true, ..NetworkConfig::default() });
+}
+
+/// Fills the links of all nodes for `millis`, with datagrams from outside the network.
+fn burst(s: &mut Scenario, millis: usize) {
+    for _ in 0..millis {
+        s.send_raw_to_group("10.99.0.1:9".parse().expect("it is an address"), vec![0; 1250].into());
+    }
+}
+
+/// §7.3: a queue appears in front of all followers at once. If it is long, they suspect together.
+/// Their pre-votes then wait in the same queues, behind the packets of the leader.
+#[test]
+fn a_sudden_queue_causes_no_election() {
+    for (millis, is_suspected) in [(30, false), (60, true)] {
+        let (mut s, [leader, ..]) = cluster(|_| {});
+        narrow(&mut s, 100);
+        load(&mut s, 20);
+        let appends = s.hold("append").from(leader);
+        load(&mut s, 1);
+        burst(&mut s, millis);
+        s.release(&appends);
+        load(&mut s, 200);
+        assert_eq!(suspicions(&s) > 0, is_suspected);
+        assert_one_election(&s, leader);
+    }
+}
+
+/// Makes both followers send a Hint every 25 ms. The leader answers each with Fetches, in vain.
+fn exchange_hints(s: &mut Scenario, leader: u16) {
+    s.lose("request").to(leader);
+    s.lose("bodies").to(leader);
+}
+
+/// §7.3: one follower is cut off from the leader, and asks for pre-votes. The other one receives no
+/// heartbeats, but other packets. It must neither suspect the leader nor vote.
+#[test]
+pub(crate) fn any_packet_of_the_leader_shows_that_it_lives() {
+    let (mut s, [leader, cut, other]) = cluster(|_| {});
+    exchange_hints(&mut s, leader);
+    load(&mut s, 50);
+    s.block(Party::Node(leader), Party::Node(cut));
+    let heartbeats = s.lose("heartbeat");
+    load(&mut s, 350);
+    s.stop(&heartbeats);
+    load(&mut s, 50);
+    assert_eq!([cut, other].map(|id| s.counters(id).leader_suspected_silent), [1, 0]);
+    assert_one_election(&s, leader);
+}
+
+/// §7.3 [a node that has stopped leading answers Fetches, and is never replaced]
+#[test]
+pub(crate) fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
+    let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
+    exchange_hints(&mut s, old);
+    load(&mut s, 50);
+    s.lose("heartbeat").from(old);
+    load(&mut s, 410);
+    assert!(s.leader().is_some_and(|leader| leader != old));
+}
+
+/// §7.7: the leader's link drops all acknowledgements for a while, but Hints arrive.
+#[test]
+pub(crate) fn any_packet_of_a_follower_shows_that_it_lives() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    exchange_hints(&mut s, leader);
+    s.lose("fetch");
+    load(&mut s, 50);
+    let acks = s.lose("append_ack");
+    load(&mut s, 300);
+    s.stop(&acks);
+    load(&mut s, 50);
+    assert_one_election(&s, leader);
+}
+
+/// §7.3: a leader has a heartbeat and other datagrams to send at once. The heartbeat leaves
+/// first, so a queue that overflows does not drop it.
+#[test]
+pub(crate) fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
+    let (mut s, [leader, a, _]) = cluster(|_| {});
+    let kinds = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
+    let seen = kinds.clone();
+    s.watch("append|heartbeat").from(leader).to(a).which(move |flight| {
+        seen.borrow_mut().push((flight.at, flight.what));
+        true
+    });
+    for _ in 0..4 {
+        // After the pause, a tick and the repetition of an Append are due together.
+        let acks = s.lose("append_ack");
+        load(&mut s, 1);
+        s.pause(leader);
+        s.run_for(10 * MS);
+        s.resume(leader);
+        s.stop(&acks);
+        s.run_for(MS);
+    }
+    let kinds = kinds.borrow();
+    let together: Vec<_> = kinds.windows(2).filter(|two| two[0].0 == two[1].0 && two[0].1 != two[1].1).collect();
+    assert!(!together.is_empty(), "a heartbeat and an Append leave in one batch: {kinds:?}");
+    assert!(together.iter().all(|two| two[0].1 == "heartbeat"), "{together:?}");
+}
+
+/// §7.15 [multicast between the nodes fails under load, and the followers elect another leader]
+#[test]
+pub(crate) fn the_loss_of_multicast_under_load_causes_no_suspicion() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    load(&mut s, 20);
+    s.lose("*").from(leader).which(|flight| flight.via == Via::Group);
+    load(&mut s, 150);
+    assert_eq!(suspicions(&s), 0);
+    s.client(1).begin(Add(1, 1));
+    s.client(1).end_within(MS, 1);
+}
+
+/// §7.15 [a full link drops heartbeats, and the copies of all Appends fill it further]
+#[test]
+pub(crate) fn dropped_heartbeats_cause_no_copies_of_appends() {
+    let (mut s, [leader, ..]) = cluster(|_| {});
+    s.lose("heartbeat");
+    let copies = s.watch("append").which(|flight| flight.via == Via::Unicast);
+    load(&mut s, 200);
+    assert_eq!(copies.hits(), 0);
+    assert_one_election(&s, leader);
+}
+
+/// §7.1 [an overloaded leader hands its overload to the next one]
+///
+/// The leader's link drops every fourth packet of a flood, and so spoils all of its long requests.
+/// Followers still hint at such requests when the flood has ended.
+#[test]
+pub(crate) fn a_leader_whose_link_drops_requests_is_not_deaf() {
+    let (mut s, [leader, ..]) = cluster(|config| config.plain_clients = 0);
+    s.lose("request").to(leader).every(4);
+    for _ in 0..200 {
+        s.client(0).begin((Kind::Write, vec![0; 6000]));
+        s.run_for(5 * MS);
+    }
+    s.run_for(1000 * MS);
+    assert!(s.counters(leader).requests_ordered_by_hint > 50, "{:?}", s.counters(leader));
+    assert_one_election(&s, leader);
+}
+
+/// §7.7 [each long operation moves the leader]: an entry takes longer than the hang timeout on
+/// every node, and the leader is the last to finish it.
+#[test]
+pub(crate) fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
+    let (mut s, [leader, a, b]) = cluster(|_| {});
+    for (id, millis) in [(leader, 1300), (a, 1200), (b, 1200)] {
+        s.host_mut(id).settings_mut().service_delay = millis * MS;
+    }
+    s.client(1).begin(Add(1, 1));
+    s.run_for(1500 * MS);
+    assert_one_election(&s, leader);
+}
