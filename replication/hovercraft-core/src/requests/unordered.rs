@@ -15,6 +15,10 @@ use crate::log::entry::RequestHead;
 /// The second time makes up for a lost datagram, so that the client need not wait for its timeout.
 const SENT_MAX: u8 = 2;
 
+/// Time for which a request stays after its client has given up. Its entry or a Hint about it may
+/// still be under way.
+const GIVEN_UP_KEPT: Duration = Duration::from_millis(100);
+
 /// Limits of an [`UnorderedSet`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnorderedLimits {
@@ -216,11 +220,12 @@ impl UnorderedSet {
         self.expire_older(now, self.limits.age_max)
     }
 
-    /// Removes requests older than `age_max`. Returns how many.
+    /// Removes the oldest requests while they are older than `age_max`, or were given up. Returns how
+    /// many. [A burst of given-up requests fills the set, and followers fetch every body for 3 s.]
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {
-            if now.since(oldest.at) < age_max {
+            if now.since(oldest.at) < age_max && now < oldest.arrival.deadline + GIVEN_UP_KEPT {
                 break;
             }
             let identity = oldest.head.identity;

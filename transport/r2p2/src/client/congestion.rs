@@ -62,6 +62,12 @@ pub(super) struct Claim {
     paced: Duration,
 }
 
+impl Claim {
+    pub(super) const fn length(self) -> Length {
+        self.length
+    }
+}
+
 /// An answer, as congestion control sees it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sample {
@@ -147,14 +153,21 @@ impl Congestion {
         claim
     }
 
+    /// Returns the time that a copy adds to the retransmission timeout, so that the copies of a long
+    /// request keep to the rate of its window.
+    #[inline]
+    pub(super) fn spacing(&self, claim: Claim) -> Duration {
+        match claim.length {
+            Length::Short => Duration::ZERO,
+            Length::Long => self.network.pause(claim.bytes, self.round_trip),
+        }
+    }
+
     /// Returns the time over which to spread the packets of a copy. It is a part of the pause that
     /// the request would cause anyway.
     #[inline]
     pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
-        match claim.length {
-            Length::Short => Duration::ZERO,
-            Length::Long => self.network.pause(claim.bytes, self.round_trip).min(PACING_MAX).min(left / 4),
-        }
+        self.spacing(claim).min(PACING_MAX).min(left / 4)
     }
 
     /// Takes the signals in an answer. A request for a session has no claim.
@@ -176,7 +189,9 @@ impl Congestion {
             self.nodes.acknowledged(now, self.in_nodes(sent), in_nodes);
         }
         let Some(claim) = claim else { return };
-        self.round_trip = arrived.since(sent + claim.paced);
+        if !was_repeated {
+            self.round_trip = arrived.since(sent + claim.paced);
+        }
         self.reply_len = (7 * self.reply_len + len) / 8;
         self.network.acknowledged(now, self.in_network(claim, sent), in_network);
         self.pause(now, claim, rng);
@@ -202,6 +217,16 @@ impl Congestion {
         self.network.lost(now, self.in_network(claim, sent));
         if is_silent {
             self.nodes.lost(now, self.in_nodes(sent));
+        }
+    }
+
+    /// Records a further timeout of an operation, whose latest copy is from `sent`.
+    ///
+    /// Random loss seldom hits the same packet of a long request twice, but a full queue does. It
+    /// may let so few requests through that no answer shows it.
+    pub(super) fn timed_out_again(&mut self, now: Instant, claim: Claim, sent: Instant) {
+        if claim.length == Length::Long {
+            self.network.refused(now, InFlight { sent, ..self.in_network(claim, sent) });
         }
     }
 
@@ -280,7 +305,8 @@ impl Congestion {
             if self.paths.len() == PATHS_MAX {
                 self.paths.remove(0);
             }
-            self.paths.push((node, PathDelay::default()));
+            let base = self.paths.iter().filter_map(|(_, path)| path.base()).min();
+            self.paths.push((node, PathDelay::like(base)));
             self.paths.len() - 1
         });
         &mut self.paths[at].1

@@ -680,7 +680,9 @@ impl Client {
         }
         self.counters.retransmissions += u64::from(operation.attempts() > 0);
         operation.sent(to.path, to.to_each);
-        let (wait, is_to_group) = (operation.wait() + paced, to.target == Target::Group);
+        let spacing = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.spacing(claim));
+        let (wait, is_to_group) =
+            (operation.wait() + spacing.min(self.config.retransmit_max).min(left / 4), to.target == Target::Group);
         self.wake_after(now, ticket, wait);
         if is_to_group && self.paths.is_probing(&self.config) {
             self.send_due_probes(now);
@@ -766,8 +768,12 @@ impl Client {
         }
         if !operation.is_backing_off() {
             self.counters.timeouts += 1;
-            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == 0) {
-                self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
+            match (operation.claim(), operation.left()) {
+                (Some(claim), sent) if operation.timeouts() == 0 => {
+                    self.congestion.timed_out(now, claim, sent, self.heard <= sent)
+                }
+                (Some(claim), _) => self.congestion.timed_out_again(now, claim, now - operation.wait()),
+                (None, _) => {}
             }
             operation.timed_out(&mut self.rtt);
             self.routing.timed_out(now, operation);
@@ -894,7 +900,9 @@ impl Client {
                 if matches!(role, Role::Session { .. } | Role::Plain { .. }) {
                     self.routing.completed(operation, &self.config);
                 }
-                if needed_unicast {
+                // A full link loses long requests first. Probes show whether multicast works.
+                let is_long = operation.claim().is_some_and(|claim| claim.length() == Length::Long);
+                if needed_unicast && !(is_long && self.config.remote) {
                     self.paths.doubt(&self.config);
                 }
             }

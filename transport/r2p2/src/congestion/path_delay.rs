@@ -35,6 +35,12 @@ struct Trend {
 }
 
 impl PathDelay {
+    /// Creates a path that is presumably as long as one with this base. [The first sample meets a
+    /// queue, and the sender takes it for distance.]
+    pub fn like(base: Option<Duration>) -> Self {
+        Self { base, ..Self::default() }
+    }
+
     /// Records a round trip. If the path has a [`StandingQueue`], returns its excess.
     ///
     /// `round_trip` may be too long now and then, for example after a retransmission. It must not

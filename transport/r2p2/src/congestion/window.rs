@@ -41,7 +41,7 @@ pub struct InFlight {
 ///
 /// | event | the window |
 /// |---|---|
-/// | acknowledgement, while the window was full | grows by one unit for each round trip, but by at most a tenth of a message. Before the first decrease and after a calm second, it doubles instead |
+/// | acknowledgement, while the window was full | grows by at most one unit for each round trip, and more slowly while it is small. Before the first decrease and after a calm second, it doubles instead |
 /// | acknowledgement with a queue | shrinks by the queue's share of the round trip, at most by half, as in Swift (SIGCOMM 2020) |
 /// | refusal | halves |
 /// | loss | shrinks by the lost message, so random loss costs little |
@@ -100,7 +100,11 @@ impl Window {
     pub fn acknowledged(&mut self, now: Instant, message: InFlight, queue: Option<Duration>) {
         if let Some(excess) = queue {
             let share = excess.as_secs_f64() / now.since(message.sent).max(TARGET_DELAY).as_secs_f64();
-            return self.shrink(now, message, 1.0 - share.min(0.5));
+            // A sender of a few short messages has little to do with the queue. Its many samples
+            // would make it pause before the senders of long ones have slowed down.
+            let weight =
+                if self.size > message.cost as f64 { (message.total as f64 / self.unit).min(1.0) } else { 1.0 };
+            return self.shrink(now, message, 1.0 - share.min(0.5) * weight);
         }
         let cost = message.cost as f64;
         if self.filled < Some(message.sent) && self.size >= cost.max(self.unit) && !mutated!(UnusedWindowGrows) {
@@ -109,8 +113,7 @@ impl Window {
         let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
         let step = match self.shrunk.max(self.loss.map(|(at, _)| at)).is_none_or(is_calm) {
             true => cost,
-            // Thousands of senders with tiny windows would double the load with a whole unit each.
-            false => (cost * self.unit / self.size).min(cost.max(self.unit) / 10.0),
+            false => (cost * self.unit / self.size).min(self.step_max(cost)),
         };
         self.size = (self.size + step).min(self.max);
     }
@@ -141,6 +144,17 @@ impl Window {
         }
         let seconds = round_trip.max(TARGET_DELAY).as_secs_f64() * (cost as f64 / self.size - 1.0);
         Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
+    }
+
+    /// Returns the most that one acknowledgement adds. Thousands of senders with tiny windows would
+    /// multiply the load with a whole unit each.
+    ///
+    /// The step falls with the number of messages in the window, to the power of 3/4. With a fixed
+    /// step all windows would grow by the same factor, and unequal shares would stay.
+    fn step_max(&self, cost: f64) -> f64 {
+        let message = cost.max(self.unit);
+        let messages = (self.size / message).max(1.0);
+        (message * self.unit).sqrt() / 10.0 / (messages * messages.sqrt()).sqrt()
     }
 
     /// Multiplies the used part of the window by `factor`, once for each flight.
@@ -181,11 +195,11 @@ mod tests {
     }
 
     #[test]
-    fn it_doubles_at_first_and_after_a_calm_second_and_else_grows_by_a_unit() {
+    fn it_doubles_at_first_and_after_a_calm_second_and_else_grows_slowly() {
         let mut window = window(10 * UNIT);
         assert_eq!([0, 10].map(|sent| flight(&mut window, sent, calm)), [20_000, 40_000]);
         assert_eq!(flight(&mut window, 20, Window::refused), 20_000);
-        assert!((20_900..=21_000).contains(&flight(&mut window, 30, calm)));
+        assert!((20_200..=20_220).contains(&flight(&mut window, 30, calm)));
         assert!([1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [40, 80, 100]);
     }
 
