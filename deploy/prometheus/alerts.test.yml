@@ -158,16 +158,21 @@ tests:
     input_series:
       - series: 'hovercraft_node_is_leader{job="hovercraft", node="1"}'
         values: 1x40
-      - series: 'hovercraft_node_requests_refused_total{job="hovercraft", node="1", reason="too_long"}'
-        values: 0+5x40
-      - series: 'hovercraft_node_requests_refused_total{job="hovercraft", node="1", reason="full"}'
-        values: 0+0x19 5+5x20
+      - series: 'hovercraft_node_overloaded{job="hovercraft", node="1", bottleneck="link"}'
+        values: 0x4 1 0x34
+      - series: 'hovercraft_node_overloaded{job="hovercraft", node="1", bottleneck="disk"}'
+        values: 0x19 1x20
+      # The slow operations of an overload cause no second alert.
+      - series: 'hovercraft_operation_slow_total{job="hovercraft", node="1"}'
+        values: 0x19 500+500x20
+      - series: 'hovercraft_operation_duration_seconds_count{job="hovercraft", node="1"}'
+        values: 0+1000x40
     promql_expr_test:
       - *quiet
-      - expr: *firing
+      - expr: count by (alertname, bottleneck) (ALERTS{alertstate="firing"})
         eval_time: 40m
         exp_samples:
-          - {labels: '{alertname="HovercraftOverloaded"}', value: 1}
+          - {labels: '{alertname="HovercraftOverloaded", bottleneck="disk"}', value: 1}
 
   - name: OperationsSlow
     interval: 1m

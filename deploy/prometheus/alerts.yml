@@ -108,27 +108,26 @@ groups:
           summary: 'The disk of n{{ $labels.node }} has {{ humanizePercentage $value }} left.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#disknearlyfull'
 
+      # An overloaded cluster is healthy. Its clients wait, so the alert is about capacity.
       - alert: HovercraftOverloaded
         expr: |
           (
-            histogram_quantile(0.5, sum by (job, le) (
-              rate(hovercraft_operation_stage_duration_seconds_bucket{stage="order"}[3m])
-            )) > 0.05
-            or sum by (job) (rate(hovercraft_node_requests_refused_total{reason=~"full|waited_too_long"}[3m])) > 0
+            max by (job, bottleneck) (avg_over_time(hovercraft_node_overloaded[3m])) > 0.3
             or sum by (job) (rate(hovercraft_gateway_requests_refused_total[3m])) > 0
             or sum by (job) (rate(hovercraft_router_requests_refused_total[3m])) > 0
           )
           and on (job) hovercraft_node_is_leader == 1
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: info}
         annotations:
-          summary: 'Requests queue up or are refused.'
+          summary: 'The cluster is overloaded. {{ with $labels.bottleneck }}The {{ . }} limits it.{{ else }}Its gateway or router refuses requests.{{ end }}'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#overloaded'
 
       - alert: HovercraftOperationsSlow
         expr: |
           sum by (job) (rate(hovercraft_operation_slow_total[3m]))
           / sum by (job) (rate(hovercraft_operation_duration_seconds_count[3m])) > 0.01
+          unless on (job) ALERTS{alertname="HovercraftOverloaded"}
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -15,7 +15,8 @@ use crate::signals::StopSignals;
 ///
 /// If the configuration has a section [gateway], clients send their requests to the gateway. It
 /// admits as many requests as the nodes can process, and refuses the others at once; their clients
-/// retry later. So overload does not reach the nodes (docs/protocol.md §9).
+/// retry later. Clients with sessions slow down by themselves, so the gateway is for those without,
+/// such as the C implementation, and for floods (docs/protocol.md §9).
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The gateway keeps no durable state and can be restarted at any time. While it is down, clients send to the \

@@ -109,6 +109,7 @@ fn show(args: &Args) -> Result<ExitCode, Failure> {
         for (node, reason) in reports.iter().filter_map(|report| Some((report.node, report.unready()?))) {
             say(format_args!("n{node} is not ready: {reason}"));
         }
+        reports.iter().filter_map(crate::health::overload_of).for_each(|finding| say(finding.what));
         for report in &reports {
             if args.counters {
                 say(format_args!("\nn{} counters{}", report.node, counter_lines(&report.counters)));
@@ -344,6 +345,7 @@ fn to_json(id: u16, answer: &Result<StatusReport, String>) -> Value {
         "node": id,
         "reachable": true,
         "ready": report.unready().is_none(),
+        "overloaded": report.bottleneck,
         "incarnation": report.incarnation,
         "group": report.group,
         "mode": report.mode,

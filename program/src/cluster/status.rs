@@ -71,6 +71,9 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             if let Some(reason) = status.unready() {
                 say(format_args!("{name} is not ready: {reason}"));
             }
+            if let Some(finding) = crate::health::overload_of(status) {
+                say(finding.what);
+            }
             if let Some(index) = status.diverged_at {
                 say(format_args!("{name} differs from the majority at entry {index}, and fetches a fresh state"));
             }

@@ -76,7 +76,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     } else {
         cluster = watch(&config, args.watch).unwrap_or_else(|failure| vec![Critical.of("cluster", failure.what())]);
     }
-    let problems = local.iter().chain(&cluster).filter(|finding| finding.severity <= Warning).count();
+    let problems = problems(&local) + problems(&cluster);
     if args.json {
         say(json!({ "healthy": problems == 0, "machine": local, "cluster": cluster }));
     } else {
@@ -85,6 +85,11 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         say(format_args!("Found {}.", counted(problems as u64, "problem")));
     }
     Ok(if problems == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Counts the findings that make the command fail.
+fn problems(findings: &[Finding]) -> usize {
+    findings.iter().filter(|finding| finding.severity <= Warning).count()
 }
 
 fn configuration(config: &ClusterConfig) -> Vec<Finding> {
@@ -160,13 +165,38 @@ fn print(heading: &str, findings: &[Finding]) {
         return;
     }
     say(heading);
-    for finding in findings {
-        let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
-        let width = terminal_width().saturating_sub(margin.len()).max(30);
-        for line in wrapped(&format!("{}\n{}", finding.what, finding.todo), width).trim_end().lines() {
-            say(format_args!("{margin}{line}"));
-            margin = " ".repeat(margin.len());
+    findings.iter().flat_map(|finding| lines(finding, terminal_width())).for_each(say);
+    say("");
+}
+
+/// Returns the lines that show a finding in a terminal with so many columns.
+fn lines(finding: &Finding, columns: usize) -> Vec<String> {
+    let mut margin = format!("  {:<9}{:<16}", finding.severity.name(), finding.check);
+    let (blank, width) = (" ".repeat(margin.len()), columns.saturating_sub(margin.len()).max(30));
+    let text = wrapped(&format!("{}\n{}", finding.what, finding.todo), width);
+    text.trim_end().lines().map(|line| std::mem::replace(&mut margin, blank.clone()) + line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::node::StatusReport;
+
+    use super::*;
+    use crate::health::Activity;
+
+    #[test]
+    fn an_overload_is_named_with_its_bottleneck_and_is_no_problem() {
+        let cases =
+            [("leader", "disk", "faster disks"), ("leader", "link", "links"), ("unreplicated", "processor", "service")];
+        for (role, bottleneck, remedy) in cases {
+            let ready = StatusReport { node: 2, leader: 2, behind_us: Some(0), ..StatusReport::default() };
+            let report = StatusReport { role: role.into(), bottleneck: Some(bottleneck.into()), ..ready };
+            let findings = diagnose(&Interval { nodes: vec![Activity::new(None, report, 0.0)], ..Interval::default() });
+            assert_eq!((findings.len(), problems(&findings)), (1, 0));
+            let lines = lines(&findings[0], 120);
+            let what = format!("n2 is overloaded, and the {bottleneck} limits it; clients wait");
+            assert_eq!(lines[0], format!("  advice   Overloaded      {what}"));
+            assert!(lines[1].contains(remedy), "{lines:?}");
         }
     }
-    say("");
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::node::StatusReport;
+use hovercraft_core::node::{Bottleneck, StatusReport};
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;
@@ -14,13 +14,14 @@ use crate::output::{counted, short_bytes, short_time};
 
 /// Longest median time of a sync on a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
-/// Longest median time for which requests wait to be ordered in a cluster that is not overloaded.
-const ORDER_MAX: Duration = Duration::from_millis(50);
 /// Minimum number of missed requests for a finding. With fewer, their share of all requests may be
 /// chance.
 const MISSED_MIN: u64 = 3;
 /// Largest harmless difference between two clocks, in seconds.
 const SKEW_MAX: f64 = 2.0;
+
+/// Name of the finding about an overload.
+pub const OVERLOADED: &str = "Overloaded";
 
 /// Whether less than a tenth of a disk is available.
 pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
@@ -28,7 +29,7 @@ pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
 }
 
 /// Returns the problems of the cluster during `interval`, the most urgent first. A healthy cluster
-/// has none.
+/// has none, except for the advice [`OVERLOADED`].
 pub fn diagnose(interval: &Interval) -> Vec<Finding> {
     let mut findings = Vec::from_iter(two_clusters(interval.nodes.iter().map(|node| &node.now)));
     findings.extend(without_leader(interval));
@@ -50,9 +51,9 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
             .todo(format!("Read its log, and start it. If it is gone for good, run `hovercraft cluster remove {id}`."))
     }));
     findings.extend([elections, overload, slow_operations, upgrade].iter().filter_map(|rule| rule(interval)));
-    // Under overload, nodes also fetch requests that they have dropped themselves.
+    // Under overload operations are slow, and nodes fetch requests that a full queue has dropped.
     if overload(interval).is_some() {
-        findings.retain(|finding| finding.check != "PacketLoss");
+        findings.retain(|finding| !matches!(finding.check, "PacketLoss" | "OperationsSlow"));
     }
     findings.sort_by_key(|finding| finding.severity);
     findings
@@ -232,15 +233,33 @@ fn elections(interval: &Interval) -> Option<Finding> {
     (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
 }
 
+/// Says that the cluster is overloaded and what limits it, if the node with this report finds so.
+pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
+    let bottleneck = report.overload()?;
+    let todo = match bottleneck {
+        Bottleneck::Processor => "Reduce the load, make the service faster, or give the nodes faster processors.",
+        Bottleneck::Link => "Send fewer or shorter messages, or use faster or shorter links to and between the nodes.",
+        Bottleneck::Disk => "Reduce the load, or move `data_dir` to faster disks.",
+    };
+    let what = format!("n{} is overloaded, and the {} limits it; clients wait", report.node, bottleneck.name());
+    Some(Advice.of(OVERLOADED, what).todo(todo))
+}
+
+/// Finds an overload. It gets only an advice, because the cluster serves as fast as it can.
 fn overload(interval: &Interval) -> Option<Finding> {
     interval.leader()?;
-    let by_roles: u64 = interval.roles.iter().filter_map(|(_, refused)| *refused).sum();
-    let by_nodes = ["full", "waited_too_long"].map(|why| interval.increase(&format!("node.requests_refused_{why}")));
-    let refused = by_roles + by_nodes.iter().sum::<u64>();
-    let wait = interval.histogram(&stage_name("order")).quantile(0.5).unwrap_or_default();
-    let what = format!("requests wait {} for their log entry, and {refused} were refused", short_time(wait));
-    let todo = "Reduce the load, or make the service faster. `hovercraft gateway` keeps the latency low meanwhile.";
-    (refused > 0 || wait > ORDER_MAX).then(|| Warning.of("Overloaded", what).todo(todo))
+    // Behind a router, each unreplicated node judges for itself.
+    interval.nodes.iter().find_map(|node| overload_of(&node.now)).or_else(|| {
+        let (role, refused) =
+            interval.roles.iter().find_map(|(role, refused)| Some((role, refused.filter(|n| *n > 0)?)))?;
+        let what =
+            format!("the {role} has refused {}, to keep an overload from the nodes", counted(refused, "request"));
+        Some(
+            Advice
+                .of(OVERLOADED, what)
+                .todo("Reduce the load. If the nodes are idle, raise the limit of that process."),
+        )
+    })
 }
 
 fn slow_operations(interval: &Interval) -> Option<Finding> {
@@ -293,6 +312,25 @@ mod tests {
         assert_eq!(causes(|all| all.nodes[0].now.upgrade_waits = Some("waits".into())), ["UpgradeWaiting"]);
         assert_eq!(causes(|all| all.nodes[1].now.clock_jump_s = Some(3600)), ["ClockJumped"]);
         assert_eq!(causes(|all| all.nodes[0].now.median_jump_s = Some(-3600)), ["ClockJumped"]);
+    }
+
+    #[test]
+    fn an_overload_explains_slow_operations_and_hides_no_failure() {
+        let slow = |all: &mut Interval| {
+            all.nodes[0].now.counters = vec![CounterValue { name: "operation.slow".into(), value: 9 }]
+        };
+        let overloaded = |all: &mut Interval| {
+            slow(all);
+            all.nodes[0].now.bottleneck = Some("disk".into());
+        };
+        assert_eq!((causes(slow), causes(overloaded)), (vec!["OperationsSlow"], vec![OVERLOADED]));
+        let with_dead_node = |all: &mut Interval| {
+            overloaded(all);
+            all.silent.push(all.nodes.remove(2).now.node);
+        };
+        assert_eq!(causes(with_dead_node), ["NodeDown", OVERLOADED]);
+        assert_eq!(causes(|all| all.roles = vec![("gateway", Some(0))]), [""; 0]);
+        assert_eq!(causes(|all| all.roles = vec![("gateway", Some(1))]), [OVERLOADED]);
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub enum Severity {
     Critical,
     /// The cluster serves, but is slower or survives fewer failures than it should.
     Warning,
-    /// A setting could be better.
+    /// Nothing has failed, but a setting could be better, or the cluster needs more capacity.
     Advice,
     /// The check has found nothing wrong.
     Ok,

@@ -9,8 +9,8 @@ mod finding;
 mod interval;
 mod observer;
 
-pub use diagnosis::diagnose;
-pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, two_clusters};
+pub use diagnosis::{OVERLOADED, diagnose};
+pub(crate) use diagnosis::{SYNC_MAX, is_nearly_full, overload_of, two_clusters};
 pub use finding::{Finding, Severity};
 pub use interval::{Activity, Interval};
 pub use observer::Observer;

@@ -1,7 +1,7 @@
 //! Draws the model. Everything about three nodes fits into 80 columns and 24 lines.
 
 use hovercraft_core::node::Histogram;
-use hovercraft_program::health::{Activity, Severity};
+use hovercraft_program::health::{Activity, OVERLOADED, Severity};
 use hovercraft_program::output::{grouped, short_bytes, short_time};
 use hovercraft_program::status::{REPLIES, counts_drops};
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
@@ -78,7 +78,12 @@ fn draw_node(frame: &mut Frame<'_>, area: Rect, model: &Model, scrolled: usize) 
 /// Returns the lines about the cluster's health: the verdict, and the most urgent findings.
 fn health(model: &Model) -> Vec<Line<'static>> {
     let worst = model.findings.first().map_or(Severity::Ok, |finding| finding.severity);
-    let verdict = format!(" {} ", if worst == Severity::Ok { "HEALTHY" } else { worst.name() });
+    let verdict = match worst {
+        Severity::Ok => "HEALTHY",
+        Severity::Advice if model.findings.iter().any(|finding| finding.check == OVERLOADED) => "OVERLOADED",
+        _ => worst.name(),
+    };
+    let verdict = format!(" {verdict} ");
     let mut first = Line::from(verdict.fg(colour(worst)).reversed().bold());
     if let Some(Activity { now, .. }) = model.interval.nodes.iter().max_by_key(|node| node.now.version_in_force) {
         let (service, version) = (&now.service, now.version_in_force);
@@ -236,6 +241,27 @@ mod tests {
         }
         let node = screen(Some(1), 80, 24);
         assert!(node.contains(REPLIES) && !node.contains("uptime"), "{node}");
+    }
+
+    #[test]
+    fn an_overload_is_the_verdict_unless_something_has_failed() {
+        let head = |bottleneck: Option<&str>, silent| {
+            let ready = StatusReport { node: 1, leader: 1, behind_us: Some(0), ..StatusReport::default() };
+            let now = StatusReport { role: "leader".into(), bottleneck: bottleneck.map(str::to_owned), ..ready };
+            let mut model = Model::default();
+            model.update(0, Interval { nodes: vec![Activity::new(None, now, 0.0)], silent, ..Interval::default() });
+            health(&model).iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert!(head(None, vec![])[0].starts_with(" HEALTHY "));
+        for bottleneck in ["processor", "link", "disk"] {
+            let lines = head(Some(bottleneck), vec![]);
+            assert!(lines[0].starts_with(" OVERLOADED "), "{lines:?}");
+            assert_eq!(
+                lines[1..],
+                [format!(" Overloaded: n1 is overloaded, and the {bottleneck} limits it; clients wait")]
+            );
+        }
+        assert!(head(Some("disk"), vec![2])[0].starts_with(" WARNING "));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use r2p2::Instant;
 use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
 
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, Obstacle, decode_event, decode_reply};
@@ -40,21 +40,28 @@ const EVENTS_MAX: usize = 1024;
 /// The service takes all clones for one client, which holds the same locks. If the tasks serve
 /// different users, set [`ClientOptions::acts_for`], or give each user a client.
 ///
-/// At most [`ClientOptions::outstanding_max`] operations are in flight. Further ones wait for their
-/// turn.
+/// # Backpressure
+/// The client sends only as many operations as the group and the network can take, and keeps at
+/// most [`ClientOptions::outstanding_max`]. Further calls wait for room, in the order in which they
+/// were first polled. They need no memory beside their own futures.
+///
+/// All waiting counts towards [`ClientOptions::give_up`]. An operation that an overload has held
+/// back for half of that time is not sent any more, and ends as [`NotExecuted::Overloaded`]. An
+/// operation that was never sent never ends as [`Outcome::Unknown`].
 ///
 /// # Dropped futures
 /// A future does nothing until it is polled. If it is dropped before it has completed, for example
-/// by a timeout or in `select!`, the client gives the operation up and stops its retransmissions.
-/// The group may have executed it or not, as after [`Outcome::Unknown`]. It may still execute a
-/// copy that is on its way, but not after it has executed a later operation of this client.
+/// by a timeout or in `select!`, the client gives the operation up. One that was still waiting is
+/// never executed. One that was sent may have been executed or not, as after [`Outcome::Unknown`].
+/// The group may still execute a copy that is on its way, but not after it has executed a later
+/// operation of this client.
 ///
 /// So do not drop the future of a write whose outcome matters. Await it in a task of its own
 /// (`tokio::spawn(client.write(&request))`), which continues if its caller is cancelled.
 ///
 /// # Runtime
 /// The client needs a tokio runtime with I/O and time. When that runtime ends, operations in flight
-/// complete as [`Outcome::Unknown`].
+/// complete as [`Outcome::Unknown`], and those that wait as [`NotExecuted::NeverSent`].
 ///
 /// ```no_run
 /// use hovercraft_async::AsyncClient;
@@ -281,7 +288,7 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the driver task when a caller has given it something to do.
     changed: Notify,
-    /// Has a permit for each operation that may be in flight.
+    /// Has a permit for each operation that the client core may have, sent or not.
     room: Semaphore,
 }
 
@@ -323,8 +330,8 @@ impl Driver {
     }
 
     async fn run(&self, kind: Kind, request: Bytes) -> Outcome {
-        let _permit = self.shared.room.acquire().await.expect("the semaphore is never closed");
-        match Operation::submit(&self.shared, kind, request) {
+        let (_permit, waited) = self.shared.wait_for_room().await;
+        match Operation::submit(&self.shared, kind, request, waited) {
             Ok(mut operation) => {
                 // Without a driver task nothing answers any more.
                 (&mut operation.answer).await.map_or(Outcome::Unknown, |completion| completion.outcome)
@@ -341,6 +348,18 @@ impl Drop for Driver {
 }
 
 impl Shared {
+    /// Returns a permit for one operation, and the time for which its caller has waited.
+    ///
+    /// The wait needs no timer. All permits belong to earlier calls, whose timeouts end earlier.
+    async fn wait_for_room(&self) -> (SemaphorePermit<'_>, Duration) {
+        if let Ok(permit) = self.room.try_acquire() {
+            return (permit, Duration::ZERO);
+        }
+        let began = self.state().connection.now();
+        let permit = self.room.acquire().await.expect("the semaphore is never closed");
+        (permit, self.state().connection.now().since(began))
+    }
+
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -369,6 +388,10 @@ impl Drop for EndOnDrop {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_ended = true;
+        // The core knows which operations were never sent.
+        let tickets: Vec<Ticket> = state.waiting.keys().copied().collect();
+        let completions = state.connection.give_up(tickets);
+        state.complete(completions);
         state.waiting.clear();
         state.closing.clear();
         state.renewing.clear();
@@ -431,16 +454,24 @@ struct Operation<'a> {
 }
 
 impl<'a> Operation<'a> {
-    /// Queues an operation.
+    /// Queues an operation whose caller has `waited` for room.
     ///
     /// # Errors
     /// The outcome of an operation that cannot be sent.
-    fn submit(shared: &'a Shared, kind: Kind, request: Bytes) -> Result<Self, Outcome> {
+    fn submit(shared: &'a Shared, kind: Kind, request: Bytes, waited: Duration) -> Result<Self, Outcome> {
         let mut state = shared.state();
         if state.has_ended {
             return Err(Outcome::NotExecuted(NotExecuted::NeverSent));
         }
-        let ticket = match state.connection.submit(kind, request) {
+        // The operation would be sent just before its timeout, and end as unknown.
+        if waited >= state.connection.core().core().config().give_up / 2 {
+            return Err(Outcome::NotExecuted(match state.connection.obstacle() {
+                Obstacle::NoReply => NotExecuted::Overloaded,
+                Obstacle::Key(refusal) => NotExecuted::Key(refusal),
+                Obstacle::NoNode | Obstacle::NoLeader => NotExecuted::NeverSent,
+            }));
+        }
+        let ticket = match state.connection.submit_after(waited, kind, request) {
             Ok(ticket) => ticket,
             Err(SubmitError::TooLarge { limit, .. }) => return Err(Outcome::TooLarge { limit }),
             Err(SubmitError::Full { .. }) => unreachable!("the semaphore has as many permits as the client has room"),
@@ -458,6 +489,8 @@ impl Drop for Operation<'_> {
         if state.waiting.remove(&self.ticket).is_some() {
             let completions = state.connection.give_up([self.ticket]);
             state.complete(completions);
+            // The room may have let another operation go, which has a timer now.
+            self.shared.changed.notify_one();
         }
     }
 }

@@ -431,6 +431,8 @@ mutations! {
         "Followers never answer retransmissions, although the leader may not hear the clients";
     StuckLeaderStays "stuck-leader-stays" "§7.7" "A leader whose disk hangs goes on leading";
     SlowLeaderStays "slow-leader-stays" "§7.7" "A leader whose disk is always late goes on leading";
+    FollowersWaitsIgnored "followers-waits-ignored" "§9"
+        "The leader blames the link for acknowledgements that have waited for a disk";
     VerifiedOutlivesTerm "verified-outlives-term" "§6.6"
         "A follower commits what it has verified against the leader of an earlier term";
     InstalledBelieved "installed-believed" "§7.4"
@@ -737,6 +739,7 @@ impl Mutation {
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays
+                | Self::FollowersWaitsIgnored
                 | Self::ChangeWithoutQuorum
                 | Self::LogTimeStops
                 | Self::IdleTimeForgotten

@@ -12,7 +12,7 @@ const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
 /// The parts of a node: module, the types by which other parts borrow it, and what it owns. A part
 /// may borrow only later ones.
-const PARTS: [(&str, &[&str], &str); 12] = [
+const PARTS: [(&str, &[&str], &str); 13] = [
     ("follower", &["Follower"], "Appends, acknowledgements, commit notices"),
     ("time", &["Timekeeper"], "log time, time of day, timers, session updates"),
     ("leader", &["Leader"], "ordering, replication, the aggregator"),
@@ -24,6 +24,7 @@ const PARTS: [(&str, &[&str], &str); 12] = [
     ("execution", &["Execution"], "progress of the applier, panics, divergence"),
     ("reads", &["Reads"], "reads without an entry of their own"),
     ("bodies", &["Bodies"], "bodies without an entry, missing bodies"),
+    ("load", &["Load"], "overload, and the resource that limits"),
     ("output", &["Outbox"], "outputs for the driver, counters"),
 ];
 

@@ -88,7 +88,6 @@ struct Sample {
 
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
-    interval_max: Duration,
     waiting: Load,
     in_flight: Load,
     last_sent: Option<Instant>,
@@ -106,10 +105,6 @@ pub(super) struct GroupCommit {
 }
 
 impl GroupCommit {
-    pub(super) fn new(delay_target: Duration) -> Self {
-        Self { interval_max: INTERVAL_MAX.min(delay_target / 4), ..Self::default() }
-    }
-
     pub(super) fn queued(&mut self, load: Load) {
         self.waiting += load;
         self.has_news = true;
@@ -147,8 +142,8 @@ impl GroupCommit {
 
     /// Returns whether the parts should go on waiting. Call this at the end of every turn.
     pub(super) fn hold(&mut self, now: Instant) -> Option<Hold> {
-        let Self { waiting, in_flight, expected, interval_max, .. } = *self;
-        let span = |each: Duration, parts: usize| (each * parts as u32).min(interval_max);
+        let Self { waiting, in_flight, expected, .. } = *self;
+        let span = |each: Duration, parts: usize| (each * parts as u32).min(INTERVAL_MAX);
         let (expected_until, limit) = self
             .expected_until
             .get_or_insert_with(|| (now + span(TURNAROUND, expected), now + span(2 * TURNAROUND, expected)));
@@ -179,7 +174,7 @@ impl GroupCommit {
 
     /// Notes that parts have come, and chooses the number of groups when the sample is complete.
     fn measure(&mut self, now: Instant, active: usize) {
-        self.sample.turnaround += now.since(std::mem::replace(&mut self.last_input, now)).min(self.interval_max);
+        self.sample.turnaround += now.since(std::mem::replace(&mut self.last_input, now)).min(INTERVAL_MAX);
         if self.sample.parts >= SAMPLE_PARTS {
             let Sample { parts, turnaround, round_trip } = std::mem::take(&mut self.sample);
             let of_all = turnaround / parts as u32 * active as u32;
@@ -274,7 +269,7 @@ mod tests {
     }
 
     fn sent(count: usize) -> GroupCommit {
-        let mut group = GroupCommit::new(Duration::from_secs(1));
+        let mut group = GroupCommit::default();
         group.queued(parts(count));
         group.sent(parts(count), START);
         group

@@ -12,7 +12,6 @@ use hovercraft_runtime::client::{ClientOptions, Event, Kind, NotExecuted, Obstac
 use hovercraft_runtime::keys::KeySource;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
-use network_roles::gateway::Pace;
 use r2p2::Instant;
 
 use super::group_commit::{GroupCommit, Hold, Load};
@@ -81,7 +80,6 @@ pub(super) struct Link {
     /// Since when parts have waited without any request ending.
     stalled_since: Option<Instant>,
     group: GroupCommit,
-    pace: Pace,
     /// Why the last [`flush`](Self::flush) has left the waiting parts unsent.
     hold: Option<Hold>,
     /// The pieces of an entry's notices so far. `None` if the first one was missed.
@@ -94,7 +92,6 @@ impl Link {
         user: &str,
         key_file: Option<&Path>,
         options: &ClientOptions,
-        delay_target: Duration,
     ) -> io::Result<Self> {
         let options = ClientOptions {
             keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
@@ -114,8 +111,7 @@ impl Link {
             waiting: VecDeque::new(),
             in_flight: BTreeMap::new(),
             stalled_since: None,
-            group: GroupCommit::new(delay_target),
-            pace: Pace::new(delay_target, COMMANDS_MAX),
+            group: GroupCommit::default(),
             hold: None,
             pieces: None,
         })
@@ -206,10 +202,13 @@ impl Link {
         reads.map(|(id, _)| *id).chain(self.waiting.iter().map(|part| part.connection)).collect()
     }
 
-    /// Sends the waiting parts that the cluster can answer in time, the oldest first.
+    /// Sends the waiting parts, the oldest first, until the client is held back.
+    ///
+    /// The others wait here and not in the client. So they can share requests with later parts, and
+    /// be withdrawn. Their connections are not read meanwhile.
     pub(super) fn flush(&mut self, now: Instant) -> io::Result<()> {
         self.hold = self.group.hold(now);
-        if self.hold.is_some() || self.waiting.is_empty() || self.is_session_in_doubt() {
+        if self.hold.is_some() || self.waiting.is_empty() || self.client.is_held_back() || self.is_session_in_doubt() {
             return self.client.flush();
         }
         // Every node gets an equal share of the reads.
@@ -219,7 +218,8 @@ impl Link {
         let read_parts_max = reads.div_ceil(shares).clamp(READ_PARTS_MIN, PARTS_MAX);
         let shared_len_max = SHARED_LEN_MAX.min(self.options.request_max.saturating_sub(OVERHEAD_MAX));
         let mut open: [(Vec<Part>, Sent); 2] = Default::default();
-        while self.group.in_flight().commands < self.pace.limit()
+        while !self.client.is_held_back()
+            && self.group.in_flight().commands < COMMANDS_MAX
             && self.group.in_flight().bytes < BYTES_MAX
             && self.in_flight.len() + open.iter().filter(|(parts, _)| !parts.is_empty()).count()
                 < self.options.outstanding_max
@@ -248,7 +248,6 @@ impl Link {
             self.group.sent(load, now);
         }
         open.into_iter().try_for_each(|(parts, sent)| self.submit(parts, sent))?;
-        self.pace.wanted(now, !self.waiting.is_empty());
         self.client.flush()
     }
 
@@ -318,6 +317,9 @@ impl Link {
             Outcome::Ok(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
+            Outcome::NotExecuted(NotExecuted::Overloaded) if self.client.obstacle() == Obstacle::NoReply => {
+                "not executed: the cluster is overloaded; repeat the command later".into()
+            }
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
             // A long partition ends the session. The next one repeats these reads.
             Outcome::Expired if !is_write => return News::Repeat(parts),
@@ -342,7 +344,6 @@ impl Link {
         if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
             return self.transmit(request, offset, sent).map(|()| None);
         }
-        (0..sent.load.commands).for_each(|_| self.pace.completed(now));
         self.group.answered(sent.load, now);
         Ok(Some(sent))
     }
@@ -375,6 +376,7 @@ fn load(part: &Part) -> Load {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
     use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 
     use super::*;
@@ -389,7 +391,7 @@ mod tests {
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         config.nodes[0].requests = node.local_addr().unwrap().into();
         let options = config.client_options();
-        (Link::open("default", None, &options, Duration::from_secs(1)).unwrap(), node)
+        (Link::open("default", None, &options).unwrap(), node)
     }
 
     fn part(connection: u64, name: &str) -> Part {
@@ -409,6 +411,59 @@ mod tests {
         assert_eq!(requests, [(true, &[(1, 1), (3, 1)][..]), (false, &[(2, 1)])]);
         assert!(!link.withdraw(1));
         assert_eq!(link.without_messages(), [2, 5].into());
+    }
+
+    /// A service that answers every request without a notice.
+    struct Mute;
+
+    impl StateMachine for Mute {
+        fn classify(_: &[u8]) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+            reply.write(MAGIC);
+        }
+
+        fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+
+        fn snapshot(&self) -> Vec<u8> {
+            Vec::new()
+        }
+
+        fn restore(&mut self, _: &[u8]) -> Result<(), String> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_has_room() {
+        let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
+        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        let _node = hovercraft_runtime::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
+        let mut link = Link::open("default", None, &config.client_options()).unwrap();
+        let finish = |link: &mut Link| {
+            while !link.waiting.is_empty() || !link.in_flight.is_empty() {
+                link.flush(link.client.now()).unwrap();
+                for completion in link.client.wait(Duration::from_millis(10)).unwrap() {
+                    assert_eq!(completion.outcome, Outcome::Ok(MAGIC[..].into()));
+                    link.complete(completion.ticket, &completion.outcome, link.client.now()).unwrap();
+                }
+            }
+        };
+        link.queue(part(0, "incr"));
+        finish(&mut link);
+
+        // The link reads no answer, so its window fills. Each part needs a request of its own.
+        (1..=500).for_each(|id| link.queue(Part { output_len: BURST_MAX, ..part(id, "incr") }));
+        link.flush(link.client.now()).unwrap();
+        let sent = link.in_flight.len();
+        assert!(link.client.is_held_back() && sent < 100, "{sent} requests");
+        link.flush(link.client.now() + Duration::from_secs(1)).unwrap();
+        assert_eq!((link.in_flight.len(), link.waiting.len()), (sent, 500 - sent));
+        assert!(link.withdraw(500));
+        link.check();
+        finish(&mut link);
     }
 
     #[test]

@@ -72,8 +72,6 @@ pub struct Options {
     pub users: Vec<(String, PathBuf)>,
     /// Whether only this user and root on this machine are served.
     pub is_private: bool,
-    /// Only so many commands are in flight as the cluster answers within this time.
-    pub delay_target: Duration,
     /// Bytes of a server's memory above which commands that add data are refused.
     pub memory_max: Option<u64>,
 }
@@ -103,7 +101,7 @@ impl FrontEnd {
     /// The address or a key file cannot be used.
     pub fn bind(options: Options) -> io::Result<Self> {
         let (poll, clock, users) = (Poll::new()?, Clock::new(), Users::read(&options.users)?);
-        let open = |(name, key_file)| Link::open(name, key_file, &options.client, options.delay_target);
+        let open = |(name, key_file)| Link::open(name, key_file, &options.client);
         let links = users.key_files().map(open).collect::<io::Result<Vec<_>>>()?;
         links.iter().try_for_each(|link| link.register(poll.registry(), LINKS))?;
         let mut listener = Listener::bind(options.listen, options.is_private, CONNECTIONS_MAX)?;

@@ -8,7 +8,6 @@ mod ycsb;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use hovercraft_program::command::{ClusterArgs, Failure, StopSignals, say, start_logging};
 use hovercraft_redis::{FrontEnd, Options, configure, password};
@@ -43,10 +42,6 @@ pub(super) struct Args {
     /// machine].
     #[arg(long, conflicts_with = "user")]
     any_user: bool,
-    /// Stop reading commands that would be answered later than this [default:
-    /// `gateway.delay_target_us`, or 50000].
-    #[arg(long, value_name = "MICROSECONDS", value_parser = clap::value_parser!(u64).range(1..=3_600_000_000))]
-    delay_target_us: Option<u64>,
     /// Refuse commands that add data while a Redis server uses more memory than this. Nothing is
     /// evicted.
     #[arg(long, value_name = "BYTES")]
@@ -80,14 +75,12 @@ fn serve(args: Args) -> Result<(), Failure> {
     start_logging();
     let mut config = args.cluster.load()?;
     configure(&mut config);
-    let delay_target = args.delay_target_us.or_else(|| config.gateway.as_ref()?.delay_target_us);
     let signals = StopSignals::listen()?;
     let options = Options {
         listen: args.listen,
         client: ClientOptions { service: Some(super::REDIS.to_owned()), ..config.client_options() },
         is_private: args.user.is_empty() && !args.any_user,
         users: args.user,
-        delay_target: Duration::from_micros(delay_target.unwrap_or(50_000)),
         memory_max: args.max_memory,
     };
     let front_end = FrontEnd::bind(options).map_err(Failure::new)?;

@@ -1,6 +1,9 @@
 //! The gateway admits requests to a group, so that overload is refused before it reaches the nodes
 //! (protocol.md §9). It also sends requests to all nodes for clients that cannot do so themselves.
 //!
+//! Clients with sessions slow down by themselves. The gateway protects a group from clients that do
+//! not, such as the C implementation, and from floods.
+//!
 //! Clients send their requests to a [`Gateway`] as to a single server. It forwards admitted
 //! requests to all nodes, with the client's address in the extension *forwarded*. Nodes identify
 //! the request by that address and answer the client directly, so answers do not pass through the
@@ -61,7 +64,7 @@ pub use config::GatewayConfig;
 pub use counters::{GatewayCounters, GatewayGauges};
 
 use directory::{Directory, Update};
-pub use pace::Pace;
+use pace::Pace;
 
 /// Limit on the refused messages whose further packets are refused too. Beyond it the oldest is
 /// forgotten, and its next packet needs admission again.

@@ -22,7 +22,7 @@ const FLOOR: usize = 16;
 
 /// Limit on the requests in flight: the measured rate of answers times a target delay.
 #[derive(Debug)]
-pub struct Pace {
+pub(super) struct Pace {
     target: Duration,
     ceiling: usize,
     /// Start of the current window, or `None` before the first request.
@@ -39,7 +39,7 @@ pub struct Pace {
 
 impl Pace {
     /// Creates a limit that starts at `ceiling` and never exceeds it.
-    pub fn new(target: Duration, ceiling: usize) -> Self {
+    pub(super) fn new(target: Duration, ceiling: usize) -> Self {
         Self {
             target,
             ceiling,
@@ -53,18 +53,18 @@ impl Pace {
     }
 
     /// Returns the limit on the requests in flight.
-    pub fn limit(&self) -> usize {
+    pub(super) fn limit(&self) -> usize {
         self.limit
     }
 
     /// Records that a request arrived, and whether it was refused.
-    pub fn wanted(&mut self, now: Instant, refused: bool) {
+    pub(super) fn wanted(&mut self, now: Instant, refused: bool) {
         self.roll(now);
         self.saturated |= refused;
     }
 
     /// Records that a request was answered.
-    pub fn completed(&mut self, now: Instant) {
+    pub(super) fn completed(&mut self, now: Instant) {
         self.roll(now);
         self.completed += 1;
     }

@@ -36,6 +36,12 @@ pub struct AppendAck {
     /// That Heartbeat was a copy by unicast, and none to the group has arrived since the last
     /// answer.
     pub of_copy: bool,
+    /// Mean time for which datagrams of clients have lately waited in the sender's socket, in
+    /// microseconds. Only the answer to a Heartbeat carries it.
+    pub socket_wait_us: u32,
+    /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
+    /// the answer to a Heartbeat carries it.
+    pub disk_wait_us: u32,
     /// Set if the Append did not match the follower's log.
     pub reject: Option<Reject>,
 }
@@ -62,6 +68,10 @@ impl AppendAck {
         to.u32(self.version);
         to.u64(if self.arm != 0 { self.epoch } else { self.clock });
         to.u64(if self.arm != 0 { self.tag } else { self.fingerprint });
+        if self.heartbeat {
+            to.u32(self.socket_wait_us);
+            to.u32(self.disk_wait_us);
+        }
         if let Some(reject) = self.reject {
             for number in [reject.index, reject.hint, reject.hint_term] {
                 to.u64(number);
@@ -92,6 +102,8 @@ impl AppendAck {
             fingerprint: 0,
             heartbeat,
             of_copy,
+            socket_wait_us: 0,
+            disk_wait_us: 0,
             reject: None,
         };
         if ack.arm != 0 {
@@ -101,6 +113,9 @@ impl AppendAck {
             (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
         } else {
             (ack.clock, ack.fingerprint) = (from.u64()?, from.u64()?);
+        }
+        if heartbeat {
+            (ack.socket_wait_us, ack.disk_wait_us) = (from.u32()?, from.u32()?);
         }
         if rejects {
             ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });

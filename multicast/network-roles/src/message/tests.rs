@@ -220,6 +220,8 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 fingerprint: clock.rotate_left(3),
                 heartbeat,
                 of_copy,
+                socket_wait_us: if heartbeat { matched as u32 } else { 0 },
+                disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 reject,
             })
         },

@@ -12,6 +12,7 @@ use r2p2::{Digest, Instant};
 
 use super::bodies::Bodies;
 use super::execution::Execution;
+use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::replica::Replica;
@@ -442,6 +443,7 @@ impl Follower {
     }
 
     /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
+    #[expect(clippy::too_many_arguments, reason = "an acknowledgement reports on these parts")]
     pub(super) fn acknowledge(
         &mut self,
         now: Instant,
@@ -449,6 +451,7 @@ impl Follower {
         peers: &Peers,
         execution: &Execution,
         time: &Timekeeper,
+        load: &Load,
         out: &mut Outbox,
     ) {
         let raft = replica.raft();
@@ -461,7 +464,10 @@ impl Follower {
             self.forget_reports();
             return;
         };
-        let ack = self.make_ack(now, replica, execution, time, out);
+        let mut ack = self.make_ack(now, replica, execution, time, out);
+        if ack.heartbeat {
+            load.state_waits(&mut ack);
+        }
         self.term.heartbeat_ack_due = false;
         self.term.heard_group = false;
         // The answer to a heartbeat always goes to the leader too, because nothing else tells it
@@ -504,6 +510,8 @@ impl Follower {
             fingerprint: if execution.agrees_to_upgrade() { self.fingerprint } else { 0 },
             heartbeat: self.term.heartbeat_ack_due,
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
+            socket_wait_us: 0,
+            disk_wait_us: 0,
             reject: None,
         }
     }

@@ -73,6 +73,7 @@
 //! | `execution` | the progress of the applier, panics, comparison of states |
 //! | `reads` | reads without an entry of their own |
 //! | `bodies` | bodies that wait for an entry, and missing ones |
+//! | `load` | whether the group is overloaded, and which resource limits it |
 //! | `output` | outputs for the driver, and the counters |
 //!
 //! `changes` and `report` only read the parts. Only `Node` lets Raft take a step, and it carries
@@ -89,6 +90,7 @@ mod follower;
 mod histogram;
 mod intake;
 mod leader;
+mod load;
 mod output;
 mod peers;
 mod reads;
@@ -115,6 +117,7 @@ use self::execution::Execution;
 use self::follower::Follower;
 use self::intake::{Incoming, Intake};
 use self::leader::Leader;
+use self::load::{Load, Progress};
 use self::output::Outbox;
 use self::peers::{Peers, Received};
 use self::reads::{PlaceNeed, Reads};
@@ -146,7 +149,7 @@ pub use histogram::Histogram;
 pub use network_roles::CounterValue;
 pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
 pub use snapshots::{cluster_of_snapshot, for_new_group, service_of_snapshot};
-pub use status::{Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
+pub use status::{Bottleneck, Difference, ElectionStatus, LAG_MAX, PeerStatus, Queue, StatusReport};
 
 /// Wait in a socket from which a request may have been ordered and executed long ago.
 const STALE_AFTER: Duration = Duration::from_millis(20);
@@ -170,6 +173,7 @@ pub struct Node {
     execution: Execution,
     reads: Reads,
     bodies: Bodies,
+    load: Load,
     out: Outbox,
 }
 
@@ -224,6 +228,7 @@ impl Node {
             execution: Execution::new(config, replica.raft().log()),
             reads: Reads::new(config),
             bodies: Bodies::new(config, sessionless),
+            load: Load::new(now, config.me),
             replica,
             out,
         };
@@ -249,6 +254,7 @@ impl Node {
             }
             self.is_unsettled = false;
             self.settle(now);
+            self.observe_load(now);
             self.intake.forwarders_mut().flush(&mut self.out);
         }
     }
@@ -271,7 +277,15 @@ impl Node {
         if self.leader.is_some() {
             self.lead(now);
         } else {
-            self.follower.acknowledge(now, &self.replica, &self.peers, &self.execution, &self.time, &mut self.out);
+            self.follower.acknowledge(
+                now,
+                &self.replica,
+                &self.peers,
+                &self.execution,
+                &self.time,
+                &self.load,
+                &mut self.out,
+            );
             self.reads.request_place(now, self.replica.raft(), &mut self.out);
         }
         let raft = self.replica.raft();
@@ -281,6 +295,13 @@ impl Node {
         self.execution.end_round(now, reads);
         self.snapshots.take_if_due(now, raft, &self.execution, &self.bodies, &mut self.out);
         self.replica.persist(&mut self.snapshots, &mut self.out);
+    }
+
+    /// Tells the part `load` how far entries and requests have come with the last batch.
+    fn observe_load(&mut self, now: Instant) {
+        let pending = self.leader.as_ref().map(Leader::pending).or(self.is_unreplicated().then_some(0));
+        let at = Progress { dispatched: self.execution.dispatched(), applied: self.execution.applied(), pending };
+        self.load.observe(now, at, self.replica.raft(), self.out.counters());
     }
 
     /// Handles all timers that are due. The driver calls this when the time of the last
@@ -953,6 +974,9 @@ impl Node {
         }
         let Some(leader) = self.leader.as_mut().filter(|_| term == self.replica.raft().term()) else { return };
         let Some(counted) = leader.note_ack(now, from, ack, self.replica.raft(), &mut self.out) else { return };
+        if ack.heartbeat {
+            self.load.note_waits(from, ack);
+        }
         self.step(now, |raft| raft.step_ack(from, term, &counted));
         if ack.reject.is_none() {
             self.replica.confirm(from, ack.matched);
@@ -1602,10 +1626,10 @@ impl Node {
     }
 
     fn report(&self) -> Report<'_> {
-        let Self { config, election, peers, intake, bodies, execution, time, out, .. } = self;
+        let Self { config, election, peers, intake, bodies, execution, time, load, out, .. } = self;
         let (raft, leader) = (self.replica.raft(), self.leader.as_ref());
         let snapshot = self.snapshots().last().map_or(0, |info| info.index);
-        Report { snapshot, config, raft, leader, election, peers, intake, bodies, execution, time, out }
+        Report { snapshot, config, raft, leader, election, peers, intake, bodies, execution, time, load, out }
     }
 
     /// Everything that can accumulate in this node. The call is cheap, because all amounts are

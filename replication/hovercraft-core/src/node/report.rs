@@ -10,6 +10,7 @@ use super::election::Election;
 use super::execution::Execution;
 use super::intake::Intake;
 use super::leader::Leader;
+use super::load::Load;
 use super::output::Outbox;
 use super::peers::Peers;
 use super::status::{LAG_MAX, Obstacle, StatusReport};
@@ -30,6 +31,7 @@ pub(super) struct Report<'a> {
     pub(super) bodies: &'a Bodies,
     pub(super) execution: &'a Execution,
     pub(super) time: &'a Timekeeper,
+    pub(super) load: &'a Load,
     pub(super) out: &'a Outbox,
     /// Index of the newest snapshot; 0 if there is none.
     pub(super) snapshot: LogIndex,
@@ -56,7 +58,9 @@ impl Report<'_> {
         let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
         let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
         let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
+        let overload = self.load.overload(now).filter(|_| is_alone || self.leader.is_some());
         StatusReport {
+            bottleneck: overload.map(|bottleneck| bottleneck.name().to_owned()),
             program_version: own.version(),
             program_fingerprint: own.fingerprint(),
             version_in_force: if is_alone { own.version() } else { settings.service_version() },

@@ -172,9 +172,19 @@ pub struct StatusReport {
     /// Why the version does not change although a member has a newer program. Only a leader knows.
     #[prost(string, optional, tag = "136")]
     pub upgrade_waits: Option<String>,
+    /// The [name](Bottleneck::name) of the resource that limits an overloaded group. Only a leader
+    /// or an unreplicated node knows.
+    #[prost(string, optional, tag = "140")]
+    pub bottleneck: Option<String>,
 }
 
 impl StatusReport {
+    /// The resource that limits the group, if this node leads and finds it overloaded. An overload
+    /// makes no node [unready](Self::unready).
+    pub fn overload(&self) -> Option<Bottleneck> {
+        Bottleneck::ALL.into_iter().find(|known| self.bottleneck.as_deref() == Some(known.name()))
+    }
+
     /// Whether the service has failed on this node at the entry that changes its version. An
     /// operator cannot skip that entry.
     pub fn has_upgrade_failed(&self) -> bool {
@@ -200,6 +210,31 @@ impl StatusReport {
                 Some(format!("it is {:.1} s behind the leader", behind as f64 / 1e6))
             }
             (_, Some(_)) => None,
+        }
+    }
+}
+
+/// The resource that limits an overloaded group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Bottleneck {
+    /// Requests wait for a thread of a node: in its socket, or for the service.
+    Processor,
+    /// Requests wait in the network, or for acknowledgements that cross it.
+    Link,
+    /// Requests wait for the disks of the leader or of a quorum.
+    Disk,
+}
+
+impl Bottleneck {
+    /// All resources.
+    pub const ALL: [Self; 3] = [Self::Processor, Self::Link, Self::Disk];
+
+    /// Returns the word for the resource in reports and metrics.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Processor => "processor",
+            Self::Link => "link",
+            Self::Disk => "disk",
         }
     }
 }

@@ -181,6 +181,15 @@ r2p2::counters! {
 }
 
 r2p2::counters! {
+    /// The verdict of a leader about one resource.
+    pub(super) struct OverloadGauges;
+
+    /// 1 on the leader while the cluster is overloaded and this resource limits it: processor, link
+    /// or disk. Otherwise 0.
+    overloaded,
+}
+
+r2p2::counters! {
     /// Progress of another node, as reported by the leader.
     pub(super) struct PeerGauges;
 

@@ -23,8 +23,8 @@ use crate::log_output::LogCounters;
 use crate::metrics::telemetry::OperationCounters;
 
 use super::counters::{
-    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, NodeGauges, PeerGauges,
-    ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
+    AdminCounters, ArchiveCounters, ArchiveGauges, DiskCounters, DiskGauges, LoopCounters, NodeGauges, OverloadGauges,
+    PeerGauges, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges, SpaceGauges, WatchCounters,
 };
 
 /// Type of a metric.
@@ -78,6 +78,7 @@ pub(super) struct Reference {
 pub(super) static REFERENCE: LazyLock<Reference> = LazyLock::new(|| {
     let mut all = Reference::default();
     all.add("node", Kind::Gauge, None, NodeGauges::describe());
+    all.add("node", Kind::Gauge, Some("bottleneck"), OverloadGauges::describe());
     all.add("node", Kind::Counter, None, node::Counters::describe());
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
     all.add("server", Kind::Counter, None, ServerCounters::describe());

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use hovercraft_core::node::{Histogram, StatusReport};
+use hovercraft_core::node::{Bottleneck, Histogram, StatusReport};
 use network_roles::RoleStatus;
 
-use super::counters::{NodeGauges, PeerGauges};
+use super::counters::{NodeGauges, OverloadGauges, PeerGauges};
 use super::reference::{MICROSECONDS, REFERENCE};
 
 /// Returns the metrics of a node's report.
@@ -38,6 +38,12 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     };
     for (name, value) in own.iter() {
         families.add(&format!("node.{name}"), value);
+    }
+    for bottleneck in Bottleneck::ALL {
+        let gauges = OverloadGauges { overloaded: (report.overload() == Some(bottleneck)).into() };
+        for (name, value) in gauges.iter() {
+            families.add(&format!("node.{name}.{}", bottleneck.name()), value);
+        }
     }
     for peer in &report.peers {
         let gauges = PeerGauges {

@@ -1,7 +1,11 @@
 //! Tasks of an asynchronous program that share one client.
 
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_async::AsyncClient;
@@ -59,6 +63,82 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
     });
 }
 
+/// Polls a call once, so that it takes its place among the calls that wait.
+async fn begin<F: Future>(call: F) -> Pin<Box<F>> {
+    let mut call = Box::pin(call);
+    assert!(poll_fn(|context| Poll::Ready(call.as_mut().poll(context).is_pending())).await);
+    call
+}
+
+/// Starts one node, whose service stops at the request `wait` until the gate is opened.
+fn gated() -> (Cluster, Arc<Gate>) {
+    let gate = Arc::new(Gate::default());
+    let cluster = Cluster::with_service(
+        1,
+        |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
+        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+    );
+    (cluster, gate)
+}
+
+#[test]
+fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
+    let (cluster, gate) = gated();
+    let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        let mut calls = vec![begin(client.write(b"wait")).await];
+        for _ in 0..10 {
+            calls.push(begin(client.write(b"add a 1")).await);
+        }
+        drop(calls.remove(5));
+        let tasks: Vec<_> = calls.into_iter().rev().map(tokio::spawn).collect();
+        gate.open();
+        for (task, sum) in tasks.into_iter().zip((1..=9).rev()) {
+            assert_eq!(number(task.await.unwrap()), sum);
+        }
+        assert_eq!(number(client.read(b"get a").await), 9);
+    });
+}
+
+#[test]
+fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
+    let (cluster, gate) = gated();
+    runtime().block_on(async {
+        let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        let mut calls = vec![begin(client.write(b"wait")).await];
+        gate.until_waiting(1);
+        for _ in 0..200 {
+            calls.push(begin(client.write(b"add a 1")).await);
+        }
+        drop(begin(client.write(b"add a 1000")).await);
+        gate.open();
+        for call in calls {
+            number(call.await);
+        }
+        assert_eq!(number(client.read(b"get a").await), 200);
+    });
+}
+
+#[test]
+fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() {
+    let (cluster, gate) = gated();
+    runtime().block_on(async {
+        let patient = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
+        assert_eq!(number(patient.read(b"get a").await), 0);
+        let options = ClientOptions { outstanding_max: 1, give_up: Duration::from_secs(2), ..cluster.options() };
+        let client = AsyncClient::<Bytes>::connect(&options).unwrap();
+        while !client.renew().await {}
+        let (sent, waiting) = (begin(client.write(b"wait")).await, begin(client.write(b"add a 1")).await);
+        assert_eq!(sent.await, Outcome::Unknown);
+        gate.open();
+        // The call has room now, and the group would answer it at once.
+        let outcome = waiting.await;
+        assert!(matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)), "{outcome:?}");
+        assert_eq!(number(patient.read(b"get a").await), 0);
+    });
+}
+
 #[test]
 fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
     let cluster = Cluster::start(3, |config| config.fan_out = FanOut::Unicast);
@@ -90,14 +170,12 @@ fn operations_end_with_the_runtime_of_their_client() {
     let first = runtime();
     let client = first.block_on(async { AsyncClient::<Bytes>::connect(&options).unwrap() });
     let second = runtime();
-    let waiting = second.spawn(client.write(b"add a 1"));
-    let held = second.spawn(client.read(b"get a"));
     second.block_on(async {
+        // Without a session the client holds both operations.
+        let (write, read) = (begin(client.write(b"add a 1")).await, begin(client.read(b"get a")).await);
         drop(tokio::task::spawn_blocking(move || drop(first)).await);
-        let ended =
-            |outcome: &Outcome| matches!(outcome, Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent));
-        for outcome in [waiting.await.unwrap(), held.await.unwrap(), client.write(b"add a 1").await] {
-            assert!(ended(&outcome), "{outcome:?}");
+        for outcome in [write.await, read.await, client.write(b"add a 1").await] {
+            assert_eq!(outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
         }
     });
 }

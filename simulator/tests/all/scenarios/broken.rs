@@ -80,6 +80,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::OwnRemovalTaken, members::a_leader_that_forgot_a_removal_can_complete_it),
     (Mutation::HintsOfOld, bodies::a_follower_that_is_behind_sends_no_hints_for_old_requests),
     (Mutation::HintsOfOld, overload::a_resumed_follower_sends_no_hints_for_old_requests),
+    (Mutation::FollowersWaitsIgnored, super::bottlenecks::slow_disks_of_the_followers_are_a_limit_of_the_disk),
     (Mutation::HintsBehindLog, bodies::a_follower_behind_a_short_log_sends_no_hints),
     (Mutation::HintsNeverEnd, bodies::the_leader_fetches_a_copy_of_an_old_write_only_twice),
     (Mutation::RepeatedUpdatesNotPassed, leases::idle_sessions_survive_a_leader_that_does_not_hear_the_gateway),

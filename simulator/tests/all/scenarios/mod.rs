@@ -163,9 +163,11 @@
 //! - §7.13, nodes restart with a program that executes the log differently: `replay`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
+//! - §9, late acknowledgements of followers with slow disks look like a slow link: `bottlenecks`
 
 mod aggregator;
 mod bodies;
+mod bottlenecks;
 #[cfg(feature = "mutations")]
 mod broken;
 mod callers;

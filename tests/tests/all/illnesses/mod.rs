@@ -128,7 +128,7 @@ fn overload() {
     let patient = Patient::of_threads();
     patient.infect(&[1, 2, 3], Flaw::Slow);
     patient.keep_in_flight(500);
-    patient.suffers_from("Overloaded", "requests wait", &["OperationsSlow"]);
+    patient.suffers_from("Overloaded", "the processor limits", &[]);
 }
 
 #[test]

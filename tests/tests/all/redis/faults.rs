@@ -18,7 +18,7 @@ use super::harness::{Client, Cluster, ask_server, connect, kill_server};
 #[test]
 fn histories_under_chaos_are_linearizable_and_have_no_errors() {
     let Some(mut cluster) = Cluster::start(&["--drop", "2%"]) else { return };
-    let second = cluster.front_end(&["--delay-target-us", "1"]);
+    let second = cluster.front_end(&[]);
     let (clock, answered) = (Clock::new(), Arc::new(AtomicU64::new(0)));
     let clients = [0, 1, 2, 3, 4, 5].map(|number| {
         let mut client = if number % 2 == 0 { cluster.connect() } else { connect(&second) };

@@ -1,0 +1,132 @@
+//! The leader says that the group is overloaded, and which resource limits it (protocol.md §9).
+//!
+//! In each scenario one resource is scarce. Under light load no node may report an overload. Under
+//! heavy load the leader must name that resource all the time, and stay ready like its followers.
+//! The report must end within two seconds after the load.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::Mode;
+use hovercraft_core::node::{Bottleneck, StatusReport};
+use r2p2::client::{Kind, Route};
+use simulator::registers::Request::Add;
+use simulator::scenario::Setup;
+use simulator::world::DiskConfig;
+use simulator::{Latency, Party, Scenario};
+
+const MS: Duration = Duration::from_millis(1);
+const CLIENTS: usize = 16;
+/// Length of a request that needs one datagram.
+const SHORT: usize = 24;
+
+fn cluster(nodes: u16) -> Setup {
+    Scenario::cluster(nodes).clients(CLIENTS).with(|config| {
+        config.node.timing.tick = 10 * MS;
+        config.read_at_once = 4;
+        // Few entries in flight are enough for a stall, which keeps the runs short.
+        config.node.limits.replier_queue_max = 8;
+    })
+}
+
+fn alone() -> Setup {
+    cluster(1).with(|config| (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky))
+}
+
+fn status(s: &Scenario, id: u16) -> StatusReport {
+    s.node(id).expect("the node runs").status(s.local_now(Party::Node(id)))
+}
+
+/// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
+/// a second. Returns the verdict of the leader after each tenth.
+fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<Option<Bottleneck>> {
+    let mut body = Add(1, 1).encode().to_vec();
+    body.resize(len, 0);
+    let (body, leader) = (Bytes::from(body), s.leader().expect("a node leads"));
+    let verdict = |_| {
+        for _ in 0..100 {
+            for client in 0..clients {
+                s.completions(client);
+                let missing = each.saturating_sub(s.client(client).outstanding());
+                s.client(client).begin_many(missing, (Kind::Write, body.clone()));
+            }
+            s.run_for(MS);
+        }
+        assert_eq!(s.leader(), Some(leader));
+        for report in s.running().into_iter().map(|id| status(s, id)) {
+            assert_eq!(report.unready(), None);
+            assert!(report.node == u32::from(leader) || report.overload().is_none(), "only the leader judges");
+        }
+        status(s, leader).overload()
+    };
+    (0..tenths).map(verdict).collect()
+}
+
+#[track_caller]
+fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.run_for(100 * MS);
+    assert_eq!(offer(&mut s, (1, 1), len, 10), [None; 10], "one request at a time");
+    let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
+    assert_eq!(heavy[20..], [Some(bottleneck); 20], "{heavy:?}");
+    s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
+    assert_eq!(offer(&mut s, (1, 1), len, 20).last(), Some(&None));
+}
+
+fn with_slow_services(setup: Setup) -> Scenario {
+    let mut s = setup.registers();
+    s.running().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS / 2);
+    s
+}
+
+#[test]
+fn slow_services_are_a_limit_of_the_processor() {
+    is_limited_by(with_slow_services(cluster(3)), SHORT, Bottleneck::Processor);
+}
+
+/// A sync takes longer than the wait in the socket, but the disks keep up.
+#[test]
+fn a_leader_that_cannot_read_its_socket_is_limited_by_its_processor_and_not_by_its_disk() {
+    let setup = cluster(3).with(|config| {
+        (config.node.durable, config.disk.latency) = (true, 6 * MS);
+        config.node.limits.replier_queue_max = 256;
+    });
+    let mut s = setup.registers();
+    let leader = s.elect();
+    s.host_mut(leader).settings_mut().processing = Some(MS / 2);
+    is_limited_by(s, SHORT, Bottleneck::Processor);
+}
+
+/// The disk of the leader is fast, so it sees only late acknowledgements.
+#[test]
+pub(crate) fn slow_disks_of_the_followers_are_a_limit_of_the_disk() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let [_, followers @ ..] = s.cast::<3>();
+    for id in followers {
+        s.host_mut(id).volume_mut().set_speed(DiskConfig { latency: 10 * MS, jitter: MS });
+    }
+    is_limited_by(s, SHORT, Bottleneck::Disk);
+}
+
+#[test]
+fn long_requests_on_a_narrow_link_are_a_limit_of_the_link() {
+    let setup = cluster(3).with(|config| config.network.bandwidth = Some(20_000_000));
+    is_limited_by(setup.registers(), 4000, Bottleneck::Link);
+}
+
+/// The nodes have disks, and the leader must not blame them for the late acknowledgements.
+#[test]
+fn distant_followers_are_a_limit_of_the_link() {
+    let setup = cluster(3).with(|config| {
+        (config.node.durable, config.network.latency) = (true, Latency::jittered(5 * MS, MS / 100));
+        config.node.limits.window_entries_max = 24;
+    });
+    is_limited_by(setup.registers(), SHORT, Bottleneck::Link);
+}
+
+#[test]
+fn an_unreplicated_node_tells_its_processor_from_its_link() {
+    is_limited_by(with_slow_services(alone()), SHORT, Bottleneck::Processor);
+    let narrow = alone().with(|config| config.network.bandwidth = Some(20_000_000));
+    is_limited_by(narrow.registers(), 4000, Bottleneck::Link);
+}
