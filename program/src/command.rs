@@ -133,11 +133,7 @@ impl Connection {
                 "the command was not executed",
                 "The cluster did not open a session, so the command was not sent. It is safe to repeat it.",
             ),
-            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
-                Failure::new("the cluster is overloaded and refused the command")
-                    .means("The command was not executed.")
-                    .todo("Repeat the command later.")
-            }
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => overloaded(),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => refused(&reason),
             Outcome::Expired => Failure::new("the session of this client has expired: the outcome is unknown")
                 .means("The command may or may not have been executed.")
@@ -184,6 +180,13 @@ impl Connection {
                 .todo(format!("Cause: {obstacle}.\nTo wait longer, use --timeout SECONDS.")),
         }
     }
+}
+
+/// Explains that an overloaded cluster had no room for a request.
+pub fn overloaded() -> Failure {
+    Failure::new("the cluster is overloaded, and had no room for the command")
+        .means("The command was not executed. It is safe to repeat it.")
+        .todo("Repeat the command later. `hovercraft doctor` says what limits the cluster.")
 }
 
 /// Explains that the cluster has refused a request with this reason.

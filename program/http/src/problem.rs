@@ -97,7 +97,7 @@ impl Problem {
             Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(obstacle()),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(Obstacle::Key(refusal)),
             Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
-                Self::unavailable("the cluster is overloaded", "try again")
+                Self::unavailable("the cluster is overloaded", "the request was not executed; repeat it later")
             }
             Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
                 Self::forbidden("the client key lacks the right to write", reason)
@@ -158,5 +158,20 @@ impl Problem {
             set(CONNECTION, "close");
         }
         response
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overload_tells_the_caller_to_repeat_its_write_later() {
+        let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
+        let problem = Problem::of(outcome, Kind::Write, || Obstacle::NoReply).unwrap_err();
+        assert_eq!((problem.title, problem.executed), ("the cluster is overloaded", Executed::No));
+        let response = problem.response();
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(response.headers()[RETRY_AFTER], "1");
     }
 }

@@ -463,14 +463,6 @@ impl<'a> Operation<'a> {
         if state.has_ended {
             return Err(Outcome::NotExecuted(NotExecuted::NeverSent));
         }
-        // The operation would be sent just before its timeout, and end as unknown.
-        if waited >= state.connection.core().core().config().give_up / 2 {
-            return Err(Outcome::NotExecuted(match state.connection.obstacle() {
-                Obstacle::NoReply => NotExecuted::Overloaded,
-                Obstacle::Key(refusal) => NotExecuted::Key(refusal),
-                Obstacle::NoNode | Obstacle::NoLeader => NotExecuted::NeverSent,
-            }));
-        }
         let ticket = match state.connection.submit_after(waited, kind, request) {
             Ok(ticket) => ticket,
             Err(SubmitError::TooLarge { limit, .. }) => return Err(Outcome::TooLarge { limit }),

@@ -88,11 +88,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Opens a session with the key in `key_file`, or else with that of `options`.
-    pub(super) fn open(
-        user: &str,
-        key_file: Option<&Path>,
-        options: &ClientOptions,
-    ) -> io::Result<Self> {
+    pub(super) fn open(user: &str, key_file: Option<&Path>, options: &ClientOptions) -> io::Result<Self> {
         let options = ClientOptions {
             keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
@@ -317,7 +313,7 @@ impl Link {
             Outcome::Ok(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
             Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
-            Outcome::NotExecuted(NotExecuted::Overloaded) if self.client.obstacle() == Obstacle::NoReply => {
+            Outcome::NotExecuted(NotExecuted::Overloaded) => {
                 "not executed: the cluster is overloaded; repeat the command later".into()
             }
             Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),

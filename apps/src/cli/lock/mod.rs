@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use hovercraft::service::{decode, encode};
-use hovercraft_program::command::{ClusterArgs, Failure, Table, is_ignored, say, tell};
+use hovercraft_program::command::{ClusterArgs, Failure, Table, is_ignored, overloaded, say, tell};
 use hovercraft_runtime::client::{Client, ClientOptions, Event, Kind, NotExecuted, Obstacle, Outcome, PipelinedClient};
 use libc::c_int;
 use r2p2::Instant;
@@ -384,6 +384,7 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
             Outcome::Ok(_) => return Err(other_service()),
             Outcome::ServiceError(why) => return Err(service_error(&why)),
             Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
+            Outcome::NotExecuted(NotExecuted::Overloaded) => return Err(overloaded()),
             _ => return Err(no_answer(client.obstacle())),
         };
         after = locks.last().map(|lock| lock.name.clone());

@@ -98,6 +98,20 @@ impl Endpoint {
         self.core.submit(now, kind, body)
     }
 
+    /// See [`Client::submit_since`].
+    ///
+    /// # Errors
+    /// See [`Client::submit`].
+    pub fn submit_since(
+        &mut self,
+        now: Instant,
+        since: Instant,
+        kind: Kind,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
+        self.core.submit_since(now, since, kind, body)
+    }
+
     /// See [`Client::submit_admin`].
     ///
     /// # Errors

@@ -113,7 +113,9 @@ struct Counts {
 
 impl Counts {
     fn of(counters: &Counters) -> Self {
-        let refused = counters.requests_refused_full + counters.requests_refused_waited_too_long;
+        let refused = counters.requests_refused_full
+            + counters.requests_refused_waited_too_long
+            + counters.requests_refused_given_up;
         Self {
             received: counters.requests_received + counters.direct_reads_received,
             slowed: counters.requests_marked + refused,
@@ -268,19 +270,20 @@ impl Stage {
 /// The mean of some times.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {
-    sum: Duration,
-    count: u32,
+    sum_ns: u64,
+    count: u64,
 }
 
 impl Mean {
     #[inline]
     fn add(&mut self, time: Duration) {
-        (self.sum, self.count) = (self.sum.saturating_add(time), self.count.saturating_add(1));
+        self.sum_ns = self.sum_ns.saturating_add(time.as_nanos() as u64);
+        self.count += 1;
     }
 
     /// Returns the mean, or zero if there are no times.
     fn get(self) -> Duration {
-        self.sum / self.count.max(1)
+        Duration::from_nanos(self.sum_ns / self.count.max(1))
     }
 }
 

@@ -497,6 +497,7 @@ impl Node {
             if now >= arrived + STALE_AFTER {
                 self.follower.note_behind(now);
             }
+            self.load.note_socket_wait(now.since(arrived));
             self.intake.handle_packet(now, arrived.min(now), via, from, packet);
             self.take_requests(now);
         }

@@ -83,9 +83,15 @@ impl Connection {
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
     pub fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.submit_after(Duration::ZERO, kind, body)
+    }
+
+    /// Queues an operation whose caller has `waited` for room. That time counts towards its
+    /// timeout, see [`Endpoint::submit_since`].
+    pub fn submit_after(&mut self, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.follow_key(now);
-        let ticket = self.core.submit(now, kind, body)?;
+        let ticket = self.core.submit_since(now, now - waited, kind, body)?;
         self.expects_nothing = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
             tracer.submitted(ticket, kind);
@@ -215,7 +221,7 @@ impl Connection {
     }
 
     /// Current time on the clock of [`Completion::submitted`].
-    pub(super) fn now(&self) -> Instant {
+    pub fn now(&self) -> Instant {
         self.clock.now()
     }
 

@@ -159,6 +159,12 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.core().outstanding()
     }
 
+    /// Whether operations wait in the client, because the group or the network has no room for
+    /// them. A program that can slow down its own source of requests should do so meanwhile.
+    pub fn is_held_back(&self) -> bool {
+        self.connection.core().is_held_back()
+    }
+
     /// Counters of operations.
     pub fn counters(&self) -> &ClientCounters {
         self.connection.core().counters()

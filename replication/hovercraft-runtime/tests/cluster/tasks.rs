@@ -134,7 +134,10 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
         gate.open();
         // The call has room now, and the group would answer it at once.
         let outcome = waiting.await;
-        assert!(matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)), "{outcome:?}");
+        assert!(
+            matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)),
+            "{outcome:?}"
+        );
         assert_eq!(number(patient.read(b"get a").await), 0);
     });
 }

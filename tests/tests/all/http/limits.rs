@@ -1,9 +1,9 @@
-//! Streams, sessions and idle connections keep no call out.
+//! Streams, sessions and idle connections keep no call out, and calls that are held back get 503.
 
-use std::io::Write;
+use std::io::{Read, Write};
 
 use serde_json::json;
-use system_tests::{Up, counter, until};
+use system_tests::{Up, counter, signal, until};
 
 use super::server::Server;
 
@@ -39,4 +39,34 @@ fn calls_are_answered_when_everything_else_is_full() {
     server.until_empty();
     until("the cluster has ended all sessions", || counter(&up.status(), 1, "applier.sessions_ended") >= opened);
     assert_eq!(stream().0, 200);
+}
+
+#[test]
+fn calls_that_the_window_holds_back_get_503_and_are_not_executed() {
+    const CALLS: usize = 200;
+    let up = Up::start(&["--app", "counter", "--nodes", "1"]);
+    let server = Server::impatient(&up, "counter");
+    until("the server has a session", || server.call(&json!("Get")).0 == 200);
+    signal(up.pid(1), libc::SIGSTOP);
+    let request = "POST /call HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 9\r\n\r\n{\"Add\":1}";
+    let mut calls = [(); CALLS].map(|()| server.connect());
+    calls.iter_mut().for_each(|call| call.write_all(request.as_bytes()).expect("the server reads"));
+    let mut unknown = 0;
+    for mut call in calls {
+        let mut answer = String::new();
+        call.read_to_string(&mut answer).expect("the server answers");
+        if answer.starts_with("HTTP/1.1 504 ") {
+            unknown += 1;
+        } else {
+            let parts = ["HTTP/1.1 503 ", "\r\nretry-after: 1\r\n", r#""executed":"no""#];
+            assert!(parts.iter().all(|part| answer.contains(part)), "{answer}");
+        }
+    }
+    assert!(unknown < CALLS / 2, "{unknown} calls were sent");
+    signal(up.pid(1), libc::SIGCONT);
+    until("the server reads the sum", || {
+        let (status, sum) = server.call(&json!("Get"));
+        assert!(status != 200 || sum.parse::<usize>().expect("the sum is a number") <= unknown, "{sum} > {unknown}");
+        status == 200
+    });
 }

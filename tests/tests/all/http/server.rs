@@ -23,9 +23,18 @@ impl Server {
 
     /// Starts a server that may open so many files, with further arguments.
     pub(super) fn with(up: &Up, app: &str, files: usize, args: &[&str]) -> Self {
+        Self::spawn(up, app, files, &[&["--timeout", "60"], args].concat())
+    }
+
+    /// Starts a server that gives a call up after 3 s.
+    pub(super) fn impatient(up: &Up, app: &str) -> Self {
+        Self::spawn(up, app, 4096, &["--timeout", "3"])
+    }
+
+    fn spawn(up: &Up, app: &str, files: usize, args: &[&str]) -> Self {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program());
-        command.args(["http", "--listen", "127.0.0.1:0", "--timeout", "60", "--app", app, "--config"]);
+        command.args(["http", "--listen", "127.0.0.1:0", "--app", app, "--config"]);
         command.arg(up.config_path()).args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = Process::spawn(&mut command).expect("the program can be started");
         let mut line = String::new();

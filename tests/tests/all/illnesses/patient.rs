@@ -119,7 +119,8 @@ impl Patient {
                 .unwrap()
                 .iter()
                 .filter(|finding| matches!(finding["severity"].as_str(), Some("critical" | "warning")));
-            let mut causes: BTreeSet<_> = problems.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect();
+            let mut causes: BTreeSet<_> =
+                problems.map(|finding| finding["check"].as_str().unwrap().to_owned()).collect();
             assert!(causes.is_empty() || doctor.code == Some(1), "{doctor:?}");
             // An overload is no problem for `doctor`, but it has an alert.
             let overload = report.as_array().unwrap().iter().find(|finding| finding["check"] == "Overloaded");

@@ -212,19 +212,47 @@ impl Client {
     /// `held_max` operations are held, or if the caller has not taken `outstanding_max + held_max`
     /// completions.
     pub fn submit(&mut self, now: Instant, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.submit_since(now, now, kind, body)
+    }
+
+    /// Like [`submit`](Self::submit), for an operation whose caller has waited for room `since` an
+    /// earlier time. Its timeout counts from then. If half of that has passed, the operation ends as
+    /// not executed, because it would be sent just before its deadline.
+    ///
+    /// # Errors
+    ///
+    /// See [`submit`](Self::submit).
+    pub fn submit_since(
+        &mut self,
+        now: Instant,
+        since: Instant,
+        kind: Kind,
+        body: Bytes,
+    ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
         if self.operations.held() >= self.config.held_max || self.output.is_neglected(&self.config) {
             self.counters.refused_full += 1;
             return Err(SubmitError::Full { limit: self.config.held_max });
         }
         let (len, length) = (body.len(), Length::of(body.len(), &self.config));
-        let may_send = self.operations.held() == 0 && self.prepare_to_send(now) && self.has_room(now, length, len);
+        let operation = Operation::new(Role::Held, kind, body, since, since + self.config.give_up);
+        let is_old = since < now && now >= operation.half_time();
+        let is_next = !is_old && self.operations.held() == 0 && self.prepare_to_send(now);
+        if is_next {
+            self.is_held_back = !self.has_room(now, length, len);
+        }
         self.counters.submitted += 1;
-        let ticket = self.operations.insert(Operation::new(Role::Held, kind, body, now, now + self.config.give_up));
-        if may_send {
+        let ticket = self.operations.insert(operation);
+        if is_next && !self.is_held_back {
             self.send_operation(now, ticket);
         } else {
             self.operations.hold(ticket, length);
+        }
+        if is_old {
+            let reason =
+                if self.congestion.saw_overload(since) { NotExecuted::Overloaded } else { NotExecuted::NeverSent };
+            self.counters.shed += 1;
+            self.end(ticket, Outcome::NotExecuted(reason), None, None);
         }
         Ok(ticket)
     }

@@ -17,6 +17,20 @@ fn operations_in_flight_are_bounded() {
 }
 
 #[test]
+fn the_wait_of_a_caller_counts_towards_the_timeout() {
+    let (mut world, half) = (World::open(config()), config().give_up / 2);
+    world.pass(half);
+    world.client.submit_since(world.now, world.now - half, Kind::Write, "old".into()).unwrap();
+    assert_eq!(world.sent().len(), 0);
+    assert_eq!(world.only_done().outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
+
+    let since = world.now - (half - ms(1));
+    world.client.submit_since(world.now, since, Kind::Write, "young".into()).unwrap();
+    world.run_to(since + config().give_up);
+    assert_eq!(world.only_done().outcome, Outcome::Unknown);
+}
+
+#[test]
 fn the_sequence_window_starts_at_first_unacked() {
     let mut world = World::open(ClientConfig { seq_window: 2, ..config() });
     let first = world.submit("x");
