@@ -5,8 +5,8 @@
 //!
 //! Time is cut into periods of 250 ms. A period counts if the leader has executed entries, and has
 //! marked or refused requests. It counts half if only clients have reported a full link. The group
-//! is overloaded while three periods of the last two seconds count. So one burst or pause is no
-//! overload, and the verdict lasts while the windows of the clients shrink and grow.
+//! is overloaded when three periods of the last two seconds count, so one burst or pause is no
+//! overload. Half as many keep that verdict, because clients drain the queues from time to time.
 //!
 //! | evidence in a period | bottleneck |
 //! |---|---|
@@ -38,7 +38,7 @@ const WEIGHT_OF_MARKS: u32 = 2;
 /// Weight of a period with reports of a full link. A client repeats its report for a second, so a
 /// short burst touches five periods at most.
 const WEIGHT_OF_REPORTS: u32 = 1;
-/// Total weight of the kept periods that makes an overload.
+/// Total weight of the kept periods that begins an overload. Half of it keeps one.
 const WEIGHT_MIN: u32 = 6;
 /// Number of requests in a period below which marks or reports may be chance.
 const REQUESTS_MIN: u64 = 4;
@@ -70,6 +70,8 @@ pub(super) struct Load {
     followers: Vec<(MemberId, Waits)>,
     /// The end, the bottleneck and the weight of the last periods that count, the oldest first.
     bottlenecks: VecDeque<(Instant, Bottleneck, u32)>,
+    /// Whether the last period has ended with an overload.
+    was_overloaded: bool,
 }
 
 /// How far a node has come with its entries and requests.
@@ -138,6 +140,7 @@ impl Load {
             own: Waits::default(),
             followers: Vec::new(),
             bottlenecks: VecDeque::new(),
+            was_overloaded: false,
         }
     }
 
@@ -181,7 +184,8 @@ impl Load {
     pub(super) fn overload(&self, now: Instant) -> Option<Bottleneck> {
         let recent = self.bottlenecks.iter().filter(|(end, ..)| now.since(*end) < PERIOD * PERIODS_KEPT);
         let weight = |of| recent.clone().filter(|(_, found, _)| *found == of).map(|(.., weight)| weight).sum::<u32>();
-        let is_overloaded = Bottleneck::ALL.into_iter().map(weight).sum::<u32>() >= WEIGHT_MIN;
+        let needed = if self.was_overloaded { WEIGHT_MIN / 2 } else { WEIGHT_MIN };
+        let is_overloaded = Bottleneck::ALL.into_iter().map(weight).sum::<u32>() >= needed;
         Bottleneck::ALL.into_iter().max_by_key(|of| weight(*of)).filter(|_| is_overloaded)
     }
 
@@ -214,6 +218,7 @@ impl Load {
         if self.bottlenecks.len() > PERIODS_KEPT as usize {
             self.bottlenecks.pop_front();
         }
+        self.was_overloaded = self.overload(now).is_some();
     }
 
     /// Returns the resource for which entries wait longest. They need the time `commit` until a
@@ -317,7 +322,7 @@ mod tests {
             (1..).zip(all).filter_map(|(period, verdict)| verdict.and(Some(period))).collect::<Vec<u64>>()
         };
         assert_eq!(overloaded_after(&[1, 2, 9]), [0; 0]);
-        assert_eq!(overloaded_after(&[2, 4, 7]), [7, 8, 9]);
+        assert_eq!(overloaded_after(&[2, 4, 7]), [7, 8, 9, 10, 11]);
     }
 
     #[test]

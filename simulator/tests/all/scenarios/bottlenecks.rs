@@ -2,12 +2,13 @@
 //!
 //! In each scenario one resource is scarce. Under light load no node may report an overload. Under
 //! heavy load the leader must name that resource all the time, and stay ready like its followers.
-//! The report must end within two seconds after the load.
+//! The report must end within three seconds after the load.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
+use hovercraft_core::consensus::Role;
 use hovercraft_core::node::{Bottleneck, StatusReport};
 use r2p2::client::{Kind, Route};
 use simulator::registers::Request::Add;
@@ -37,12 +38,18 @@ fn status(s: &Scenario, id: u16) -> StatusReport {
     s.node(id).expect("the node runs").status(s.local_now(Party::Node(id)))
 }
 
+/// Returns the node that leads, or is unreplicated.
+fn leader(s: &Scenario) -> u16 {
+    let leads = |id: &u16| s.node(*id).is_some_and(|node| node.role() == Role::Leader);
+    s.running().into_iter().find(leads).expect("a node leads")
+}
+
 /// Keeps `each` requests of `len` bytes outstanding in each of the first `clients`, for `tenths` of
 /// a second. Returns the verdict of the leader after each tenth.
 fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: usize) -> Vec<Option<Bottleneck>> {
     let mut body = Add(1, 1).encode().to_vec();
     body.resize(len, 0);
-    let (body, leader) = (Bytes::from(body), s.leader().expect("a node leads"));
+    let (body, first) = (Bytes::from(body), leader(s));
     let verdict = |_| {
         for _ in 0..100 {
             for client in 0..clients {
@@ -52,12 +59,15 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
             }
             s.run_for(MS);
         }
-        assert_eq!(s.leader(), Some(leader));
+        assert_eq!(leader(s), first);
         for report in s.running().into_iter().map(|id| status(s, id)) {
             assert_eq!(report.unready(), None);
-            assert!(report.node == u32::from(leader) || report.overload().is_none(), "only the leader judges");
+            assert!(report.node == u32::from(first) || report.overload().is_none(), "only the leader judges");
         }
-        status(s, leader).overload()
+        let counters = s.counters(first);
+        let counts = [counters.requests_received, counters.requests_marked, counters.requests_over_full_link];
+        println!("received, marked, over a full link: {counts:?}");
+        status(s, first).overload()
     };
     (0..tenths).map(verdict).collect()
 }
@@ -70,7 +80,7 @@ fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
     assert_eq!(heavy[20..], [Some(bottleneck); 20], "{heavy:?}");
     s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
-    assert_eq!(offer(&mut s, (1, 1), len, 20).last(), Some(&None));
+    assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&None));
 }
 
 fn with_slow_services(setup: Setup) -> Scenario {
