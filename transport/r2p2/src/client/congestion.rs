@@ -206,7 +206,9 @@ impl Congestion {
     /// Records that an operation from `sent` has reached its deadline. Servers that are far behind
     /// give no other signal.
     pub(super) fn gave_up(&mut self, now: Instant, claim: Claim, sent: Instant, rng: &mut impl Rng) {
-        self.gave_up = Some(now);
+        // The pause is a multiple of the round trip. [No answer arrives any more, and the pause stays
+        // as short as the round trip before the overload.]
+        (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
         self.nodes.refused(now, self.in_nodes(sent));
         self.pause(now, claim, rng);
     }

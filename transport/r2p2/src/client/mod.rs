@@ -649,8 +649,9 @@ impl Client {
             .map(|length| self.operations.oldest_held_of(length).filter(|(_, len)| self.has_room(now, length, *len)));
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
-            Some((short, _)) if short < long => Some(short),
-            Some((short, _)) if self.turns.is_short_next(Length::packets(len, &self.config)) => {
+            // Older short ones count too. [A long one is the oldest only just before it is shed, and
+            // still has to wait for its turn.]
+            Some((short, _)) if short < long || self.turns.is_short_next(Length::packets(len, &self.config)) => {
                 self.turns.short_passed();
                 Some(short)
             }
