@@ -165,7 +165,8 @@ pub struct Timing {
     /// Minimum time before an unacknowledged Append is retransmitted. The timeout adapts upwards,
     /// and doubles while there is no answer.
     pub append_retry_min: Duration,
-    /// Maximum time before an unacknowledged Append is retransmitted.
+    /// Maximum time before an unacknowledged Append is retransmitted, unless two round trips to the
+    /// follower take longer.
     pub append_retry_max: Duration,
     /// H: time for which a follower holds an unordered request before it sends the leader a hint.
     pub hint_after: Duration,
@@ -240,6 +241,7 @@ pub struct SnapshotLimits {
     /// A durable node takes a snapshot when it has written this many entries since the last one.
     pub after_entries: u64,
     /// Maximum number of chunks that a node receiving a snapshot has requested and not yet stored.
+    /// Its window grows up to this number.
     pub chunks_in_flight_max: usize,
     /// Maximum number of chunks that are being read for other nodes. Further requests are ignored,
     /// and the other node repeats them.
@@ -261,8 +263,8 @@ impl Default for SnapshotLimits {
         Self {
             after_bytes: 512 << 20,
             after_entries: 8_000_000,
-            chunks_in_flight_max: 64,
-            reads_in_flight_max: 128,
+            chunks_in_flight_max: 1024,
+            reads_in_flight_max: 2048,
             keep_after_use: Duration::from_secs(30),
             hold_entries_max: 1 << 20,
             hold_bytes_max: 1 << 30,
@@ -278,7 +280,8 @@ pub struct Limits {
     pub request_max: usize,
     /// Maximum length of a reply in bytes.
     pub reply_max: usize,
-    /// B: maximum number of entries per replier that it has not reported as applied.
+    /// B: maximum number of entries per replier that it has not reported as applied. The
+    /// window of a replier begins at 32 entries, and grows up to this number.
     pub replier_queue_max: usize,
     /// P: maximum number of ordered entries that the group has not applied yet.
     pub window_entries_max: usize,
@@ -289,9 +292,9 @@ pub struct Limits {
     pub in_step_entries_max: u64,
     /// Maximum number of entries per proposal.
     pub batch_entries_max: usize,
-    /// Maximum number of entries sent to one node at a time when it catches up or an Append is
-    /// retransmitted.
-    pub burst_entries_max: u64,
+    /// Maximum number of unacknowledged entries that are sent to a node when it catches up or an
+    /// Append is retransmitted. The node must be able to keep them behind a gap ([`Self::held`]).
+    pub catch_up_entries_max: u64,
     /// Maximum UDP payload between nodes in bytes: 1472 on Ethernet, more on the loopback
     /// interface.
     pub packet_max: usize,
@@ -314,12 +317,12 @@ impl Default for Limits {
         Self {
             request_max: 64 << 10,
             reply_max: 64 << 10,
-            replier_queue_max: 32,
+            replier_queue_max: 1024,
             window_entries_max: 4096,
             window_bytes_max: 32 << 20,
             in_step_entries_max: 4096,
             batch_entries_max: 512,
-            burst_entries_max: 512,
+            catch_up_entries_max: 16_384,
             packet_max: 1472,
             unordered: UnorderedLimits::default(),
             retention: Retention::default(),

@@ -33,6 +33,7 @@ pub mod client;
 mod collections;
 pub mod config;
 pub mod consensus;
+mod flow;
 pub mod id;
 pub mod log;
 pub mod membership;

@@ -193,6 +193,13 @@ mutations! {
     HintsNeverEnd "hints-never-end" "§7.1" "A follower keeps sending hints for a request that the leader has fetched";
     AppendNotRepeated "append-not-repeated" "§5.4"
         "The leader does not retransmit entries that are not acknowledged";
+    FlowWindowFixed "flow-window-fixed" "§7.2" "The windows of catching up, fetching and snapshots never grow";
+    FlowIgnoresQueue "flow-ignores-queue" "§7.2" "The windows of catching up, fetching and snapshots ignore queues";
+    TimeoutsIgnoreDistance "timeouts-ignore-distance" "§5.4"
+        "The leader repeats an Append after 50 ms at the latest, however long the round trip is";
+    BodiesStayBehind "bodies-stay-behind" "§7.2" "A follower that was away must fetch the bodies that it has missed";
+    GapRepeatsAll "gap-repeats-all" "§7.2" "The leader repeats all entries behind a gap";
+    FetchesOneAppend "fetches-one-append" "§7.1" "A follower fetches only the bodies of its first pending Append";
     // The aggregator.
     AggregatorCountsAnyArm "aggregator-counts-any-arm" "§6.7"
         "The aggregator counts acknowledgements with any arm id, term and epoch";
@@ -259,6 +266,8 @@ mutations! {
         "The leader answers a request itself when its replier has not acknowledged the entry yet";
     QueueUnbounded "queue-unbounded" "§6.5"
         "The leader assigns a replier more than B unanswered entries";
+    QueueNeverGrows "queue-never-grows" "§5.3" "A replier's queue holds 32 entries, however long a commit takes";
+    QueueGrowsWhenSlow "queue-grows-when-slow" "§5.3" "The queue of a replier grows although its entries wait";
     WindowUnbounded "window-unbounded" "§6.5"
         "The leader orders more than P entries that are not yet applied";
     OrderedStaysUnordered "ordered-stays-unordered" "§7.3"
@@ -601,6 +610,14 @@ impl Mutation {
                 | Self::PanicCancelsTimers
                 | Self::UndeclaredPartitionsGiven
                 | Self::AnsweredWriteSkipped
+                | Self::FlowWindowFixed
+                | Self::FlowIgnoresQueue
+                | Self::TimeoutsIgnoreDistance
+                | Self::BodiesStayBehind
+                | Self::GapRepeatsAll
+                | Self::FetchesOneAppend
+                | Self::QueueNeverGrows
+                | Self::QueueGrowsWhenSlow
                 | Self::MoveUnproved
                 | Self::MulticastTrusted
                 | Self::AggregatorNeedsMulticast

@@ -347,7 +347,7 @@ impl Options {
         node.sessionless_clients = !self.names_cluster();
         if self.small_buffers {
             node.limits.window_bytes_max = self.request_max;
-            (node.limits.burst_entries_max, node.limits.in_step_entries_max) = (7, 20);
+            (node.limits.catch_up_entries_max, node.limits.in_step_entries_max) = (7, 20);
             node.limits.held.count_max = 3;
         }
         if let Some(turn) = self.turn {
@@ -498,7 +498,7 @@ impl Options {
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
             tick: draw.micros("tick", 1_000..=5_000),
             stuck_after: Duration::from_millis(*draw.pick("stuck after", &[50, 200, 1_000])),
-            replier_queue_max: *draw.pick("B", &[1, 2, 4, 32, 32]),
+            replier_queue_max: *draw.pick("B", &[1, 2, 4, 32, 1024]),
             window_entries_max: *draw.pick("P", &[1, 3, 16, 256, 4096, 4096]),
             batch_entries_max: *draw.pick("batch", &[1, 2, 16, 512, 512]),
             retained_entries_max: if short_log { draw.range("retained", 10..300) } else { 65_536 },

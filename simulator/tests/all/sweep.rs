@@ -218,7 +218,7 @@ fn sweep(seed: u64, durable: bool) {
     }
     if rng.random_bool(0.3) {
         config.node.limits.held.count_max = rng.random_range(1..8);
-        config.node.limits.burst_entries_max = rng.random_range(1..16);
+        config.node.limits.catch_up_entries_max = rng.random_range(1..16);
         config.node.limits.batch_entries_max = rng.random_range(1..16);
         config.node.limits.in_step_entries_max = rng.random_range(1..64);
     }

@@ -42,7 +42,10 @@ pub struct AppendAck {
     /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
     /// the answer to a Heartbeat carries it.
     pub disk_wait_us: u32,
-    /// Set if the Append did not match the follower's log.
+    /// Last index of an Append for catching up that has arrived since the last acknowledgement, or
+    /// 0. The follower may not have taken it into its log yet. 0 with an arm id.
+    pub arrived: LogIndex,
+    /// Set if the Append did not match the follower's log, or if entries before it are missing.
     pub reject: Option<Reject>,
 }
 
@@ -61,7 +64,7 @@ impl AppendAck {
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
         to.u8(u8::from(self.heartbeat) + u8::from(self.of_copy));
-        to.u8(u8::from(self.reject.is_some()));
+        to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0));
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
         }
@@ -77,6 +80,9 @@ impl AppendAck {
                 to.u64(number);
             }
         }
+        if self.arrived > 0 {
+            to.u64(self.arrived);
+        }
     }
 
     /// Parses the fields.
@@ -89,7 +95,11 @@ impl AppendAck {
             return Err(MessageError::BadValue("heartbeat"));
         }
         let (heartbeat, of_copy) = (heartbeat > 0, heartbeat == 2);
-        let rejects = from.bool()?;
+        let parts = from.u8()?;
+        if parts > 3 {
+            return Err(MessageError::BadValue("parts of an acknowledgement"));
+        }
+        let (rejects, has_arrived) = (parts & 1 != 0, parts & 2 != 0);
         let mut ack = Self {
             matched: from.number()?,
             applied: from.number()?,
@@ -104,10 +114,11 @@ impl AppendAck {
             of_copy,
             socket_wait_us: 0,
             disk_wait_us: 0,
+            arrived: 0,
             reject: None,
         };
         if ack.arm != 0 {
-            if heartbeat || rejects {
+            if heartbeat || parts != 0 {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
             (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
@@ -119,6 +130,12 @@ impl AppendAck {
         }
         if rejects {
             ack.reject = Some(Reject { index: from.number()?, hint: from.number()?, hint_term: from.number()? });
+        }
+        if has_arrived {
+            ack.arrived = from.number()?;
+            if ack.arrived == 0 {
+                return Err(MessageError::BadValue("index of an Append that has arrived"));
+            }
         }
         Ok(ack)
     }

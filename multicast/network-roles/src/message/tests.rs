@@ -222,6 +222,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 of_copy,
                 socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
+                arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
         },

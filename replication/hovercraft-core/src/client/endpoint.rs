@@ -120,6 +120,11 @@ impl Endpoint {
         self.core.submit_admin(now, node, body)
     }
 
+    /// Sets the minimum time before later admin requests are retransmitted.
+    pub fn set_admin_wait(&mut self, wait: std::time::Duration) {
+        self.core.set_admin_wait(wait);
+    }
+
     /// Handles the addresses that a name server states now for the nodes. The client asks them for
     /// the members when no node answers.
     pub fn set_seeds(&mut self, seeds: Vec<Address>) {

@@ -1,21 +1,24 @@
 //! Reorder buffer for Appends that cannot be accepted yet, because an earlier Append or a body is
 //! still missing (protocol.md §5.5, §7.2).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use r2p2::Instant;
 
 use crate::id::{LogIndex, Term};
-use crate::message::Append;
+use crate::message::{Append, Reject};
 
 /// Limits of [`PendingAppends`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingAppendLimits {
-    /// Maximum number of Appends. Further ones are dropped, and the leader retransmits them.
+    /// Maximum number of Appends. The last ones in the log are dropped, and the leader retransmits
+    /// them.
     pub count_max: usize,
     /// Maximum number of entries in them.
     pub entries_max: usize,
+    /// Maximum size of them with their bodies, in bytes.
+    pub bytes_max: usize,
     /// Time before a missing Append counts as lost. Multicast packets that were only reordered
     /// arrive within this time.
     pub patience: Duration,
@@ -23,7 +26,7 @@ pub struct PendingAppendLimits {
 
 impl Default for PendingAppendLimits {
     fn default() -> Self {
-        Self { count_max: 256, entries_max: 16_384, patience: Duration::from_millis(1) }
+        Self { count_max: 16_384, entries_max: 32_768, bytes_max: 32 << 20, patience: Duration::from_millis(1) }
     }
 }
 
@@ -34,39 +37,95 @@ pub struct PendingAppends {
     term: Term,
     held: BTreeMap<LogIndex, (Instant, Append)>,
     entries: usize,
+    bytes: usize,
+    /// Arrival time and `prev` of the Appends that have arrived behind a gap which is not reported
+    /// yet, oldest first.
+    unreported: VecDeque<(Instant, LogIndex)>,
 }
 
 impl PendingAppends {
     /// Creates an empty buffer.
     pub fn new(limits: PendingAppendLimits) -> Self {
-        Self { limits, term: 0, held: BTreeMap::new(), entries: 0 }
+        Self { limits, term: 0, held: BTreeMap::new(), entries: 0, bytes: 0, unreported: VecDeque::new() }
     }
 
-    /// Adds an Append of `term`, and drops those of an earlier term. Returns false if there is no
-    /// room.
+    /// Adds an Append of `term`, and drops those of an earlier term. Returns false if an Append was
+    /// dropped for lack of room.
     pub fn hold(&mut self, now: Instant, term: Term, append: Append) -> bool {
         if self.term != term && !mutated!(HeldOutliveTerm) {
             self.clear();
             self.term = term;
         }
-        let new = append.entries.0.len();
-        let at = match self.held.get(&append.prev) {
+        let prev = append.prev;
+        let at = match self.held.get(&prev) {
             // Of two Appends with the same start the longer one contains the other.
-            Some((_, old)) if old.entries.0.len() >= new => return true,
-            Some((at, old)) => {
-                self.entries -= old.entries.0.len();
-                *at
-            }
+            Some((_, old)) if old.entries.0.len() >= append.entries.0.len() => return true,
+            Some((at, _)) => *at,
             None => now,
         };
-        let count = self.held.len() + usize::from(!self.held.contains_key(&append.prev));
-        if count > self.limits.count_max || self.entries + new > self.limits.entries_max {
-            self.entries += self.held.get(&append.prev).map_or(0, |(_, old)| old.entries.0.len());
-            return false;
+        let is_new = self.take(prev).is_none();
+        if is_new && self.before(prev).is_none_or(|before| before.last() < prev) {
+            if self.unreported.len() >= self.limits.count_max {
+                self.unreported.pop_front();
+            }
+            self.unreported.push_back((now, prev));
         }
-        self.entries += new;
-        self.held.insert(append.prev, (at, append));
-        true
+        self.entries += append.entries.0.len();
+        self.bytes += append.encoded_len();
+        self.held.insert(prev, (at, append));
+        // The log needs the first Appends first. A follower that catches up would otherwise fill the
+        // buffer with the shared Appends, which are far ahead.
+        let mut has_room = true;
+        while let Some(last) = self.held.last_key_value().map(|(prev, _)| *prev).filter(|_| self.is_overfull()) {
+            self.take(last);
+            has_room = false;
+        }
+        has_room
+    }
+
+    fn is_overfull(&self) -> bool {
+        let PendingAppendLimits { count_max, entries_max, bytes_max, .. } = self.limits;
+        self.held.len() > count_max || self.entries > entries_max || self.bytes > bytes_max
+    }
+
+    /// The last Append that starts before `prev`.
+    fn before(&self, prev: LogIndex) -> Option<&Append> {
+        self.held.range(..prev).next_back().map(|(_, (_, append))| append)
+    }
+
+    /// The Append that has the entry behind `index`.
+    pub fn following(&self, index: LogIndex) -> Option<&Append> {
+        self.before(index + 1).filter(|append| append.last() > index)
+    }
+
+    /// Returns the gaps that have been open for too long, and were not returned before. `end` is
+    /// index and term of the last entry of the log.
+    pub fn take_new_gaps(&mut self, now: Instant, term: Term, end: (LogIndex, Term)) -> Vec<Reject> {
+        let due = self.unreported.partition_point(|(at, _)| now.since(*at) >= self.limits.patience);
+        let starts: Vec<LogIndex> = self.unreported.drain(..due).map(|(_, prev)| prev).collect();
+        let is_held = |prev: &LogIndex| self.term == term && self.held.contains_key(prev);
+        starts.into_iter().filter(is_held).filter_map(|prev| self.gap_before(prev, end)).collect()
+    }
+
+    /// All gaps that have been open for too long, in the order of the log. `end` is index and term
+    /// of the last entry of the log.
+    pub fn gaps(&self, now: Instant, term: Term, mut end: (LogIndex, Term)) -> impl Iterator<Item = Reject> {
+        self.held.values().take_while(move |_| self.term == term).filter_map(move |(at, append)| {
+            let (hint, hint_term) = end;
+            end = end.max((append.last(), append.entries_term));
+            let is_overdue = append.prev > hint && now.since(*at) >= self.limits.patience;
+            is_overdue.then_some(Reject { index: append.prev, hint, hint_term })
+        })
+    }
+
+    fn gap_before(&self, prev: LogIndex, end: (LogIndex, Term)) -> Option<Reject> {
+        let (hint, hint_term) = self.before(prev).map_or(end, |append| end.max((append.last(), append.entries_term)));
+        (hint < prev).then_some(Reject { index: prev, hint, hint_term })
+    }
+
+    /// Time at which [`Self::take_new_gaps`] may return a gap behind `last`, the end of the log.
+    pub fn next_new_gap(&self, last: LogIndex) -> Option<Instant> {
+        self.unreported.iter().find(|(_, prev)| *prev > last).map(|(at, _)| *at + self.limits.patience)
     }
 
     /// Takes the first Append of `term` if it starts at or before `last`, the end of the log.
@@ -117,6 +176,11 @@ impl PendingAppends {
         self.entries
     }
 
+    /// Size of these Appends in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Time at which the first gap has been open for too long. An Append that starts at or before
     /// `last` waits for a body and is not behind a gap.
     pub fn next_overdue(&self, last: LogIndex) -> Option<Instant> {
@@ -127,12 +191,17 @@ impl PendingAppends {
     /// Drops all Appends.
     pub fn clear(&mut self) {
         self.held.clear();
-        self.entries = 0;
+        self.unreported.clear();
+        (self.entries, self.bytes) = (0, 0);
     }
 
     fn take(&mut self, prev: LogIndex) -> Option<Append> {
         let (_, append) = self.held.remove(&prev)?;
         self.entries -= append.entries.0.len();
+        self.bytes -= append.encoded_len();
+        if self.held.is_empty() {
+            self.unreported.clear();
+        }
         Some(append)
     }
 }
@@ -184,10 +253,34 @@ mod tests {
         assert!(held.hold(Instant::ZERO, 1, append(3, 2)));
         assert!(!held.hold(Instant::ZERO, 1, append(5, 1)), "a third Append");
         assert!(held.hold(Instant::ZERO, 1, append(3, 3)), "the longer replaces the shorter");
-        assert!(!held.hold(Instant::ZERO, 1, append(3, 4)), "a sixth entry");
         assert_eq!((held.len(), held.entries), (2, 5));
         assert!(held.hold(Instant::ZERO, 1, append(3, 1)), "contains nothing new");
         assert_eq!((held.len(), held.entries), (2, 5));
+        assert!(!held.hold(Instant::ZERO, 1, append(1, 3)), "a sixth entry");
+        assert_eq!(held.take_ready(1, 9).map(|first| first.last()), Some(4), "the later Append has made room");
+        assert!(held.is_empty());
+    }
+
+    #[test]
+    fn bytes_at_the_limit_and_one_past_it() {
+        for (bytes_max, has_room) in [(append(1, 2).encoded_len(), true), (append(1, 2).encoded_len() - 1, false)] {
+            let mut held = PendingAppends::new(PendingAppendLimits { bytes_max, ..PendingAppendLimits::default() });
+            assert_eq!((held.hold(Instant::ZERO, 1, append(1, 2)), held.is_empty()), (has_room, !has_room));
+        }
+    }
+
+    #[test]
+    fn each_gap_is_new_once_and_is_listed_until_it_is_closed() {
+        let mut held = PendingAppends::new(PendingAppendLimits::default());
+        for prev in [4, 6, 10, 14, 12] {
+            held.hold(Instant::ZERO, 1, append(prev, 2));
+        }
+        let due = held.next_new_gap(2).unwrap();
+        let gaps = [(2, 4), (8, 10)].map(|(hint, index)| Reject { index, hint, hint_term: 1 });
+        assert_eq!([Instant::ZERO, due, due].map(|now| held.take_new_gaps(now, 1, (2, 1))), [&[], &gaps[..], &[]]);
+        assert!(held.gaps(due, 1, (2, 1)).eq(gaps) && held.gaps(due, 2, (2, 1)).eq([]));
+        held.hold(due, 1, append(8, 2));
+        assert!(held.gaps(due, 1, (2, 1)).eq([gaps[0]]));
     }
 
     fn append(prev: LogIndex, entries: usize) -> Append {

@@ -38,7 +38,7 @@ pub struct AppendEntry {
     /// The entry.
     pub entry: Entry,
     /// The body of the request in mode `raft`, and of a membership or settings in every mode. In
-    /// the other modes the clients send the requests' bodies to all nodes.
+    /// the other modes only a follower that has missed the request gets its body here.
     pub body: Option<Bytes>,
 }
 
@@ -46,6 +46,12 @@ impl Append {
     /// Index of the last entry, or `prev` if there are none.
     pub fn last(&self) -> LogIndex {
         self.prev + self.entries.0.len() as u64
+    }
+
+    /// Length of the fields after the envelope, in bytes.
+    pub fn encoded_len(&self) -> usize {
+        let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
+        super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
     }
 
     pub(super) fn emit(&self, to: &mut Writer) {

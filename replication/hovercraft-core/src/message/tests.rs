@@ -215,6 +215,7 @@ fn any_message() -> impl Strategy<Value = Message> {
                 of_copy,
                 socket_wait_us: if heartbeat { matched as u32 } else { 0 },
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
+                arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
         },

@@ -26,12 +26,19 @@ use crate::log::entry::EntryKind;
 use crate::log::pending_appends::PendingAppends;
 use crate::log::request_index::RequestIndex;
 use crate::membership::Membership;
-use crate::message::{AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message};
+use crate::message::{
+    AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message, Reject,
+};
+use crate::requests::fetcher::Missing;
+use crate::requests::repliers::QUEUE_MIN;
 
 /// Maximum number of entries by which a follower may be behind its leader when it hints at
 /// unordered requests. A leader recognises at least twice as many of its newest entries by their
 /// requests.
 const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
+
+/// Maximum number of gaps that a follower reports again after a heartbeat.
+const GAPS_MAX: usize = 16;
 
 /// State of a node as a follower.
 #[derive(Debug)]
@@ -56,6 +63,12 @@ struct InTerm {
     heartbeat_ack_due: bool,
     /// Whether an unanswered heartbeat has come to the group, and not only as a copy.
     heard_group: bool,
+    /// Last index of an Append for catching up that has arrived since the last acknowledgement.
+    arrived: LogIndex,
+    /// The gaps that the next batch reports.
+    gaps: Vec<Reject>,
+    /// Index up to which the pending Appends were searched for missing bodies.
+    searched: LogIndex,
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
     /// The last AggCommit of this term that this node could not verify. It is kept for another
@@ -111,6 +124,7 @@ impl Follower {
     /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.
     pub(super) fn drop_pending(&mut self) {
         self.pending.clear();
+        self.term.searched = 0;
     }
 
     /// Counts an Append of the leader of `term`, and returns whether a leader can have sent it. No
@@ -127,18 +141,58 @@ impl Follower {
         self.pending.take_ready(raft.term(), raft.log().last())
     }
 
-    /// Gives up on the gap in front of a pending Append, if it has lasted too long. Returns that
-    /// Append without its entries: Raft rejects it, and the leader goes back. All other pending
-    /// Appends are dropped, since they lie behind the same gap and one rejection is enough.
+    /// Notes that an Append of the leader has arrived. The next acknowledgement names it if it
+    /// serves to catch up: no shared Append has only committed entries, or bodies of requests.
+    pub(super) fn note_arrival(&mut self, append: &Append, raft: &Consensus, execution: &Execution) {
+        let Some(first) = append.entries.0.first() else { return };
+        let brings_body = first.body.is_some() && first.entry.is_request() && self.config.mode.is_spread();
+        if (append.commit >= append.last() || brings_body) && !self.is_full(raft, execution) {
+            (self.term.arrived, self.term.ack_due) = (self.term.arrived.max(append.last()), true);
+        }
+    }
+
+    /// Handles the gaps in front of pending Appends that have lasted too long.
+    ///
+    /// Once the log is known to match the leader's, the next batch reports the gaps. Before that,
+    /// the leader may be probing. The method then returns the first Append without its entries, so
+    /// that Raft rejects it, and drops the others.
     pub(super) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
+        if raft.verified() > 0 {
+            self.term.gaps.extend(self.pending.take_new_gaps(now, raft.term(), end_of(raft.log())));
+            return None;
+        }
         let append = self.pending.take_overdue(now, raft.term(), raft.log().last())?;
-        self.pending.clear();
+        self.drop_pending();
         Some(Append { entries: AppendEntries::default(), ..append })
     }
 
-    /// Time at which the gap in front of the first pending Append has lasted too long.
+    /// Time at which a gap in front of a pending Append has lasted too long.
     pub(super) fn next_overdue(&self, raft: &Consensus) -> Option<Instant> {
-        self.pending.next_overdue(raft.log().last())
+        if self.pending.is_empty() {
+            return None;
+        }
+        let last = raft.log().last();
+        if raft.verified() > 0 { self.pending.next_new_gap(last) } else { self.pending.next_overdue(last) }
+    }
+
+    /// Notes the missing bodies of the pending Appends that follow the log without a gap. Fetching
+    /// them for one Append after the other would take a round trip for each.
+    fn search_pending(&mut self, now: Instant, raft: &Consensus, bodies: &mut Bodies, out: &mut Outbox) {
+        let mut searched = self.term.searched.max(raft.log().last());
+        while let Some(append) = self.pending.following(searched).filter(|_| !mutated!(FetchesOneAppend)) {
+            if bodies.missing() + append.entries.0.len() > self.config.limits.fetch.wanted_max {
+                break;
+            }
+            for (item, index) in append.entries.0.iter().zip(append.prev + 1..) {
+                let head = &item.entry.request;
+                let is_needed = index > searched && item.body.is_none() && item.entry.needs_body();
+                if is_needed && !bodies.has(&head.identity, raft.log()) {
+                    bodies.note_missing(now, Missing::of_entry(head, index), out);
+                }
+            }
+            searched = append.last();
+        }
+        self.term.searched = searched;
     }
 
     /// Whether the leader has sent entries within the last tick, so that more are likely.
@@ -165,6 +219,7 @@ impl Follower {
         if append.prev > raft.log().last() {
             self.note_lag(now, append.prev, raft);
             self.hold(now, term, append, out);
+            self.search_pending(now, raft, bodies, out);
             return None;
         }
         let append = self.before_own_removal(after_commit(append, raft));
@@ -187,14 +242,14 @@ impl Follower {
         let missing: Vec<_> = numbered()
             .skip(taken)
             .filter(|(item, index)| !has_body(item, *index))
-            .map(|(item, index)| (item.entry.request.identity, index))
+            .map(|(item, index)| Missing::of_entry(&item.entry.request, index))
             .collect();
         let is_complete = taken == entries.len();
         if !is_complete {
-            for (identity, index) in missing {
-                bodies.note_missing(now, identity, index, None, out);
-            }
+            missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, out));
             self.hold(now, term, rest_of(&append, taken), out);
+            self.term.searched = self.term.searched.max(append.last());
+            self.search_pending(now, raft, bodies, out);
         }
         if taken == 0 && !is_complete {
             // No body is lost here, because the pending Append keeps its own copies.
@@ -275,11 +330,12 @@ impl Follower {
     }
 
     /// The pending Appends, with their limits.
-    pub(super) fn queues(&self) -> [Queue; 2] {
+    pub(super) fn queues(&self) -> [Queue; 3] {
         let limits = &self.config.limits.held;
         [
             Queue::new("pending Appends", self.pending.len(), limits.count_max),
             Queue::new("entries in pending Appends", self.pending.entries(), limits.entries_max),
+            Queue::new("bytes of pending Appends", self.pending.bytes(), limits.bytes_max),
         ]
     }
 
@@ -305,7 +361,12 @@ impl Follower {
             replica.step(|raft| raft.commit_unclamped(heartbeat.commit));
         }
         self.take_notice(heartbeat.commit, replica);
-        self.note_lag(now, heartbeat.last, replica.raft());
+        let raft = replica.raft();
+        self.note_lag(now, heartbeat.last, raft);
+        // The report of a gap may have been lost, or its repair.
+        if !self.pending.is_empty() && raft.verified() > 0 {
+            self.term.gaps = self.pending.gaps(now, raft.term(), end_of(raft.log())).take(GAPS_MAX).collect();
+        }
     }
 
     /// Handles a commit notice. Only that of the present leader in the present term counts.
@@ -419,7 +480,7 @@ impl Follower {
     /// Notes that `count` more replies were sent to clients.
     ///
     /// The leader learns that from the next acknowledgement. If none is due, one is sent at once
-    /// when a quarter of the replier's queue is free, or else a little later, so that reports do
+    /// when a quarter of the shortest queue is free, or else a little later, so that reports do
     /// not double the traffic.
     pub(super) fn note_replies(&mut self, now: Instant, count: usize) {
         let term = &mut self.term;
@@ -427,7 +488,7 @@ impl Follower {
         if term.unreported > 0 {
             term.unreported_since.get_or_insert(now);
         }
-        term.ack_due |= term.unreported >= self.config.limits.replier_queue_max.div_ceil(4);
+        term.ack_due |= term.unreported >= self.config.limits.replier_queue_max.min(QUEUE_MIN).div_ceil(4);
     }
 
     /// When sent replies must be reported at the latest.
@@ -440,6 +501,7 @@ impl Follower {
         let term = &mut self.term;
         (term.ack_due, term.heartbeat_ack_due, term.heard_group) = (false, false, false);
         (term.unreported, term.unreported_since) = (0, None);
+        term.gaps.clear();
     }
 
     /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
@@ -456,7 +518,7 @@ impl Follower {
     ) {
         let raft = replica.raft();
         let is_report_due = self.report_at().is_some_and(|at| now >= at);
-        if !self.term.ack_due && !is_report_due {
+        if !self.term.ack_due && !is_report_due && self.term.gaps.is_empty() {
             return;
         }
         let Some(leader) = raft.other_leader() else {
@@ -472,10 +534,14 @@ impl Follower {
         self.term.heard_group = false;
         // The answer to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
-        if self.acknowledge_folded(&ack, raft, peers, out) && !ack.heartbeat {
-            return;
+        if !self.acknowledge_folded(&ack, raft, peers, out) || ack.heartbeat || ack.arrived > 0 {
+            out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
         }
-        out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
+        for gap in std::mem::take(&mut self.term.gaps) {
+            let ack = AppendAck { heartbeat: false, of_copy: false, reject: Some(gap), ..ack };
+            out.counters_mut().acks_sent += 1;
+            out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
+        }
     }
 
     /// Makes an acknowledgement of the current state, which then counts as reported.
@@ -512,6 +578,7 @@ impl Follower {
             of_copy: self.term.heartbeat_ack_due && !self.term.heard_group,
             socket_wait_us: 0,
             disk_wait_us: 0,
+            arrived: std::mem::take(&mut self.term.arrived),
             reject: None,
         }
     }
@@ -536,7 +603,7 @@ impl Follower {
             return false;
         }
         let tag = peers.ack_tag(self.config.me, arm, ack.matched, raft).unwrap_or(0);
-        let ack = AppendAck { arm, epoch, tag, clock: 0, fingerprint: 0, heartbeat: false, ..*ack };
+        let ack = AppendAck { arm, epoch, tag, clock: 0, fingerprint: 0, heartbeat: false, arrived: 0, ..*ack };
         out.counters_mut().acks_sent_to_aggregator += 1;
         out.send_to_aggregator(raft.term(), &Message::AppendAck(ack));
         true
@@ -633,6 +700,11 @@ impl Follower {
             out.send(leader.node(), raft.term(), &Message::Hint(Hint { identities }));
         }
     }
+}
+
+/// Index and term of the last entry of a log.
+fn end_of(log: &Log) -> (LogIndex, Term) {
+    (log.last(), log.term_at(log.last()).unwrap_or(0))
 }
 
 /// Removes the entries up to the commit index from an Append. The `raft` crate would refuse an

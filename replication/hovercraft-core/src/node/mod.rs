@@ -745,7 +745,7 @@ impl Node {
                 Some((head, _)) if head.updates_session() => {
                     self.out.counters_mut().session_updates_ignored_not_leader += 1
                 }
-                Some((head, body)) if self.bodies.stop_fetching(&head.identity) => {
+                Some((head, body)) if self.bodies.note_fetched(now, from, &head.identity) => {
                     self.out.counters_mut().bodies_fetched += 1;
                     is_any_new = true;
                     self.take_fetched(now, head, body);
@@ -820,6 +820,7 @@ impl Node {
 
     fn handle_append(&mut self, now: Instant, from: MemberId, term: Term, append: Append) {
         if Follower::admits(term, &append, &mut self.out) && self.accepts_leader(now, from, term) {
+            self.follower.note_arrival(&append, self.replica.raft(), &self.execution);
             self.take_append(now, from, append);
             self.retry_pending_appends(now);
         }

@@ -1,14 +1,24 @@
 //! Choice of the node that answers a request, with a bounded queue per node (protocol.md §1
 //! "bounded queue", §5.3).
+//!
+//! An entry stays in its queue until it is committed, executed and reported. With a distant majority
+//! or slow disks, many entries are on that way without waiting for the replier. So the bound of each
+//! queue is a [`Window`]. It grows while entries take no longer than on an idle path, and shrinks to
+//! [`QUEUE_MIN`] when they wait.
 
 use std::collections::VecDeque;
 
-use r2p2::Address;
+use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
+use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
+use crate::flow::Queueing;
 use crate::id::{LogIndex, NodeId};
+
+/// Number of entries that the queue of a replier holds at first and at least, unless B is lower.
+pub const QUEUE_MIN: usize = 32;
 
 /// How the leader chooses the replier among the eligible nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -28,6 +38,8 @@ pub struct Repliers {
     /// B: maximum number of entries per replier that it has not reported as applied.
     queue_max: usize,
     queues: Vec<Queue>,
+    /// Number of followers in step at the last [`Self::measure`].
+    in_step: usize,
     chosen: u64,
     run: Option<Run>,
     rng: SmallRng,
@@ -52,14 +64,75 @@ struct Queue {
     applied: LogIndex,
     /// Number of the last choice that selected this node.
     last_chosen: u64,
+    window: Window,
+    /// Size of the window, as a whole number.
+    bound: usize,
+    /// The entry whose way is being timed. There is one for each round trip.
+    timed: Option<Timed>,
+    /// Number of entries that have left the queue since the last timed one.
+    reported: usize,
+    /// Times from the order of an entry to its commit.
+    commit_delay: PathDelay,
+    /// Times from the commit of an entry to the node's report.
+    report_delay: PathDelay,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Timed {
+    index: LogIndex,
+    ordered: Option<Instant>,
+    committed: Option<Instant>,
+}
+
+impl Queue {
+    fn new(node: NodeId, queue_max: usize) -> Self {
+        let min = QUEUE_MIN.min(queue_max);
+        let max = if mutated!(QueueNeverGrows) { min } else { queue_max };
+        Self {
+            node,
+            owed: VecDeque::new(),
+            applied: 0,
+            last_chosen: 0,
+            window: Window::new(WindowLimits { unit: min, initial: min, min, max }),
+            bound: min,
+            timed: None,
+            reported: 0,
+            commit_delay: PathDelay::default(),
+            report_delay: PathDelay::default(),
+        }
+    }
+
+    /// Follows the timed entry, and adapts the window when the node has reported it.
+    fn measure(&mut self, now: Instant, commit: LogIndex) {
+        let Some(timed) = &mut self.timed else { return };
+        let sent = *timed.ordered.get_or_insert(now);
+        if self.owed.len() >= self.bound {
+            self.window.admits(now, self.owed.len(), 1);
+        }
+        if timed.index <= commit {
+            timed.committed.get_or_insert(now);
+        }
+        if timed.index > self.applied {
+            return;
+        }
+        let committed = timed.committed.unwrap_or(now);
+        // An entry may wait for a sync of the disks that has just begun, and then for its own.
+        let (to_commit, base) = (committed.since(sent), self.commit_delay.base().unwrap_or_default());
+        let to_commit = to_commit.saturating_sub(base).max(to_commit.min(base));
+        let queue = Queueing::observe(&mut self.commit_delay, now, to_commit);
+        let queue = queue.max(Queueing::observe(&mut self.report_delay, now, now.since(committed)));
+        let queue = if mutated!(QueueGrowsWhenSlow) { Queueing::None } else { queue };
+        let cost = std::mem::take(&mut self.reported).min(self.bound);
+        queue.adapt(&mut self.window, now, InFlight { sent, cost, total: self.bound });
+        (self.bound, self.timed) = (self.window.size(), None);
+    }
 }
 
 impl Repliers {
     /// Creates empty queues for `nodes`.
     pub fn new(nodes: impl IntoIterator<Item = NodeId>, choice: ReplierChoice, queue_max: usize, seed: u64) -> Self {
-        let queues =
-            nodes.into_iter().map(|node| Queue { node, owed: VecDeque::new(), applied: 0, last_chosen: 0 }).collect();
-        Self { choice, queue_max, queues, chosen: 0, run: None, rng: SmallRng::seed_from_u64(seed) }
+        let queues = nodes.into_iter().map(|node| Queue::new(node, queue_max)).collect();
+        Self { choice, queue_max, queues, in_step: 0, chosen: 0, run: None, rng: SmallRng::seed_from_u64(seed) }
     }
 
     /// Replaces the set of nodes that answer. The entries of a removed node are dropped, and their
@@ -68,7 +141,7 @@ impl Repliers {
         self.queues.retain(|queue| nodes.contains(&queue.node));
         for node in nodes {
             if self.queue(*node).is_none() {
-                self.queues.push(Queue { node: *node, owed: VecDeque::new(), applied: 0, last_chosen: 0 });
+                self.queues.push(Queue::new(*node, self.queue_max));
             }
         }
     }
@@ -88,8 +161,8 @@ impl Repliers {
         writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let queue_max = if mutated!(QueueUnbounded) { usize::MAX } else { self.queue_max };
-        let room = |queue: &&mut Queue| queue.owed.len() < queue_max && eligible(queue.node);
+        let room =
+            |queue: &&mut Queue| (queue.owed.len() < queue.bound || mutated!(QueueUnbounded)) && eligible(queue.node);
         let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
         let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
         let picked = match self.choice {
@@ -122,7 +195,20 @@ impl Repliers {
             && index > queue.applied
         {
             queue.owed.push_back(index);
+            queue.timed.get_or_insert(Timed { index, ordered: None, committed: None });
         }
+    }
+
+    /// Adapts the bounds of the queues to the time that their entries take. The leader calls this
+    /// after each batch, with its commit index and the number of followers in step.
+    pub fn measure(&mut self, now: Instant, commit: LogIndex, in_step: usize) {
+        // Other followers form the majority now, and they may be further away.
+        if std::mem::replace(&mut self.in_step, in_step) != in_step {
+            for queue in &mut self.queues {
+                (queue.commit_delay, queue.report_delay) = Default::default();
+            }
+        }
+        self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
     /// Removes the entries from `index` on, because their proposal was dropped.
@@ -131,6 +217,7 @@ impl Repliers {
             while queue.owed.back().is_some_and(|owed| *owed >= index) {
                 queue.owed.pop_back();
             }
+            queue.timed.take_if(|timed| timed.index >= index);
         }
     }
 
@@ -140,6 +227,7 @@ impl Repliers {
             queue.applied = queue.applied.max(index);
             while queue.owed.front().is_some_and(|owed| *owed <= queue.applied) {
                 queue.owed.pop_front();
+                queue.reported += 1;
             }
         }
     }
@@ -166,6 +254,8 @@ impl Repliers {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -268,6 +358,32 @@ mod tests {
         }
         assert!(counts[1] > 100 && counts[2] > 100, "{counts:?}");
         assert_eq!(counts[3], 0);
+    }
+
+    /// Keeps the queue of one node full for 900 ms. A commit takes `commit_ms`, and the node executes
+    /// `rate` entries in each millisecond. Returns the greatest length of the queue.
+    fn longest_queue(queue_max: usize, commit_ms: usize, rate: u64) -> usize {
+        let (mut repliers, node) = (jbsq(queue_max), NodeId(1));
+        let (mut lasts, mut last, mut applied, mut longest) = (Vec::new(), 0, 0, 0);
+        for millis in 0..900usize {
+            let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
+            applied = commit.min(applied + rate);
+            repliers.applied(node, applied);
+            while repliers.choose(node, None, |other| other == node).is_some() {
+                last += 1;
+                repliers.announce(node, last);
+            }
+            lasts.push(last);
+            repliers.measure(Instant::ZERO + Duration::from_millis(millis as u64), commit, 2);
+            longest = longest.max(repliers.owed(node));
+        }
+        longest
+    }
+
+    #[test]
+    fn a_queue_grows_up_to_its_limit_while_commits_take_long_but_not_for_a_slow_node() {
+        assert_eq!(longest_queue(500, 30, 1000), 500);
+        assert!(longest_queue(500, 1, 1) <= QUEUE_MIN + 2, "{}", longest_queue(500, 1, 1));
     }
 
     fn jbsq(queue_max: usize) -> Repliers {

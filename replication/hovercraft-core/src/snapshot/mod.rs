@@ -32,6 +32,7 @@ pub(crate) mod blocks;
 mod memory;
 pub mod reception;
 pub mod stream;
+mod window;
 mod work;
 
 use std::io::Read;
@@ -44,6 +45,7 @@ use crate::storage::error::StorageError;
 
 pub use memory::MemoryArchive;
 pub use stream::{chunk_checksum, chunks_of};
+pub use window::ChunkWindow;
 pub use work::{ArchiveEvent, ArchiveWork, Reader, SnapshotWanted, carry_out, keep};
 
 /// Length of every chunk but the last, in bytes.

@@ -104,6 +104,11 @@ impl Connection {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
+    /// Sets the minimum time before later admin requests are retransmitted.
+    pub(super) fn set_admin_wait(&mut self, wait: Duration) {
+        self.core.set_admin_wait(wait);
+    }
+
     /// Gives up an operation, and returns whether it was in flight. It still has a completion.
     pub(super) fn cancel(&mut self, ticket: Ticket) -> bool {
         self.core.cancel(self.clock.now(), ticket)

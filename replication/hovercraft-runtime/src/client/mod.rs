@@ -224,6 +224,7 @@ impl ClientOptions {
             },
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
+            admin_max: operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,
             digest_key: self.digest_key,

@@ -14,7 +14,7 @@ use hovercraft_core::id::{LogIndex, MemberId, NodeId, Term};
 use hovercraft_core::log::settings::SETTINGS_LEN_MAX;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::service::Descriptor;
-use hovercraft_core::snapshot::{Archive, Sealed, SnapshotInfo};
+use hovercraft_core::snapshot::{Archive, ChunkWindow, Sealed, SnapshotInfo};
 use hovercraft_core::storage::StorageError;
 use prost::Message as _;
 use r2p2::client::{Outcome, SubmitError, Ticket};
@@ -636,9 +636,9 @@ impl Operator {
     }
 }
 
-/// Maximum number of chunks requested at a time. It is lower than the number that a node reads at
-/// once, so that other nodes can read too.
-const CHUNKS_IN_FLIGHT_MAX: usize = 16;
+/// Number of chunks up to which the window of a backup grows. It is lower than the number that a
+/// node reads at once, so that other nodes can read too.
+pub(super) const CHUNKS_IN_FLIGHT_MAX: usize = 512;
 /// Silence of the node after which a backup chooses its node again.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
@@ -793,9 +793,10 @@ impl Operator {
         archive.begin(info)?;
         let mut waiting = Vec::new();
         let copied = self.copy(address, info, archive, end, &mut waiting, progress);
-        for ticket in waiting {
+        for (ticket, _) in waiting {
             self.client.cancel(ticket);
         }
+        self.client.set_admin_wait(Duration::ZERO);
         copied?;
         match archive.seal()? {
             Sealed::Whole(info) => Ok(Copied { info, from: node, status: status.clone() }),
@@ -840,25 +841,34 @@ impl Operator {
         }
     }
 
-    /// Copies the chunks that the archive lacks. Leaves the unanswered requests in `waiting`.
+    /// Copies the chunks that the archive lacks. Leaves the unanswered requests in `waiting`, each
+    /// with the number of its chunk.
     fn copy(
         &mut self,
         address: Address,
         info: SnapshotInfo,
         archive: &mut dyn Archive,
         end: Instant,
-        waiting: &mut Vec<Ticket>,
+        waiting: &mut Vec<(Ticket, u64)>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
         let (mut next, mut heard_at) = (0, self.now());
+        let mut window = ChunkWindow::new(CHUNKS_IN_FLIGHT_MAX);
         while let Some(first) = archive.missing(0) {
             progress(first, info.chunks());
             if self.now() >= end {
                 return Err(BackupError::Incomplete(first * 100 / info.chunks().max(1)));
             }
-            while let Some(number) = archive.missing(next).filter(|_| waiting.len() < CHUNKS_IN_FLIGHT_MAX) {
-                let command = AdminCommand::Chunk { id: info.id, number };
-                waiting.push(self.client.submit_admin(address, command.encode()).map_err(OperatorError::from)?);
+            // The client repeats the requests for lost chunks by itself.
+            window.take_overtaken(self.now());
+            self.client.set_admin_wait(window.round_trip() * 2);
+            for _ in 0..window.room().min(CHUNKS_IN_FLIGHT_MAX - waiting.len()) {
+                let Some(number) = archive.missing(next) else { break };
+                match self.client.submit_admin(address, AdminCommand::Chunk { id: info.id, number }.encode()) {
+                    Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
+                    ticket => waiting.push((ticket.map_err(OperatorError::from)?, number)),
+                }
+                window.ask(self.now(), number);
                 next = number + 1;
             }
             if waiting.is_empty() {
@@ -866,8 +876,8 @@ impl Operator {
                 return Err(BackupError::Damaged(address));
             }
             for completion in self.client.wait(PATIENCE).map_err(OperatorError::Socket)? {
-                let Some(at) = waiting.iter().position(|ticket| *ticket == completion.ticket) else { continue };
-                waiting.swap_remove(at);
+                let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
+                window.arrived(self.now(), waiting.swap_remove(at).1);
                 let Outcome::Ok(answer) = completion.outcome else {
                     return Err(OperatorError::NoAnswer { asked: vec![address] }.into());
                 };

@@ -20,10 +20,10 @@ pub(crate) fn followers_fetch_a_body_that_only_the_leader_received() {
 }
 
 /// §7.2: a follower that is far behind gets short bodies with their entries. It fetches only those
-/// of the last burst.
+/// of the entries that it was sent while it was in step.
 #[test]
 fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
-    let mut s = Scenario::cluster(3).with(|config| config.node.limits.burst_entries_max = 16).registers();
+    let mut s = Scenario::cluster(3).with(|config| config.node.limits.in_step_entries_max = 16).registers();
     let [_, _, away] = s.cast();
     assert_eq!(s.client(0).value(Add(1, 1)), 1);
     s.lose("request").to(away);

@@ -30,6 +30,7 @@
 //! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_repeated_if_it_is_lost`
+//! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `windows`
 //! - §5.6, a replier waits for the commit index:
 //!   `messages::an_answer_does_not_wait_for_a_heartbeat`
 //! - §5.5, a report per reply doubles the datagrams of a busy group:
@@ -201,6 +202,7 @@ mod silence;
 mod strangers;
 mod time;
 mod timers_and_messages;
+mod windows;
 mod workers;
 
 #[cfg(feature = "mutations")]

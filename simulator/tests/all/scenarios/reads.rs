@@ -62,7 +62,7 @@ pub(crate) fn no_read_uses_a_log_position_from_a_deposed_leader() {
     let setup = cluster(5).with(|config| {
         // Nodes that were away catch up one entry at a time, so they pass every log position.
         // Clients do not retransmit before that.
-        config.node.limits.burst_entries_max = 1;
+        config.node.limits.catch_up_entries_max = 1;
         config.client.retransmit_min = Duration::from_millis(300);
     });
     let mut s = setup.registers();
@@ -109,7 +109,7 @@ pub(crate) fn no_read_uses_a_log_position_from_a_deposed_leader() {
 pub(crate) fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let setup = cluster(3).with(|config| {
         config.node.durable = true;
-        config.node.limits.burst_entries_max = 1;
+        config.node.limits.catch_up_entries_max = 1;
         config.client.retransmit_min = Duration::from_millis(300);
     });
     let mut s = setup.registers();

@@ -138,6 +138,8 @@ pub struct Client {
     paths: Paths,
     nonces: Nonces,
     rtt: RttEstimator,
+    /// Minimum time before the first retransmission of an admin request.
+    admin_wait: Duration,
     reassembler: Reassembler,
     output: Output,
     rng: SmallRng,
@@ -187,6 +189,7 @@ impl Client {
             paths: Paths::new(&config),
             nonces: Nonces::new(config.nonce_seed.unwrap_or(seed)),
             rtt: RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max),
+            admin_wait: Duration::ZERO,
             reassembler: Reassembler::new(config.reassembly, config.digest_key),
             output: Output::default(),
             rng,
@@ -541,6 +544,14 @@ impl Client {
         self.paths.unreached()
     }
 
+    /// Sets the minimum time before later admin requests are retransmitted, up to `retransmit_max`.
+    ///
+    /// The client does not measure their round trips, because they go to different nodes. A caller
+    /// that sends many of them to one node can.
+    pub fn set_admin_wait(&mut self, wait: Duration) {
+        self.admin_wait = wait.min(self.config.retransmit_max);
+    }
+
     /// Returns the current estimate of the retransmission timeout.
     pub fn retransmit_timeout(&self) -> Duration {
         self.rtt.timeout()
@@ -686,6 +697,8 @@ impl Client {
         let mut wait = self.rtt.timeout();
         if role.is_update() {
             wait += COLLECTED_FOR;
+        } else if role.is_admin() {
+            wait = wait.max(self.admin_wait);
         }
         self.operations.start(now, ticket, role, wait);
         self.fresh.push(ticket);

@@ -21,7 +21,7 @@ use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
 use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
-use crate::requests::fetcher::Fetcher;
+use crate::requests::fetcher::{Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet};
 
@@ -275,22 +275,19 @@ impl Bodies {
 
 /// Recovery of bodies that multicast has lost.
 impl Bodies {
-    /// Notes that a body is missing. `index` is that of its entry, 0 if there is none; `ask_first`
-    /// is a member known to have it.
-    pub(super) fn note_missing(
-        &mut self,
-        now: Instant,
-        identity: Digest,
-        index: LogIndex,
-        ask_first: Option<MemberId>,
-        out: &mut Outbox,
-    ) {
-        if !self.fetcher.wants(&identity) {
+    /// Notes that a body is missing.
+    pub(super) fn note_missing(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
+        if !self.fetcher.wants(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
         }
-        if !self.fetcher.want(now, identity, index, ask_first) {
+        if !self.fetcher.want(now, missing) {
             out.counters_mut().fetches_skipped += 1;
         }
+    }
+
+    /// Notes that the member `from` has sent a body. Returns whether it was missing.
+    pub(super) fn note_fetched(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
+        self.fetcher.received(now, from, identity)
     }
 
     /// Stops asking for a body. Returns whether it was missing.

@@ -13,6 +13,7 @@
 //! members to transfer leadership to.
 
 mod aggregation;
+mod catch_up;
 mod health;
 mod orderer;
 mod reach;
@@ -47,6 +48,8 @@ use crate::id::{LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, AppendEntry, Figures, Hint, Installed};
+use crate::requests::fetcher::Missing;
+use crate::requests::repliers::QUEUE_MIN;
 
 /// Minimum time between two log lines about a change of the version that waits. It also gives a new
 /// leader the time to hear its followers.
@@ -273,7 +276,7 @@ impl Leader {
         out.counters_mut().hints_received += 1;
         for identity in &hint.identities {
             if self.wants_hinted(now, from, identity, raft, bodies) {
-                bodies.note_missing(now, *identity, 0, Some(from), out);
+                bodies.note_missing(now, Missing::of_hint(*identity, from), out);
                 if raft.membership().may_lead(from) {
                     self.health.hinted_by(from, out.counters().client_packets_for_all);
                 }
@@ -313,20 +316,34 @@ impl Leader {
     }
 
     /// Notes the entries whose answers a failed member may have owed. A replier never owes more
-    /// than its queue holds, so only the last of its entries count.
+    /// than its queue holds, so only the last of its entries count. Of these, a client has the
+    /// answers that a later request of it acknowledges.
     pub(super) fn inherit_from(&mut self, gone: MemberId, log: &Log) {
         if !self.config.mode.is_spread() || mutated!(NobodyInherits) {
             return;
         }
         let window = self.config.limits.window_entries_max as u64;
         let recent = (log.first().max(log.last().saturating_sub(window))..=log.last()).rev();
-        let owed = recent.filter_map(|index| {
-            let record =
-                log.get(index).filter(|record| record.entry.is_request() && record.entry.replier == gone.node())?;
-            // A short log may drop the entry as soon as it is applied.
-            Some((index, (record.entry.request, record.body.clone())))
-        });
-        self.inherited.extend(owed.take(self.config.limits.replier_queue_max));
+        let (mut room, mut unacknowledged) = (self.config.limits.replier_queue_max, BTreeMap::new());
+        for (index, record) in recent.filter_map(|index| Some((index, log.get(index)?))) {
+            let (entry, head) = (&record.entry, record.entry.request);
+            if room == 0 {
+                break;
+            }
+            let is_answered =
+                head.session.filter(|_| entry.is_request() && !head.opens_session()).is_some_and(|session| {
+                    session.seq < *unacknowledged.entry(session.client).or_insert(session.first_unacked)
+                });
+            if entry.is_request() && entry.replier == gone.node() {
+                room -= 1;
+                // A short log may drop the entry as soon as it is applied. An old request for a
+                // session shows no sign of its answer, so it counts only among the last entries.
+                let is_old_opening = head.opens_session() && self.config.limits.replier_queue_max - room > QUEUE_MIN;
+                if !is_answered && !is_old_opening {
+                    self.inherited.insert(index, (head, record.body.clone()));
+                }
+            }
+        }
     }
 
     /// Removes and returns an inherited request that is `applied` by now. The leader answers it as
@@ -361,6 +378,7 @@ impl Leader {
         if out.aggregator().is_some() && aggregation.maintain(now, replicator.has_deaf_follower(), raft, peers, out) {
             replicator.repeat_now(now, aggregation, raft, out);
         }
+        orderer.repliers_mut().measure(now, raft.commit(), replicator.in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer.repliers().others_owe(config.me.node(), told, commit)

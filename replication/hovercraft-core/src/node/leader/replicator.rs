@@ -3,8 +3,8 @@
 //!
 //! A follower is *in step* while it has been sent every entry of the log. All followers in step
 //! receive new entries by one shared Append. Any other follower is brought into step by unicast:
-//! Raft first finds the last entry that both logs share, then bursts of entries follow its
-//! acknowledgements.
+//! Raft first finds the last entry that both logs share, then entries follow as fast as the window
+//! of [`CatchUp`] allows. A follower reports the gaps in what it receives, and gets only those again.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -12,17 +12,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::wire::Extensions;
-use r2p2::{Digest, Instant, RttEstimator};
+use r2p2::{Digest, Instant};
 
 use super::aggregation::Aggregation;
+use super::catch_up::CatchUp;
 use super::reach::Reach;
 use super::upgrade::Offer;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
+use crate::flow::{self, RoundTrip};
 use crate::id::{LogIndex, MemberId, NodeId};
+use crate::log::LogRecord;
 use crate::log::entry::ENTRY_LEN;
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
+    Reject,
 };
 use crate::node::clocks::Reading;
 use crate::node::election::Election;
@@ -30,8 +34,8 @@ use crate::node::output::{Destination, Outbox};
 use crate::node::replica::Replica;
 use crate::node::status::PeerStatus;
 
-/// Length in bytes up to which bodies travel with the entries for a follower that is far behind. A
-/// burst of these fits into a small socket buffer.
+/// Length in bytes up to which bodies always travel with the entries for a follower that is not in
+/// step. Asking for such a body would cost about as much.
 const SHORT_BODY_MAX: usize = 128;
 
 /// The followers of a leader, and what each of them has been sent.
@@ -127,6 +131,11 @@ impl Replicator {
         heard.filter_map(|follower| follower.hold).min()
     }
 
+    /// Number of followers that are in step.
+    pub(super) fn in_step(&self) -> usize {
+        self.followers.iter().filter(|follower| follower.in_step).count()
+    }
+
     /// Whether multicast has persistently failed to reach a follower.
     pub(crate) fn has_deaf_follower(&self) -> bool {
         self.followers.iter().any(|follower| follower.reach.is_deaf())
@@ -199,9 +208,8 @@ impl Replicator {
     /// repeated for it and it is not chosen as a replier.
     pub(crate) fn note_exit(&mut self, member: MemberId) {
         if let Some(follower) = self.follower_mut(member) {
-            follower.heard = None;
+            (follower.heard, follower.present_since) = (None, Instant::FAR_FUTURE);
             follower.fall_out_of_step();
-            follower.sent = follower.matched;
         }
     }
 
@@ -227,8 +235,16 @@ impl Replicator {
         ack: &AppendAck,
         raft: &Consensus,
     ) -> Option<AppendAck> {
-        let me = self.config.me.node();
+        let (me, elected, fresh) = (self.config.me.node(), self.elected, self.config.timing.fresh);
         let follower = self.follower_mut(from)?;
+        if now.since(follower.heard.unwrap_or(elected)) > fresh || follower.present_since > now {
+            follower.present_since = now;
+            // The window was made for a path that may have changed.
+            if !follower.in_step {
+                follower.fall_out_of_step();
+                follower.catch_up = CatchUp::new();
+            }
+        }
         follower.heard = Some(now);
         if ack.clock > 0 && (ack.heartbeat || follower.clock.is_none()) {
             follower.clock = Some(Reading::new(ack.clock, time));
@@ -255,14 +271,11 @@ impl Replicator {
         // the rejection, it would probe again, with one datagram per round trip.
         let is_replicating = raft.peer(from).is_some_and(|(_, replicating)| replicating);
         let is_gap = is_replicating && ack.reject.is_some();
-        if is_gap {
-            follower.fall_out_of_step();
-        }
         Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
     }
 
     /// Updates the leader's view of a follower after Raft has counted its acknowledgement, and
-    /// tells the follower if it needs a snapshot, or that its log matches.
+    /// tells the follower if it needs a snapshot, or that its log matches. Repairs a reported gap.
     pub(crate) fn follow_up_on_ack(
         &mut self,
         now: Instant,
@@ -278,7 +291,7 @@ impl Replicator {
         // would need.
         let is_out_of_reach = next.is_some_and(|next| next < first);
         let Some(follower) = self.follower_mut(from) else { return };
-        follower.acknowledged(now, matched);
+        follower.acknowledged(now, matched, ack.arrived);
         let needed_snapshot = follower.needs_snapshot;
         follower.needs_snapshot = matched + 1 < first && (is_out_of_reach || needed_snapshot);
         // The follower is told when it falls behind the log, and then once per heartbeat.
@@ -292,9 +305,8 @@ impl Replicator {
         follower.acknowledged_less = is_less;
         if !is_replicating {
             follower.fall_out_of_step();
-        } else if !follower.in_step && follower.repeat_at.is_none() {
-            // Entries that were sent before it fell out of step may have been lost.
-            follower.sent = follower.sent.min(matched);
+        } else if let Some(gap) = ack.reject {
+            self.repair(now, from, gap, raft, out);
         }
         if tells_behind {
             self.send_behind(from, raft, out);
@@ -316,7 +328,7 @@ impl Replicator {
     /// Adopts how far Raft has counted the log of a follower.
     pub(crate) fn follow_raft(&mut self, now: Instant, from: MemberId, raft: &Consensus) {
         if let Some(((matched, _), follower)) = raft.peer(from).zip(self.follower_mut(from)) {
-            follower.acknowledged(now, matched);
+            follower.acknowledged(now, matched, 0);
         }
     }
 
@@ -384,7 +396,8 @@ impl Replicator {
     }
 
     /// Sends everything that is new: entries to all followers in step at once, a commit notice, and
-    /// a heartbeat with the log time `time`. Followers that are not in step get their next burst.
+    /// a heartbeat with the log time `time`. Followers that are not in step get as many entries as
+    /// their windows allow.
     ///
     /// The notice is sent only if `is_awaited(told, commit)` says that a node waits for the entries
     /// between these indexes.
@@ -422,7 +435,8 @@ impl Replicator {
             if arm.is_some() {
                 aggregation.sent(now, last, persisted);
             }
-            self.send_entries(&in_step, from..=last, arm.unwrap_or(0), aggregation, raft, out);
+            let entries = Entries { range: from..=last, bytes_max: usize::MAX };
+            self.send_entries(&in_step, entries, arm.unwrap_or(0), aggregation, raft, out);
             told = true;
         }
         // Every follower has received what the aggregator has announced.
@@ -502,7 +516,7 @@ impl Replicator {
             if prev == 0 && self.snapshot_min(raft) > 0 {
                 continue;
             }
-            let appends = self.appends(prev + 1..=raft.log().last(), 1, None, raft, out);
+            let appends = self.appends(prev + 1..=raft.log().last(), 1, |_| false, raft, out);
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
             let follower = &mut self.followers[at];
             (follower.timed, follower.sent) = (None, append.last());
@@ -510,33 +524,70 @@ impl Replicator {
         }
     }
 
-    /// Sends each fresh follower that is not in step the next burst of entries, once it has
-    /// acknowledged the one before.
+    /// Sends each fresh follower that is not in step as many entries as its window has room for.
     fn catch_up(&mut self, now: Instant, raft: &Consensus, out: &mut Outbox) {
-        let (first, last, burst) = (raft.log().first(), raft.log().last(), self.config.limits.burst_entries_max);
-        let fresh = self.config.timing.fresh;
+        let (first, last) = (raft.log().first(), raft.log().last());
         for at in 0..self.followers.len() {
+            let (follower, limits) = (&mut self.followers[at], &self.config.limits);
+            if follower.in_step || !follower.is_fresh(now, self.config.timing.fresh) {
+                continue;
+            }
+            let Some((matched, true)) = raft.peer(follower.member) else { continue };
+            follower.needs_snapshot = matched + 1 < first;
+            if follower.needs_snapshot {
+                continue;
+            }
+            if follower.repeat_at.is_none() {
+                // No timeout watches the entries of a probe, so they do not count as sent.
+                follower.fall_out_of_step();
+            }
+            follower.sent = follower.sent.max(matched);
+            let range = follower.sent + 1..=last.min(matched + limits.catch_up_entries_max);
+            let entries = Entries { range, bytes_max: follower.catch_up.room(limits.held.bytes_max) };
+            let appends = self.appends_for(now, &self.followers[at], entries, raft, out);
             let follower = &mut self.followers[at];
-            if follower.in_step || !follower.is_fresh(now, fresh) || follower.matched < follower.sent {
-                continue;
-            }
-            let member = follower.member;
-            let Some((matched, true)) = raft.peer(member) else { continue };
-            if matched + 1 < first {
-                follower.needs_snapshot = true;
-                continue;
-            }
-            follower.needs_snapshot = false;
-            let end = last.min(matched + burst);
-            if end == last {
+            let end = appends.last().map(Append::last);
+            if end.unwrap_or(follower.sent) == last && last - matched <= limits.in_step_entries_max {
                 follower.in_step = true;
                 follower.hold = None;
             }
-            if end > matched {
+            if let Some(end) = end {
                 follower.was_sent(now, end);
-                self.send_entries_to(member.node(), matched + 1..=end, raft, out);
+            }
+            for append in appends {
+                follower.catch_up.sent(now, &append);
+                send_append_to(follower.member.node(), append, raft, out);
             }
         }
+    }
+
+    /// Repeats the entries of a gap that a follower reports. If they exceed its window, the follower
+    /// catches up from its last acknowledgement instead.
+    fn repair(&mut self, now: Instant, to: MemberId, gap: Reject, raft: &Consensus, out: &mut Outbox) {
+        let Some(at) = self.followers.iter().position(|follower| follower.member == to) else { return };
+        let (follower, log) = (&mut self.followers[at], raft.log());
+        let hint = if log.term_at(gap.hint) == Some(gap.hint_term) { gap.hint } else { 0 };
+        let prev = hint.max(follower.matched);
+        // A follower that catches up receives the shared Appends too. It takes the entries before
+        // them for a gap, although they are in flight or not sent yet.
+        let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
+        if prev >= end || !follower.catch_up.begin_repair(now, end, follower.timeout()) {
+            return;
+        }
+        let range = prev + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
+        let entries = Entries { range, bytes_max: follower.catch_up.window() };
+        let appends = self.appends_for(now, &self.followers[at], entries, raft, out);
+        let follower = &mut self.followers[at];
+        if !follower.in_step {
+            appends.iter().for_each(|append| follower.catch_up.lost(now, append));
+        }
+        if prev + 1 < log.first() || appends.last().map(Append::last) != Some(end) || mutated!(GapRepeatsAll) {
+            return follower.fall_out_of_step();
+        }
+        if prev == follower.matched {
+            follower.start_waiting(now);
+        }
+        appends.into_iter().for_each(|append| send_append_to(to.node(), append, raft, out));
     }
 
     /// Repeats the entries that were not acknowledged in time: by one Append for all if several
@@ -548,39 +599,42 @@ impl Replicator {
         raft: &Consensus,
         out: &mut Outbox,
     ) {
-        let (first, burst) = (raft.log().first(), self.config.limits.burst_entries_max);
+        let (first, count_max) = (raft.log().first(), self.config.limits.catch_up_entries_max);
         let fresh = self.config.timing.fresh;
         if mutated!(AppendNotRepeated) {
             self.followers.iter_mut().for_each(|follower| follower.repeat_at = None);
         }
         let mut due = Vec::new();
-        for follower in &mut self.followers {
+        for (position, follower) in self.followers.iter_mut().enumerate() {
             if follower.repeat_at.is_none_or(|at| now < at) {
                 continue;
             }
-            follower.timed = None;
             if !follower.is_fresh(now, fresh) || follower.matched + 1 < first {
                 // A silent follower catches up after it is heard again.
                 follower.fall_out_of_step();
-                follower.sent = follower.matched;
                 continue;
             }
-            follower.rtt.timed_out(follower.wait);
-            follower.wait = follower.rtt.doubled(follower.wait);
-            follower.repeat_at = Some(now + follower.wait);
-            due.push((follower.member.node(), follower.matched, follower.sent));
+            out.counters_mut().appends_retransmitted += 1;
+            let bytes_max = follower.time_out(now);
+            let range = follower.matched + 1..=follower.sent.min(follower.matched + count_max);
+            due.push((position, Entries { range, bytes_max }));
         }
-        let from = due.iter().map(|(_, matched, _)| matched + 1).min();
-        let to = due.iter().map(|(_, _, sent)| *sent).max();
-        let (Some(from), Some(to)) = (from, to) else { return };
-        out.counters_mut().appends_retransmitted += due.len() as u64;
-        if let [(node, ..)] = due[..] {
-            self.send_entries_to(node, from..=to.min(from + burst - 1), raft, out);
-        } else {
-            let nodes: Vec<NodeId> = due.iter().map(|(node, ..)| *node).collect();
+        let is_shared = |(at, _): &(usize, Entries)| self.followers[*at].in_step;
+        let (mut shared, mut single): (Vec<_>, Vec<_>) = due.into_iter().partition(is_shared);
+        if shared.len() == 1 {
+            single.append(&mut shared);
+        }
+        for (at, entries) in single {
+            let follower = &self.followers[at];
+            for append in self.appends_for(now, follower, entries, raft, out) {
+                send_append_to(follower.member.node(), append, raft, out);
+            }
+        }
+        let nodes: Vec<NodeId> = shared.iter().map(|(at, _)| self.followers[*at].member.node()).collect();
+        if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
             // Repetitions carry no arm id, so that they never depend on the aggregator.
             let arm = aggregation.arm().filter(|_| mutated!(AggregatorWaitedFor)).unwrap_or(0);
-            self.send_entries(&nodes, from..=to.min(from + burst - 1), arm, aggregation, raft, out);
+            self.send_entries(&nodes, entries, arm, aggregation, raft, out);
         }
     }
 
@@ -597,7 +651,7 @@ impl Replicator {
     fn send_entries(
         &self,
         nodes: &[NodeId],
-        range: RangeInclusive<LogIndex>,
+        Entries { range, bytes_max }: Entries,
         arm: u64,
         aggregation: &Aggregation,
         raft: &Consensus,
@@ -606,13 +660,15 @@ impl Replicator {
         match self.config.mode {
             Mode::Raft | Mode::Unreplicated => {
                 for node in nodes {
-                    self.send_entries_to(*node, range.clone(), raft, out);
+                    for append in self.appends(range.clone(), bytes_max, |_| false, raft, out) {
+                        send_append_to(*node, append, raft, out);
+                    }
                 }
             }
             Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                 // Without multicast an armed aggregator makes the copies.
                 let through_aggregator = arm != 0 && aggregation.makes_copies();
-                for append in self.appends(range, usize::MAX, None, raft, out) {
+                for append in self.appends(range, bytes_max, |_| false, raft, out) {
                     out.counters_mut().appends_shared += 1;
                     let message = Message::Append(Append { arm, ..append });
                     if through_aggregator {
@@ -625,58 +681,80 @@ impl Replicator {
         }
     }
 
-    /// Sends entries to one node.
-    fn send_entries_to(&self, node: NodeId, range: RangeInclusive<LogIndex>, raft: &Consensus, out: &mut Outbox) {
-        // Entries that are kept only for a follower with a snapshot travel with their bodies: other
-        // nodes may have dropped them already, so the follower could not fetch them.
-        let is_held = self.followers.iter().any(|follower| follower.member.node() == node && follower.hold.is_some());
-        // A follower that is far behind has probably missed the requests too. Fetching them takes a
-        // round trip per Append, and the log may grow faster than that.
-        let is_far_behind = range.start() + self.config.limits.burst_entries_max <= raft.log().last();
-        let body_max = if is_held { Some(usize::MAX) } else { is_far_behind.then_some(SHORT_BODY_MAX) };
-        for append in self.appends(range, usize::MAX, body_max, raft, out) {
-            send_append_to(node, append, raft, out);
-        }
-    }
-
-    /// Cuts a range of the log into at most `count` Appends that fit one datagram each. Bodies
-    /// of up to `body_max` bytes travel with their entries, and all of them in mode `raft`.
-    fn appends(
+    /// Makes the Appends for one follower, with the bodies that it probably lacks. Fetching them
+    /// would cost it another round trip.
+    fn appends_for(
         &self,
-        range: RangeInclusive<LogIndex>,
-        count: usize,
-        body_max: Option<usize>,
+        now: Instant,
+        follower: &Progress,
+        Entries { range, bytes_max }: Entries,
         raft: &Consensus,
         out: &Outbox,
     ) -> Vec<Append> {
-        let body_max = if self.config.mode == Mode::Raft { Some(usize::MAX) } else { body_max };
+        let kept_for = self.config.limits.unordered.age_max.saturating_sub(self.config.timing.order_age_max);
+        let is_lacking = |record: &LogRecord| {
+            let is_missed = record.at < follower.present_since || now.since(record.at) >= kept_for;
+            let is_short = !follower.in_step && record.body.len() <= SHORT_BODY_MAX;
+            // Other nodes may have dropped the entries that are kept only for a follower with a
+            // snapshot, so the follower could not fetch their bodies.
+            follower.hold.is_some() || (is_missed || is_short) && !mutated!(BodiesStayBehind)
+        };
+        self.appends(range, bytes_max, is_lacking, raft, out)
+    }
+
+    /// Cuts a range of the log into Appends that fit one datagram each, until they have `bytes_max`
+    /// bytes. The bodies that `is_lacking` accepts travel with their entries, and all of them in mode
+    /// `raft`.
+    fn appends(
+        &self,
+        range: RangeInclusive<LogIndex>,
+        bytes_max: usize,
+        is_lacking: impl Fn(&LogRecord) -> bool,
+        raft: &Consensus,
+        out: &Outbox,
+    ) -> Vec<Append> {
+        let brings_all = self.config.mode == Mode::Raft;
         let budget = entries_budget(&self.config, out.packet_max());
         let log = raft.log();
         let mut appends: Vec<Append> = Vec::new();
-        let mut len = 0;
+        let (mut len, mut total) = (0, 0);
         for index in log.first().max(*range.start())..=*range.end() {
             let Some(record) = log.get(index) else { break };
-            let is_short = body_max.is_some_and(|max| record.body.len() <= max);
-            let brings_body = is_short && record.entry.needs_body() || record.entry.brings_body();
+            let brings_body =
+                (brings_all || is_lacking(record)) && record.entry.needs_body() || record.entry.brings_body();
             let body = brings_body.then(|| record.body.clone());
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
             let fits =
                 appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
             if !fits {
-                if appends.len() == count {
+                if total >= bytes_max {
                     break;
                 }
                 let mut append = append_after(index - 1, raft);
                 append.entries_term = record.term;
                 appends.push(append);
-                len = 0;
+                (len, total) = (0, total + APPEND_LEN);
             }
-            len += item_len;
+            (len, total) = (len + item_len, total + item_len);
             if let Some(append) = appends.last_mut() {
                 append.entries.0.push(AppendEntry { entry: record.entry, body });
             }
         }
         appends
+    }
+}
+
+/// Entries to send: a range of the log, or as much of its beginning as fills `bytes_max` bytes.
+struct Entries {
+    range: RangeInclusive<LogIndex>,
+    bytes_max: usize,
+}
+
+impl Entries {
+    /// The entries of both, within the lower limit.
+    fn merge(self, other: Self) -> Self {
+        let range = *self.range.start().min(other.range.start())..=*self.range.end().max(other.range.end());
+        Self { range, bytes_max: self.bytes_max.min(other.bytes_max) }
     }
 }
 
@@ -714,6 +792,8 @@ pub(crate) struct Progress {
     reach: Reach,
     /// Time of the follower's last acknowledgement in this term.
     heard: Option<Instant>,
+    /// Time since which the follower was never silent. It has probably missed earlier requests.
+    present_since: Instant,
     /// Highest index that the follower has acknowledged.
     matched: LogIndex,
     /// Highest index that the follower has reported applied.
@@ -726,9 +806,11 @@ pub(crate) struct Progress {
     repeat_at: Option<Instant>,
     /// The wait that ends at `repeat_at`.
     wait: Duration,
-    rtt: RttEstimator,
-    /// The index whose acknowledgement is being timed, and when it was sent.
-    timed: Option<(LogIndex, Instant)>,
+    /// Time from an Append to its acknowledgement, which includes the follower's disk.
+    round_trip: RoundTrip,
+    /// The index whose acknowledgement is being timed, when it was sent, and whether it was repeated.
+    timed: Option<(LogIndex, Instant, bool)>,
+    catch_up: CatchUp,
     /// Whether the follower needs entries that the log no longer has.
     needs_snapshot: bool,
     /// Index of the snapshot that the follower receives, or has just received. The leader keeps the
@@ -781,14 +863,16 @@ impl Progress {
             member,
             reach: Reach::new(),
             heard: None,
+            present_since: Instant::ZERO,
             matched: 0,
             applied: 0,
             sent: 0,
             in_step: false,
             repeat_at: None,
             wait: min,
-            rtt: RttEstimator::new(min * 4, min, timing.append_retry_max),
+            round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max),
             timed: None,
+            catch_up: CatchUp::new(),
             needs_snapshot: false,
             hold: None,
             acknowledged_less: false,
@@ -803,36 +887,67 @@ impl Progress {
         self.heard.is_some_and(|heard| now.since(heard) <= fresh)
     }
 
-    /// Excludes the follower from the shared Append. Nothing is repeated until it is heard again.
+    /// Excludes the follower from the shared Append. It catches up from its last acknowledgement,
+    /// because later entries may have been lost.
     fn fall_out_of_step(&mut self) {
-        self.in_step = false;
-        self.repeat_at = None;
+        (self.in_step, self.sent) = (false, self.matched);
+        (self.repeat_at, self.timed) = (None, None);
+        self.catch_up.go_back(self.matched);
     }
 
     /// Notes that the entries up to `last` were sent.
     fn was_sent(&mut self, now: Instant, last: LogIndex) {
         self.sent = self.sent.max(last);
         if self.timed.is_none() {
-            self.timed = Some((last, now));
+            self.timed = Some((last, now, false));
         }
         if self.repeat_at.is_none() {
-            self.wait = self.rtt.timeout();
-            self.repeat_at = Some(now + self.wait);
+            self.start_waiting(now);
         }
     }
 
-    /// Notes that the follower has acknowledged the entries up to `matched`.
-    fn acknowledged(&mut self, now: Instant, matched: LogIndex) {
-        if matched > self.matched {
-            self.matched = matched;
-            self.wait = self.rtt.timeout();
-            self.repeat_at = Some(now + self.wait);
+    /// Time in which the follower should acknowledge an Append.
+    fn timeout(&self) -> Duration {
+        let timeout = self.round_trip.timeout();
+        if self.catch_up.is_under_way() { timeout.max(self.catch_up.round_trip() * 5 / 4) } else { timeout }
+    }
+
+    /// Gives the follower a whole timeout from now on.
+    fn start_waiting(&mut self, now: Instant) {
+        let least = if self.in_step { Duration::ZERO } else { self.catch_up.timeout() };
+        self.wait = self.timeout().max(least);
+        self.repeat_at = Some(now + self.wait);
+    }
+
+    /// Notes that the follower has acknowledged nothing in time. Returns how many bytes of the
+    /// unacknowledged entries to repeat.
+    fn time_out(&mut self, now: Instant) -> usize {
+        if let Some((.., was_repeated)) = &mut self.timed {
+            *was_repeated = true;
         }
-        if let Some((index, at)) = self.timed
+        self.wait = self.round_trip.timed_out(self.wait);
+        self.repeat_at = Some(now + self.wait);
+        let Some(prev) = self.catch_up.timed_out(now).filter(|_| !self.in_step) else { return flow::INITIAL };
+        // The window sends the Appends in flight again. Of those that have arrived, one is enough to
+        // make the follower ask for missing bodies again.
+        self.sent = prev.max(self.matched);
+        1
+    }
+
+    /// Notes that the follower has acknowledged the entries up to `matched`, and has received an
+    /// Append that ends at `arrived`.
+    fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) {
+        if let Some((index, at, was_repeated)) = self.timed
             && matched >= index
         {
-            self.rtt.sample(now.since(at));
+            self.round_trip.answered(now.since(at), was_repeated);
             self.timed = None;
+        }
+        if self.catch_up.acknowledged(now, matched, arrived) || matched > self.matched {
+            self.matched = self.matched.max(matched);
+            if self.matched < self.sent {
+                self.start_waiting(now);
+            }
         }
         if self.matched >= self.sent {
             self.repeat_at = None;

@@ -1,26 +1,27 @@
 //! Receives a snapshot (protocol.md §7.4): from one source at a time, followers before the leader,
 //! a window of chunks at a time.
 //!
-//! A chunk stays in the window until the archive has it, so neither the network nor the disk gets
-//! more than it can take. Chunks that do not arrive are asked for again after an adaptive time. A
+//! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also counts those that the
+//! archive is writing. A chunk is asked for again when later ones overtake it, or after a timeout. A
 //! source that stays silent or does not have the snapshot is replaced. The transfer of the same
 //! snapshot goes on with the next source; another one begins only if no source has the snapshot any
 //! longer. The archive checks the contents when the snapshot is complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use r2p2::{Instant, RttEstimator};
+use r2p2::Instant;
 
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
+use crate::flow::RoundTrip;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{CHUNKS_MAX, Message, Receiving, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::node::execution::Execution;
 use crate::node::output::Outbox;
 use crate::node::status::Queue;
-use crate::snapshot::{ArchiveWork, Received, Sealed, SnapshotInfo, chunk_checksum};
+use crate::snapshot::{ArchiveWork, ChunkWindow, Received, Sealed, SnapshotInfo, chunk_checksum};
 
 /// Maximum number of chunks in flight from a source that has missed its last deadline.
 const PROBE: usize = 2;
@@ -137,7 +138,7 @@ impl Transfer {
     ) {
         let SnapshotChunk { info, chunk } = message;
         let useful_from = useful_from(raft, execution);
-        let window = self.config.limits.snapshots.chunks_in_flight_max as u64;
+        let chunks_max = self.config.limits.snapshots.chunks_in_flight_max;
         let number = chunk.number;
         let me = self.config.me;
         let Some(receiver) = &mut self.receiver else {
@@ -158,7 +159,7 @@ impl Transfer {
                 out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
-            receiver.chunks = Some(Chunks::new(now, info, window));
+            receiver.chunks = Some(Chunks::new(receiver.first_asked, info, chunks_max));
             out.archive(ArchiveWork::Begin(info));
         }
         let Some(chunks) = &mut receiver.chunks else { return };
@@ -169,16 +170,16 @@ impl Transfer {
             self.change_source(now, true, out);
             return;
         }
-        let asked = chunks.asked.get(&number).copied().filter(|_| chunks.info == info);
-        if asked.is_some() {
-            chunks.asked.remove(&number);
-        } else if chunks.info != info || !chunks.again.remove(&number) {
+        if chunks.info != info || !chunks.window.awaits(number) && !chunks.again.remove(&number) {
             out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
             return;
         }
         out.counters_mut().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
-        receiver.answered(now, asked.filter(|(_, is_first)| *is_first).map(|(at, _)| at));
+        let round_trip = chunks.window.arrived(now, number);
+        let overtaken = chunks.window.take_overtaken(now);
+        out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
+        receiver.answered(now, round_trip);
         out.archive(ArchiveWork::Receive(chunk));
         if is_new {
             self.report_receiving(raft, out);
@@ -282,8 +283,8 @@ impl Transfer {
         let Some(receiver) = &self.receiver else { return Ok(()) };
         invariant!(receiver.source().is_some(), "a snapshot is received from no source");
         let Some(chunks) = &receiver.chunks else { return Ok(()) };
-        let last = chunks.asked.keys().chain(&chunks.again).chain(&chunks.writing).max();
-        invariant!(last.is_none_or(|last| *last < chunks.info.chunks()), "chunk {last:?} is beyond the snapshot");
+        let last = chunks.again.iter().chain(&chunks.writing).copied().chain(chunks.window.highest()).max();
+        invariant!(last.is_none_or(|last| last < chunks.info.chunks()), "chunk {last:?} is beyond the snapshot");
         Ok(())
     }
 
@@ -333,28 +334,31 @@ impl Transfer {
         if !std::mem::take(&mut receiver.is_resting) {
             receiver.failed();
             if let Some(chunks) = &mut receiver.chunks {
-                out.counters_mut().snapshot_chunks_timed_out += chunks.forget_asked();
+                let lost = chunks.window.take_all(now);
+                out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(lost);
             }
             if receiver.attempts > ATTEMPTS_MAX {
                 self.change_source(now, false, out);
             }
         }
-        let window = self.config.limits.snapshots.chunks_in_flight_max;
+        let count = ChunkWindow::new(self.config.limits.snapshots.chunks_in_flight_max).room() as u32;
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.is_resting && now < receiver.ask_at || receiver.chunks.is_some() {
             return;
         }
         receiver.is_resting = false;
         receiver.asked(now);
+        if receiver.attempts == 0 {
+            receiver.first_asked = now;
+        }
         let Some(source) = receiver.source() else { return };
-        let fetch = SnapshotFetch { id: 0, min: receiver.min, first: 0, count: (window as u32).min(CHUNKS_MAX) };
+        let fetch = SnapshotFetch { id: 0, min: receiver.min, first: 0, count };
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
     }
 
     /// Asks the source for as many chunks as the window has room for, or lets the archive check a
     /// complete snapshot.
     fn fill_window(&mut self, now: Instant, term: Term, out: &mut Outbox) {
-        let window = self.config.limits.snapshots.chunks_in_flight_max;
         let Some(receiver) = &mut self.receiver else { return };
         if receiver.is_resting && now >= receiver.ask_at {
             receiver.is_resting = false;
@@ -366,17 +370,14 @@ impl Transfer {
             out.archive(ArchiveWork::Seal);
             return;
         }
-        let window = if receiver.attempts > 0 { window.min(PROBE) } else { window };
-        let room = window.saturating_sub(chunks.in_flight());
-        // Chunks are asked for in groups, because every question is a datagram too.
-        let is_low = room * 4 >= window || chunks.asked.is_empty();
-        let numbers = if is_low { chunks.take(room) } else { Vec::new() };
+        let chunks_max = if receiver.attempts > 0 { chunks.max.min(PROBE) } else { chunks.max };
+        let numbers = chunks.take(chunks.window.room().min(chunks_max.saturating_sub(chunks.in_flight())));
         if numbers.is_empty() {
             return;
         }
-        let is_first = chunks.asked.is_empty();
+        let is_first = chunks.window.in_flight() == 0;
         for number in &numbers {
-            chunks.asked.insert(*number, (now, receiver.attempts == 0));
+            chunks.window.ask(now, *number);
         }
         let (id, min) = (chunks.info.id, receiver.min);
         if is_first {
@@ -428,10 +429,12 @@ struct Receiver {
     soons_max: u32,
     /// Number of sources in this round that have reached `soons_max`.
     slow: usize,
-    rtt: RttEstimator,
+    rtt: RoundTrip,
     wait: Duration,
     /// When the next attempt begins, if nothing arrives before.
     ask_at: Instant,
+    /// Time of the first question for any snapshot that the source has not answered.
+    first_asked: Instant,
     /// Whether nothing may be asked for before `ask_at`.
     is_resting: bool,
     /// State of the chunks, once a source has said which snapshot it has.
@@ -454,6 +457,7 @@ impl Receiver {
             wait: rtt.timeout(),
             rtt,
             ask_at: now,
+            first_asked: now,
             is_resting: true,
             chunks: None,
         }
@@ -462,7 +466,7 @@ impl Receiver {
     /// When the next attempt is due, if nothing arrives before.
     fn next_due(&self) -> Option<Instant> {
         // The archive answers by itself, so chunks that it is writing need no timeout.
-        let waits = self.is_resting || self.chunks.as_ref().is_none_or(|chunks| !chunks.asked.is_empty());
+        let waits = self.is_resting || self.chunks.as_ref().is_none_or(|chunks| chunks.window.in_flight() > 0);
         waits.then_some(self.ask_at)
     }
 
@@ -484,11 +488,10 @@ impl Receiver {
         self.ask_at = now + self.wait;
     }
 
-    /// Notes that the source has sent a chunk. `asked_at` is when it was asked for, if that was the
-    /// first time.
-    fn answered(&mut self, now: Instant, asked_at: Option<Instant>) {
-        if let Some(at) = asked_at {
-            self.rtt.sample(now.since(at));
+    /// Notes that the source has sent a chunk, with its round trip if that is known.
+    fn answered(&mut self, now: Instant, round_trip: Option<Duration>) {
+        if let Some(round_trip) = round_trip {
+            self.rtt.answered(round_trip, false);
         }
         (self.vain, self.is_missing, self.attempts, self.soons) = (0, false, 0, 0);
         (self.soons_max, self.slow) = (SOONS_MAX, 0);
@@ -518,9 +521,9 @@ impl Receiver {
     /// Notes that the source has not answered in time.
     fn failed(&mut self) {
         self.attempts += 1;
+        let doubled = self.rtt.timed_out(self.wait);
         if self.attempts > 1 {
-            self.rtt.timed_out(self.wait);
-            self.wait = self.rtt.doubled(self.wait);
+            self.wait = doubled;
         }
     }
 
@@ -534,7 +537,8 @@ impl Receiver {
         (self.vain, self.attempts, self.soons) = (self.vain + 1, 0, 0);
         self.is_missing |= is_missing;
         if let Some(chunks) = &mut self.chunks {
-            chunks.forget_asked();
+            let asked = chunks.window.change_source(chunks.max);
+            chunks.ask_again(asked);
         }
         self.rtt = initial_rtt();
         self.wait = self.rtt.timeout();
@@ -552,8 +556,8 @@ impl Receiver {
 }
 
 /// The estimate for a source that has not answered yet.
-fn initial_rtt() -> RttEstimator {
-    RttEstimator::new(WAIT_MIN * 8, WAIT_MIN, WAIT_MAX)
+fn initial_rtt() -> RoundTrip {
+    RoundTrip::new(WAIT_MIN * 8, WAIT_MIN, WAIT_MAX)
 }
 
 /// State of the chunks of the snapshot that is being received.
@@ -562,8 +566,10 @@ struct Chunks {
     info: SnapshotInfo,
     /// The first chunk that was never asked for.
     next: u64,
-    /// Chunks in flight: when each was asked for, and whether for the first time.
-    asked: BTreeMap<u64, (Instant, bool)>,
+    /// Maximum number of chunks that are in flight or being written.
+    max: usize,
+    /// The chunks in flight.
+    window: ChunkWindow,
     /// Chunks to ask for again.
     again: BTreeSet<u64>,
     /// Chunks that the archive is writing.
@@ -574,30 +580,22 @@ struct Chunks {
 
 impl Chunks {
     /// State after the first answer to a question for any snapshot, which has also asked for the
-    /// first `window` chunks.
-    fn new(now: Instant, info: SnapshotInfo, window: u64) -> Self {
-        let next = info.chunks().min(window);
-        Self {
-            info,
-            next,
-            asked: (0..next).map(|number| (number, (now, false))).collect(),
-            again: BTreeSet::new(),
-            writing: BTreeSet::new(),
-            is_sealing: false,
-        }
+    /// chunks of a first window.
+    fn new(asked_at: Instant, info: SnapshotInfo, max: usize) -> Self {
+        let mut window = ChunkWindow::new(max);
+        let next = info.chunks().min(window.room() as u64);
+        (0..next).for_each(|number| window.ask(asked_at, number));
+        Self { info, next, max, window, again: BTreeSet::new(), writing: BTreeSet::new(), is_sealing: false }
     }
 
     fn in_flight(&self) -> usize {
-        self.asked.len() + self.writing.len()
+        self.window.in_flight() + self.writing.len()
     }
 
-    /// Gives up waiting for the chunks in flight; they are asked for again. Returns how many there
-    /// were.
-    fn forget_asked(&mut self) -> u64 {
-        let asked = std::mem::take(&mut self.asked);
-        let count = asked.len() as u64;
-        self.again.extend(asked.into_keys());
-        count
+    /// Notes chunks that must be asked for again. Returns how many they are.
+    fn ask_again(&mut self, numbers: Vec<u64>) -> u64 {
+        self.again.extend(&numbers);
+        numbers.len() as u64
     }
 
     /// The next chunks to ask for, at most `count`.
@@ -615,7 +613,7 @@ impl Chunks {
 
     /// Whether the archive has every chunk.
     fn is_complete(&self) -> bool {
-        self.next >= self.info.chunks() && self.asked.is_empty() && self.again.is_empty() && self.writing.is_empty()
+        self.next >= self.info.chunks() && self.in_flight() == 0 && self.again.is_empty()
     }
 }
 

@@ -1,0 +1,210 @@
+//! The parts that all bulk flows between nodes share: catching up, fetching bodies, and copying
+//! snapshots (protocol.md §7.1, §7.2, §7.4).
+//!
+//! A [`Flow`] limits the bytes in flight with the controller of [`r2p2::congestion`]. A
+//! [`RoundTrip`] says how long to wait for an answer.
+
+use std::time::Duration;
+
+use r2p2::congestion::{InFlight, PathDelay, TARGET_DELAY, Window, WindowLimits};
+use r2p2::{Instant, RttEstimator};
+
+/// Maximum number of bytes in flight in one flow: 1 Gbit/s with a round trip of 67 ms.
+pub(crate) const FLOW_BYTES_MAX: usize = 8 << 20;
+
+/// Bytes in flight at the start. They occupy a link of 10 Mbit/s for half an election timeout.
+pub(crate) const INITIAL: usize = 64 << 10;
+
+/// Growth in bytes for each round trip. If 1 % of the datagrams are lost at random, growth and loss
+/// balance at half a megabyte in flight or more.
+const UNIT: usize = 32 << 10;
+
+/// Bytes that may be in flight however long the queues are, so that clients cannot starve a flow.
+const MIN: usize = 8 << 10;
+
+/// Maximum number of bytes by which one lost message shrinks the window. One lost datagram loses a
+/// whole message, so random loss would otherwise allow only one long message in each round trip.
+const LOSS_MAX: usize = 8 << 10;
+
+/// Longest wait for an answer, however long the round trip is.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The meaning of one round trip for a window.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) enum Queueing {
+    /// The message is not known to have waited, so the window may grow.
+    #[default]
+    None,
+    /// The message has waited, perhaps only for a burst. The window stays as it is: it would
+    /// multiply before the queue counts as standing.
+    Begun,
+    /// The path has a standing queue with this excess, so the window shrinks.
+    Standing(Duration),
+}
+
+impl Queueing {
+    /// Records a round trip of a path, and returns its meaning.
+    pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
+        let excess = path.observe(now, round_trip);
+        let has_waited =
+            round_trip > TARGET_DELAY && path.base().is_some_and(|base| round_trip > base + base / 8 + TARGET_DELAY);
+        excess.map_or(if has_waited { Self::Begun } else { Self::None }, Self::Standing)
+    }
+
+    /// Adapts a window to a message that has arrived.
+    pub(crate) fn adapt(self, window: &mut Window, now: Instant, message: InFlight) {
+        match self {
+            Self::None => window.acknowledged(now, message, None),
+            Self::Begun => {}
+            Self::Standing(excess) => window.acknowledged(now, message, Some(excess)),
+        }
+    }
+}
+
+/// The bytes that one flow has in flight, and their limit.
+#[derive(Debug)]
+pub(crate) struct Flow {
+    window: Window,
+    in_flight: usize,
+}
+
+impl Flow {
+    /// Creates an idle flow whose window grows to at most `bytes_max`.
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        let max = if mutated!(FlowWindowFixed) { bytes_max.min(INITIAL) } else { bytes_max };
+        let limits = WindowLimits { unit: UNIT, initial: INITIAL, min: MIN.min(max), max };
+        Self { window: Window::new(limits), in_flight: 0 }
+    }
+
+    /// Size of the window in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.window.size()
+    }
+
+    /// Number of bytes that the window has room for. The last message may exceed them.
+    pub(crate) fn room(&self) -> usize {
+        self.size().saturating_sub(self.in_flight)
+    }
+
+    /// Notes that a message of `len` bytes is in flight.
+    pub(crate) fn sent(&mut self, now: Instant, len: usize) {
+        self.in_flight += len;
+        // The window grows only if it has no room for another such message.
+        self.window.admits(now, self.in_flight, len);
+    }
+
+    /// Ends the flight of a message that has arrived.
+    pub(crate) fn arrived(&mut self, now: Instant, sent: Instant, len: usize, queue: Queueing) {
+        let queue = if mutated!(FlowIgnoresQueue) { Queueing::None } else { queue };
+        queue.adapt(&mut self.window, now, InFlight { sent, cost: len, total: self.in_flight });
+        self.forget(len);
+    }
+
+    /// Shrinks the window for a lost message. The call does not end the message's flight.
+    pub(crate) fn lost(&mut self, now: Instant, sent: Instant, len: usize) {
+        self.window.lost(now, InFlight { sent, cost: len.min(LOSS_MAX), total: self.in_flight });
+    }
+
+    /// Ends the flight of `len` bytes, and leaves the window as it is.
+    pub(crate) fn forget(&mut self, len: usize) {
+        self.in_flight -= len;
+    }
+}
+
+/// The time to wait for the answer of one node. It follows the measured round trip.
+#[derive(Debug)]
+pub(crate) struct RoundTrip {
+    estimator: RttEstimator,
+    /// Longest wait for a node whose round trip is less than half as long.
+    near_wait_max: Duration,
+    /// The latest round trip of a message that was sent once.
+    measured: Duration,
+    /// A time that the round trip probably does not exceed.
+    bound: Duration,
+}
+
+impl RoundTrip {
+    /// Creates an estimate that waits for `initial` until the first answer, and never less than
+    /// `min`. Waits double up to `near_wait_max`, or up to two round trips if that is longer.
+    pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
+        let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
+        Self { estimator, near_wait_max, measured: Duration::ZERO, bound: Duration::ZERO }
+    }
+
+    /// Time to wait for the answer to a message that is sent now.
+    pub(crate) fn timeout(&self) -> Duration {
+        // On a steady path the estimator leaves no margin.
+        self.estimator.timeout().max(self.measured + self.measured / 4).min(self.wait_max())
+    }
+
+    /// Records an answer that came `elapsed` after the first copy of its message.
+    ///
+    /// If the message was repeated, the round trip may be shorter. Such answers still raise the
+    /// longest wait step by step. Otherwise every message to a distant node would be repeated, and
+    /// its round trip would never be measured.
+    pub(crate) fn answered(&mut self, elapsed: Duration, was_repeated: bool) {
+        if was_repeated {
+            let before = self.bound.max(self.near_wait_max);
+            self.bound = elapsed.min(before + before / 4);
+        } else {
+            self.estimator.sample(elapsed);
+            (self.measured, self.bound) = (elapsed, elapsed);
+        }
+    }
+
+    /// Records that no answer came within `waited`. Returns the next wait.
+    pub(crate) fn timed_out(&mut self, waited: Duration) -> Duration {
+        self.estimator.timed_out(waited);
+        self.estimator.doubled(waited).min(self.wait_max())
+    }
+
+    fn wait_max(&self) -> Duration {
+        if mutated!(TimeoutsIgnoreDistance) { self.near_wait_max } else { self.near_wait_max.max(self.bound * 2) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Sends a message until its answer comes after `round_trip`. Returns the number of repetitions.
+    fn exchange(estimate: &mut RoundTrip, round_trip: Duration) -> usize {
+        let mut wait = estimate.timeout();
+        let (mut waited, mut repeats) = (wait, 0);
+        while waited < round_trip {
+            wait = estimate.timed_out(wait);
+            (waited, repeats) = (waited + wait, repeats + 1);
+        }
+        estimate.answered(round_trip, repeats > 0);
+        repeats
+    }
+
+    #[test]
+    fn repetitions_end_after_a_few_exchanges_when_a_node_has_moved_far_away() {
+        let mut estimate = RoundTrip::new(4 * MS, MS, 50 * MS);
+        assert_eq!(exchange(&mut estimate, MS / 10), 0);
+        let repeats: Vec<usize> = (0..30).map(|_| exchange(&mut estimate, 200 * MS)).collect();
+        assert!(repeats[0] > 0 && repeats[6..].iter().all(|count| *count == 0), "{repeats:?}");
+    }
+
+    #[test]
+    fn the_wait_for_a_silent_near_node_stops_doubling() {
+        let mut estimate = RoundTrip::new(4 * MS, MS, 50 * MS);
+        estimate.answered(MS / 10, false);
+        assert_eq!((0..20).fold(MS, |wait, _| estimate.timed_out(wait)), 50 * MS);
+    }
+
+    #[test]
+    fn a_full_window_doubles_up_to_its_limit() {
+        let mut flow = Flow::new(5 * INITIAL);
+        let sizes = [(); 3].map(|()| {
+            let len = flow.room();
+            flow.sent(Instant::ZERO, len);
+            flow.arrived(Instant::ZERO, Instant::ZERO, len, Queueing::None);
+            flow.size() / INITIAL
+        });
+        assert_eq!(sizes, [2, 4, 5]);
+    }
+}

@@ -1,0 +1,209 @@
+//! The window of a follower that catches up (protocol.md §7.2).
+//!
+//! An Append is *in flight* until the follower reports that it or a later one has arrived. That
+//! report waits neither for the follower's disk nor for a gap in its log, so it measures the path
+//! alone. The follower reports its gaps separately, and the leader repeats only those.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::congestion::PathDelay;
+
+use crate::flow::{FLOW_BYTES_MAX, Flow, Queueing};
+use crate::id::LogIndex;
+use crate::message::Append;
+
+/// Minimum time before the Appends in flight count as lost. One long body occupies a narrow link for
+/// several milliseconds.
+const WAIT_MIN: Duration = Duration::from_millis(10);
+
+/// Time before the first Appends count as lost. A false alarm would stop the doubling of the window
+/// for a second.
+const WAIT_FIRST: Duration = Duration::from_millis(250);
+
+/// The Appends that the leader has sent to one follower to bring it into step.
+#[derive(Debug)]
+pub(super) struct CatchUp {
+    flow: Flow,
+    path: PathDelay,
+    /// The Appends in flight, in the order of the log.
+    flying: VecDeque<Sent>,
+    /// Last index and length of each Append that the follower has not acknowledged.
+    unacknowledged: VecDeque<(LogIndex, usize)>,
+    /// Sum of these lengths. The follower may have to keep that much behind a gap.
+    unacknowledged_len: usize,
+    /// Highest index that was ever sent.
+    highest: LogIndex,
+    /// When the latest Append that has arrived was sent.
+    arrived_sent: Instant,
+    /// Round trip of that Append.
+    round_trip: Option<Duration>,
+    /// When each gap was last repaired, by its last index.
+    repairs: BTreeMap<LogIndex, Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    prev: LogIndex,
+    last: LogIndex,
+    len: usize,
+    at: Instant,
+    /// Whether the entries were sent before, so that a report may be about the earlier copy.
+    is_repeated: bool,
+}
+
+impl CatchUp {
+    /// Creates the state of a follower that was sent nothing.
+    pub(super) fn new() -> Self {
+        Self {
+            flow: Flow::new(FLOW_BYTES_MAX),
+            path: PathDelay::default(),
+            flying: VecDeque::new(),
+            unacknowledged: VecDeque::new(),
+            unacknowledged_len: 0,
+            highest: 0,
+            arrived_sent: Instant::ZERO,
+            round_trip: None,
+            repairs: BTreeMap::new(),
+        }
+    }
+
+    /// Size of the window in bytes.
+    pub(super) fn window(&self) -> usize {
+        self.flow.size()
+    }
+
+    /// Number of bytes that may be sent now to a follower that can keep `held_max` bytes.
+    pub(super) fn room(&self, held_max: usize) -> usize {
+        self.flow.room().min(held_max.saturating_sub(self.unacknowledged_len))
+    }
+
+    /// Time after which the Appends in flight count as lost, if none arrives.
+    pub(super) fn timeout(&self) -> Duration {
+        self.round_trip.map_or(WAIT_FIRST, |round_trip| WAIT_MIN.max(round_trip * 2))
+    }
+
+    /// Whether the follower has yet to acknowledge one of the Appends.
+    pub(super) fn is_under_way(&self) -> bool {
+        !self.unacknowledged.is_empty()
+    }
+
+    /// Latest round trip of an Append, or zero if none has arrived.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.round_trip.unwrap_or_default()
+    }
+
+    /// The index before the first entry in flight; `None` if no Append is in flight.
+    pub(super) fn flying_after(&self) -> Option<LogIndex> {
+        self.flying.front().map(|sent| sent.prev)
+    }
+
+    /// Notes that an Append is in flight. It must follow the one before.
+    pub(super) fn sent(&mut self, now: Instant, append: &Append) {
+        let (prev, last, len) = (append.prev, append.last(), append.encoded_len());
+        self.flying.push_back(Sent { prev, last, len, at: now, is_repeated: prev < self.highest });
+        self.highest = self.highest.max(last);
+        self.unacknowledged.push_back((last, len));
+        self.unacknowledged_len += len;
+        self.flow.sent(now, len);
+    }
+
+    /// Notes that the follower has persisted the entries up to `matched`, and has received an
+    /// Append that ends at `arrived`. Returns whether the flight of an Append has ended.
+    pub(super) fn acknowledged(&mut self, now: Instant, matched: LogIndex, arrived: LogIndex) -> bool {
+        while self.repairs.first_key_value().is_some_and(|(last, _)| *last <= matched) {
+            self.repairs.pop_first();
+        }
+        while let Some(&(_, len)) = self.unacknowledged.front().filter(|(last, _)| *last <= matched) {
+            self.unacknowledged.pop_front();
+            self.unacknowledged_len -= len;
+        }
+        if self.flying.is_empty() {
+            return false;
+        }
+        let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
+        let timed = named.filter(|sent| !sent.is_repeated);
+        let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
+        let end = matched.max(named.map_or(0, |sent| sent.last));
+        let count = self.flying.partition_point(|sent| sent.last <= end);
+        for sent in self.flying.drain(..count) {
+            self.flow.arrived(now, sent.at, sent.len, queue);
+            (self.arrived_sent, self.round_trip) = (sent.at, Some(now.since(sent.at)));
+        }
+        count > 0
+    }
+
+    /// Returns whether to repair the gap that ends at `last`. The follower reports a gap again and
+    /// again, so the last repair gets the time `wait` to arrive.
+    pub(super) fn begin_repair(&mut self, now: Instant, last: LogIndex, wait: Duration) -> bool {
+        let is_due = self.repairs.get(&last).is_none_or(|at| now.since(*at) >= wait);
+        if is_due {
+            self.repairs.insert(last, now);
+        }
+        is_due
+    }
+
+    /// Shrinks the window for an Append in a gap.
+    pub(super) fn lost(&mut self, now: Instant, append: &Append) {
+        self.flow.lost(now, self.arrived_sent, append.encoded_len());
+    }
+
+    /// Takes all Appends in flight for lost. Returns the index before their first entry; `None` if
+    /// there are none.
+    pub(super) fn timed_out(&mut self, now: Instant) -> Option<LogIndex> {
+        let prev = self.flying_after()?;
+        for sent in &self.flying {
+            self.flow.lost(now, sent.at, sent.len);
+        }
+        self.go_back(prev);
+        Some(prev)
+    }
+
+    /// Forgets the Appends in flight and all others behind `index`, because they are sent again.
+    pub(super) fn go_back(&mut self, index: LogIndex) {
+        self.flow.forget(self.flying.drain(..).map(|sent| sent.len).sum());
+        while let Some(&(_, len)) = self.unacknowledged.back().filter(|(last, _)| *last > index) {
+            self.unacknowledged.pop_back();
+            self.unacknowledged_len -= len;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Three Appends of ten entries are in flight. Also returns the length of one.
+    fn sending() -> (CatchUp, usize) {
+        let mut catch_up = CatchUp::new();
+        let appends = [0, 10, 20].map(|prev| append(prev, blanks(10)));
+        appends.iter().for_each(|append| catch_up.sent(START, append));
+        (catch_up, appends[0].encoded_len())
+    }
+
+    #[test]
+    fn appends_behind_a_gap_leave_the_window_but_take_room_in_the_follower() {
+        let (mut catch_up, len) = sending();
+        assert!(!catch_up.acknowledged(at(1), 0, 25), "no Append in flight ends there");
+        assert!(catch_up.acknowledged(at(1), 0, 20));
+        assert_eq!((catch_up.flying_after(), catch_up.room(usize::MAX)), (Some(20), catch_up.window() - len));
+        assert_eq!([3 * len, 3 * len + 1].map(|held_max| catch_up.room(held_max)), [0, 1]);
+    }
+
+    #[test]
+    fn a_timeout_loses_only_the_appends_in_flight() {
+        let (mut catch_up, len) = sending();
+        let before = catch_up.window();
+        catch_up.acknowledged(at(1), 10, 10);
+        assert_eq!([catch_up.timed_out(at(9)), catch_up.timed_out(at(9))], [Some(10), None]);
+        assert_eq!(catch_up.room(usize::MAX), before - 2 * len);
+    }
+
+    #[test]
+    fn a_gap_is_repaired_once_in_each_round_trip() {
+        let (mut catch_up, wait) = (CatchUp::new(), Duration::from_millis(60));
+        assert_eq!([0, 59, 60].map(|millis| catch_up.begin_repair(at(millis), 10, wait)), [true, false, true]);
+    }
+}

@@ -1,0 +1,171 @@
+//! The window of a node or an operator that copies a snapshot (protocol.md §7.4).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use r2p2::Instant;
+use r2p2::congestion::PathDelay;
+
+use super::CHUNK_LEN;
+use crate::flow::{Flow, Queueing};
+
+/// Time by which a chunk may be later than one that was asked for after it, in addition to a
+/// quarter of the round trip.
+const REORDERING: Duration = Duration::from_millis(1);
+
+/// Number of chunks that are worth a question of their own, however large the window is.
+const GROUP: usize = 16;
+
+/// Decides how many chunks may be asked of one source. That number grows to bandwidth times delay,
+/// and shrinks when chunks wait in a queue or are lost.
+#[derive(Debug)]
+pub struct ChunkWindow {
+    flow: Flow,
+    path: PathDelay,
+    /// The chunks in flight, by their numbers.
+    asked: BTreeMap<u64, Asked>,
+    /// The numbers of these chunks, by their turns.
+    order: BTreeMap<u64, u64>,
+    turns: u64,
+    /// The number behind the highest one that was asked for.
+    fresh: u64,
+    /// Turn and round trip of the latest chunk that was asked for once and has arrived.
+    latest: (u64, Duration),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    at: Instant,
+    /// Position among all questions.
+    turn: u64,
+    is_repeated: bool,
+}
+
+impl ChunkWindow {
+    /// Creates a window that grows to at most `chunks_max` chunks, and has room for at least one.
+    pub fn new(chunks_max: usize) -> Self {
+        Self {
+            flow: Flow::new(chunks_max.max(1).saturating_mul(CHUNK_LEN)),
+            path: PathDelay::default(),
+            asked: BTreeMap::new(),
+            order: BTreeMap::new(),
+            turns: 0,
+            fresh: 0,
+            latest: (0, Duration::ZERO),
+        }
+    }
+
+    /// Returns the number of chunks to ask for now. It is 0 while the window has little room,
+    /// because every question is a datagram too.
+    pub fn room(&self) -> usize {
+        let (room, size) = (self.flow.room() / CHUNK_LEN, self.flow.size() / CHUNK_LEN);
+        if room >= (size / 4).min(GROUP) { room } else { 0 }
+    }
+
+    /// Returns the number of chunks in flight.
+    pub fn in_flight(&self) -> usize {
+        self.asked.len()
+    }
+
+    /// Returns the highest number of a chunk in flight.
+    pub fn highest(&self) -> Option<u64> {
+        self.asked.last_key_value().map(|(number, _)| *number)
+    }
+
+    /// Returns whether the chunk with this number is in flight.
+    pub fn awaits(&self, number: u64) -> bool {
+        self.asked.contains_key(&number)
+    }
+
+    /// Returns the latest round trip, or zero before the first chunk has arrived.
+    pub fn round_trip(&self) -> Duration {
+        self.latest.1
+    }
+
+    /// Notes that a chunk was asked for.
+    pub fn ask(&mut self, now: Instant, number: u64) {
+        if self.awaits(number) {
+            return;
+        }
+        self.turns += 1;
+        self.asked.insert(number, Asked { at: now, turn: self.turns, is_repeated: number < self.fresh });
+        self.order.insert(self.turns, number);
+        self.fresh = self.fresh.max(number.saturating_add(1));
+        self.flow.sent(now, CHUNK_LEN);
+    }
+
+    /// Notes that a chunk has arrived. Returns its round trip, if the chunk was in flight and was
+    /// asked for only once.
+    pub fn arrived(&mut self, now: Instant, number: u64) -> Option<Duration> {
+        let asked = self.asked.remove(&number)?;
+        self.order.remove(&asked.turn);
+        let round_trip = (!asked.is_repeated).then(|| now.since(asked.at));
+        let queue = round_trip.map_or(Queueing::Begun, |time| Queueing::observe(&mut self.path, now, time));
+        self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
+        self.latest = self.latest.max(round_trip.map_or(self.latest, |round_trip| (asked.turn, round_trip)));
+        round_trip
+    }
+
+    /// Takes the chunks for lost that later ones have overtaken by far. Returns their numbers.
+    pub fn take_overtaken(&mut self, now: Instant) -> Vec<u64> {
+        let (turn, round_trip) = self.latest;
+        self.take_lost(now, |asked| asked.turn < turn && now.since(asked.at) > round_trip * 5 / 4 + REORDERING)
+    }
+
+    /// Takes all chunks in flight for lost, because the source is silent. Returns their numbers.
+    pub fn take_all(&mut self, now: Instant) -> Vec<u64> {
+        self.take_lost(now, |_| true)
+    }
+
+    /// Starts again with another source, which has another path. Returns the numbers of the chunks
+    /// that were in flight.
+    pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
+        let fresh = self.fresh;
+        std::mem::replace(self, Self { fresh, ..Self::new(chunks_max) }).asked.into_keys().collect()
+    }
+
+    fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&Asked) -> bool) -> Vec<u64> {
+        let mut lost = Vec::new();
+        while let Some(oldest) = self.order.first_entry() {
+            let Some(asked) = self.asked.get(oldest.get()).copied().filter(&is_lost) else { break };
+            let number = oldest.remove();
+            self.asked.remove(&number);
+            self.flow.lost(now, asked.at, CHUNK_LEN);
+            self.flow.forget(CHUNK_LEN);
+            lost.push(number);
+        }
+        lost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn the_window_doubles_in_each_round_trip_up_to_its_limit() {
+        let (mut window, mut next) = (ChunkWindow::new(50), 0);
+        let flights = [0, 60, 120, 180, 240].map(|sent| {
+            let numbers = next..next + window.room() as u64;
+            next = numbers.end;
+            numbers.clone().for_each(|number| window.ask(at(sent), number));
+            assert_eq!(window.room(), 0);
+            numbers.filter_map(|number| window.arrived(at(sent + 60), number)).count()
+        });
+        assert_eq!(flights, [8, 16, 32, 50, 50]);
+    }
+
+    #[test]
+    fn only_an_overtaken_chunk_is_lost_and_its_second_copy_measures_nothing() {
+        let mut window = ChunkWindow::new(50);
+        (0..3).for_each(|number| window.ask(at(0), number));
+        assert_eq!(window.arrived(at(40), 1), Some(Duration::from_millis(40)));
+        assert_eq!([51, 52].map(|millis| window.take_overtaken(at(millis))), [vec![], vec![0]]);
+        window.ask(at(52), 0);
+        assert_eq!((window.arrived(at(53), 0), window.take_all(at(99))), (None, vec![2]));
+    }
+}
