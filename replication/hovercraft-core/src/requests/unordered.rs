@@ -253,12 +253,6 @@ impl UnorderedSet {
             .filter_map(|(stay, identity)| self.waiting.get(identity).filter(|waiting| waiting.stay == *stay))
     }
 
-    /// Time at which the oldest request exceeds the age limit.
-    pub fn next_expiry(&mut self) -> Option<Instant> {
-        let age_max = self.limits.age_max;
-        self.oldest().map(|oldest| oldest.at + age_max)
-    }
-
     /// Number of requests in the set.
     pub fn len(&self) -> usize {
         self.waiting.len()
@@ -317,11 +311,17 @@ mod tests {
         let mut set = UnorderedSet::new(UnorderedLimits { age_max: Duration::from_nanos(10), ..Default::default() });
         insert(&mut set, 1, 0).unwrap();
         insert(&mut set, 2, 5).unwrap();
-        assert_eq!(set.next_expiry(), Some(Instant::from_nanos(10)));
         assert_eq!(set.expire(Instant::from_nanos(9)), 0);
         assert_eq!(set.expire(Instant::from_nanos(10)), 1);
-        assert_eq!(set.next_expiry(), Some(Instant::from_nanos(15)));
         assert!(set.contains(&Digest(2)));
+    }
+
+    #[test]
+    fn a_request_that_was_given_up_leaves_early() {
+        let (mut set, deadline) = (UnorderedSet::new(UnorderedLimits::default()), Instant::from_nanos(7));
+        let arrival = Arrival { deadline, ..Arrival::at(Instant::ZERO) };
+        set.insert(Instant::ZERO, arrival, RequestHead::NONE, Bytes::new()).unwrap();
+        assert_eq!([deadline, deadline + GIVEN_UP_KEPT].map(|now| set.expire(now)), [0, 1]);
     }
 
     #[test]

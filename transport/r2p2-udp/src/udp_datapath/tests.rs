@@ -39,6 +39,23 @@ fn a_batch_arrives_complete_and_in_order() {
     assert_eq!(right.receive(b, 1, &mut received).expect("the socket is usable"), 0);
 }
 
+#[test]
+fn each_datagram_of_a_run_states_when_it_has_arrived() {
+    let Pair { mut left, mut right, a, b } = pair(SocketOptions::default());
+    send(&mut left, a, right.local_address(b), 5, 100);
+    let mut received = ReceiveBatch::new();
+    receive_all(&mut right, b, 5, &mut received);
+    let now = right.clock().now();
+    assert!(received.iter().all(|received| received.arrived.is_some_and(|at| at <= now)));
+}
+
+#[test]
+fn a_stamp_from_before_the_last_read_or_from_the_future_is_not_believed() {
+    let at = |seconds| Instant::ZERO + Duration::from_secs(seconds);
+    let arrival = |seconds: u64| monotonic(seconds * 1_000_000, (at(10), 1_000_000_000), at(7));
+    assert_eq!([998, 996, 1005].map(arrival), [Some(at(8)), None, Some(at(10))]);
+}
+
 /// A sandbox may forbid the calls that handle several datagrams at once. The plain ones must do the
 /// same.
 #[test]

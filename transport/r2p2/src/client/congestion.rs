@@ -209,7 +209,9 @@ impl Congestion {
         // The pause is a multiple of the round trip. [No answer arrives any more, and the pause stays
         // as short as the round trip before the overload.]
         (self.gave_up, self.round_trip) = (Some(now), now.since(sent));
-        self.nodes.refused(now, self.in_nodes(sent));
+        // The first such operation causes no pause, because the next one has to fence it.
+        let message = self.in_nodes(sent);
+        self.nodes.refused(now, InFlight { total: message.total.max(2 * OPERATION), ..message });
         self.pause(now, claim, rng);
     }
 

@@ -8,7 +8,7 @@ use crate::Instant;
 /// Longest [pause](Window::pause) for one message, so that a sender notices the end of an overload.
 pub const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Time without a decrease after which the window doubles again. Growth by one unit would take
+/// Time without a decrease after which the window grows by a factor again. Growth by one unit would take
 /// minutes to fill a long path.
 const CALM: Duration = Duration::from_secs(1);
 
@@ -41,7 +41,7 @@ pub struct InFlight {
 ///
 /// | event | the window |
 /// |---|---|
-/// | acknowledgement, while the window was full | grows by at most one unit for each round trip, and more slowly while it is small. Before the first decrease and after a calm second, it doubles instead |
+/// | acknowledgement, while the window was full | grows by at most one unit for each round trip, and more slowly while it is small. Before the first decrease it doubles instead, and after a calm second it grows by a quarter |
 /// | acknowledgement with a queue | shrinks by the queue's share of the round trip, at most by half, as in Swift (SIGCOMM 2020) |
 /// | refusal | halves |
 /// | loss | shrinks by the lost message, so random loss costs little |
@@ -111,9 +111,10 @@ impl Window {
             return;
         }
         let is_calm = |last| now.since(last) >= CALM && self.size >= self.unit;
-        let step = match self.shrunk.max(self.loss.map(|(at, _)| at)).is_none_or(is_calm) {
-            true => cost,
-            false => (cost * self.unit / self.size).min(self.step_max(cost)),
+        let step = match self.shrunk.max(self.loss.map(|(at, _)| at)) {
+            None => cost,
+            Some(last) if is_calm(last) => cost / 4.0,
+            Some(_) => (cost * self.unit / self.size).min(self.step_max(cost)),
         };
         self.size = (self.size + step).min(self.max);
     }
@@ -153,8 +154,9 @@ impl Window {
     /// step all windows would grow by the same factor, and unequal shares would stay.
     fn step_max(&self, cost: f64) -> f64 {
         let message = cost.max(self.unit);
-        let messages = (self.size / message).max(1.0);
-        (message * self.unit).sqrt() / 10.0 / (messages * messages.sqrt()).sqrt()
+        let messages = self.size / message;
+        let divisor = if self.size < self.unit { 20.0 } else { 10.0 * (messages * messages.sqrt()).sqrt().max(1.0) };
+        (message * self.unit).sqrt() / divisor
     }
 
     /// Multiplies the used part of the window by `factor`, once for each flight.
@@ -195,12 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn it_doubles_at_first_and_after_a_calm_second_and_else_grows_slowly() {
+    fn it_doubles_at_first_and_then_grows_slowly_until_a_calm_second() {
         let mut window = window(10 * UNIT);
         assert_eq!([0, 10].map(|sent| flight(&mut window, sent, calm)), [20_000, 40_000]);
         assert_eq!(flight(&mut window, 20, Window::refused), 20_000);
         assert!((20_200..=20_220).contains(&flight(&mut window, 30, calm)));
-        assert!([1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [40, 80, 100]);
+        assert!([1020, 1030, 1040].map(|sent| flight(&mut window, sent, calm) / UNIT) == [25, 31, 39]);
     }
 
     #[test]
@@ -225,6 +227,16 @@ mod tests {
     }
 
     #[test]
+    fn few_short_messages_shrink_it_less() {
+        let sizes = [100, UNIT].map(|total| {
+            let mut window = window(UNIT);
+            window.acknowledged(at(10), InFlight { sent: at(0), cost: 100, total }, Some(Duration::from_millis(9)));
+            window.size()
+        });
+        assert_eq!(sizes, [950, 500]);
+    }
+
+    #[test]
     fn losses_halve_it_at_most_and_cause_no_pause() {
         let mut window = window(8 * UNIT);
         assert_eq!([0, 10, 20, 30].map(|sent| flight(&mut window, sent, Window::lost)), [4000, 2000, 1000, 1000]);
@@ -239,6 +251,6 @@ mod tests {
             (window.pause(UNIT, round_trip).as_secs_f64() * 1000.0).round() as u64
         });
         assert_eq!((pauses.next(), pauses.next(), pauses.last()), (Some(10), Some(30), Some(1000)));
-        assert_eq!(flight(&mut window, 5000, calm), 101, "a long pause is no calm");
+        assert_eq!(flight(&mut window, 5000, calm), 51, "a long pause is no calm");
     }
 }

@@ -204,7 +204,7 @@ fn refuses_malformed_extensions() {
 fn padding_and_unknown_extensions_are_skipped() {
     let admin = Extensions { admin: true, ..Extensions::default() };
     assert_eq!(parse_extensions(&[0, 0, 7, 0, 0]), Ok(admin));
-    assert_eq!(parse_extensions(&[13, 2, 7, 0, 7, 0]), Ok(admin));
+    assert_eq!(parse_extensions(&[14, 2, 7, 0, 7, 0]), Ok(admin));
     assert_eq!(parse_extensions(&[255, 0, 255, 1, 7, 7, 0]), Ok(admin), "unknown extensions may be repeated");
     assert_eq!(
         parse_extensions(&[11, 0, 11, 0, 10, 1, 9, 7, 0]),
@@ -254,8 +254,9 @@ fn packets_print_as_one_line() {
     assert_eq!(
         line(&FULL),
         "R2P2 RESPONSE fixed rid 65534, session 72623859790382856 seq 651345242494996240 unacked 1230066625199609624, \
-         index 66051, SERVICE ERROR, digest 000102030405060708090a0b0c0d0e0f, no handshake, \
-         forwarded for 10.0.0.1:8080 hop 2, admin, epoch 263430, cluster 0000000000000708, key 256, length 0"
+         timing 258 µs queue 16 µs, index 66051, SERVICE ERROR, digest 000102030405060708090a0b0c0d0e0f, \
+         no handshake, forwarded for 10.0.0.1:8080 hop 2, admin, epoch 263430, cluster 0000000000000708, \
+         key 256, length 0"
     );
     assert_eq!(line(&plain(0x71, 0x00, 5)), "R2P2 RAFT_MSG fixed rid 0, packet 5, length 0");
     assert_eq!(line(&plain(0x13, 0x40, 6)), "R2P2 RESPONSE replicated-no-se rid 0, packet 6 last, length 0");

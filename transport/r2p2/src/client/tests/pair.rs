@@ -197,7 +197,9 @@ impl Pair {
                         "the reply belongs to another operation"
                     );
                 }
-                Some(Outcome::NotExecuted(NotExecuted::NeverSent)) => assert_eq!(executions, 0),
+                Some(Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded)) => {
+                    assert_eq!(executions, 0)
+                }
                 Some(Outcome::Unknown) => {}
                 Some(Outcome::Expired) => assert!(self.faults.expiry > 0.0),
                 Some(outcome) => panic!("{outcome:?}"),

@@ -1,0 +1,185 @@
+//! Congestion control: windows, pauses, pacing, and operations that are never sent.
+
+use super::*;
+
+const LONG: usize = 30_000;
+
+impl World {
+    fn submit_of(&mut self, len: usize) -> Ticket {
+        self.client.submit(self.now, Kind::Write, vec![0; len].into()).unwrap()
+    }
+
+    /// Answers a request that the servers have held for `held`, behind a queue of `queue` ms.
+    fn answer_timed(&mut self, request: &Sent, from: Address, held: Duration, queue: Option<u64>) {
+        let mut head = reply(request);
+        head.extensions.timing = Some(Timing { micros: held.as_micros() as u32, mark: Mark::of(queue.map(ms)) });
+        self.answer_with(request, from, head, b"");
+    }
+
+    /// Waits until the client sends, and returns the first packet.
+    fn next_sent(&mut self) -> Sent {
+        while self.sent.is_empty() {
+            let why = self.timeout().1;
+            if self.sent.is_empty() {
+                self.fire(why);
+            }
+        }
+        self.sent.remove(0)
+    }
+
+    /// Sends one request alone, which takes 4 ms in the servers and `network` on the way.
+    fn round_trip(&mut self, len: usize, network: Duration, queue: Option<u64>) {
+        self.submit_of(len);
+        let (request, sent) = (self.next_sent(), self.now);
+        while self.timeout().1.starts_with("send the next packet") {
+            self.fire("send the next packet of a long request");
+        }
+        self.pass(ms(4) + network);
+        self.answer_timed(&request, NODES[0], self.now.since(sent) - network, queue);
+        self.sent();
+        self.only_done();
+    }
+}
+
+/// Returns a client whose window for the nodes is 2^-`halvings` operations.
+fn slowed(config: ClientConfig, halvings: u32) -> World {
+    let mut world = World::open(config);
+    (0..halvings).for_each(|_| world.round_trip(1, Duration::ZERO, Some(100)));
+    assert_eq!(world.client.window(), 0.5_f64.powi(halvings as i32));
+    world
+}
+
+#[test]
+fn a_marked_flight_halves_the_window_once() {
+    let mut world = World::open(config());
+    (0..100).for_each(|_| _ = world.submit("a"));
+    let flight = world.sent();
+    assert_eq!((flight.len(), world.client.is_held_back()), (32, true));
+    world.pass(ms(4));
+    flight.iter().for_each(|request| world.answer_timed(request, NODES[0], ms(4), Some(3)));
+    assert_eq!((world.sent().len(), world.client.counters().answers_marked), (16, 32));
+}
+
+#[test]
+fn a_client_without_congestion_control_sends_everything() {
+    let mut world = World::open(ClientConfig { congestion_control: false, ..config() });
+    world.round_trip(1, Duration::ZERO, Some(100));
+    (0..100).for_each(|_| _ = world.submit("a"));
+    assert_eq!((world.sent().len(), world.client.is_held_back()), (100, false));
+}
+
+#[test]
+fn below_one_operation_the_client_pauses_and_one_calm_answer_shortens_the_pause() {
+    let mut world = slowed(config(), 8);
+    let pause = |world: &mut World| {
+        let before = world.now;
+        world.round_trip(1, Duration::ZERO, None);
+        world.now.since(before) - ms(4)
+    };
+    assert!((ms(500)..ms(1500)).contains(&pause(&mut world)));
+    assert!((ms(30)..ms(120)).contains(&pause(&mut world)));
+}
+
+#[test]
+fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
+    let mut world = slowed(ClientConfig { give_up: ms(2000), ..config() }, 8);
+    let submitted = world.now;
+    (0..3).for_each(|_| _ = world.submit("a"));
+    world.run_to(submitted + ms(1000));
+    let shed: Vec<_> = world.done().into_iter().map(|done| (done.outcome, done.attempts)).collect();
+    assert!(shed.len() >= 2 && shed.iter().all(|end| *end == (Outcome::NotExecuted(NotExecuted::Overloaded), 0)));
+}
+
+#[test]
+fn silence_alone_sheds_nothing_and_causes_no_pause() {
+    let mut world = World::open(config());
+    (0..40).for_each(|_| _ = world.submit("a"));
+    let flight = world.sent();
+    world.run_to(world.now + ms(8000));
+    assert_eq!((world.done().len(), world.client.window()), (0, 16.0));
+    flight.iter().for_each(|request| world.answer(request, NODES[0], b""));
+    assert_eq!(world.sent().iter().filter(|sent| sent.session().seq > 32 && sent.target == Target::Group).count(), 8);
+}
+
+#[test]
+fn a_keep_alive_does_not_wait_for_the_pause() {
+    let mut world = slowed(config(), 9);
+    world.submit("a");
+    world.client.renew(world.now);
+    assert_eq!((world.only_sent().session().seq, world.client.is_held_back()), (0, true));
+}
+
+#[test]
+fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
+    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
+    for held in (0..50).map(|turn| ms(turn % 7 * 10)) {
+        world.submit_of(LONG);
+        let packets = world.sent();
+        assert_eq!(packets.len(), 21, "all packets leave at once");
+        world.pass(held + ms(60));
+        world.answer_timed(&packets[0], NODES[0], held, None);
+    }
+}
+
+#[test]
+fn time_in_the_socket_of_the_client_is_no_queue_in_the_network() {
+    let mut world = World::open(config());
+    for turn in 0..20 {
+        world.submit("a");
+        let (mut head, arrived) = (reply(&world.only_sent()), world.now);
+        head.extensions.timing = Some(Timing { micros: 0, mark: Mark::NONE });
+        world.pass(ms(10 * turn));
+        world.client.handle_waiting_datagram(world.now, arrived, NODES[0], &packets_of(&head, b"")[0]);
+    }
+    assert_eq!(world.client.congestion.link_queue(world.now), Mark::NONE);
+}
+
+#[test]
+fn a_queue_in_the_network_paces_a_long_request_and_a_short_one_passes_it() {
+    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
+    [0, 20, 25, 30].into_iter().for_each(|network| world.round_trip(LONG, ms(network), None));
+    let (_, _, started) = (world.submit_of(LONG), world.submit_of(LONG), world.next_sent());
+    assert!(started.head.first && world.sent().is_empty(), "the other packets follow later");
+    assert_ne!(started.head.extensions.timing.unwrap().mark, Mark::NONE, "the servers learn of the queue");
+    world.submit("short");
+    assert_eq!(world.only_sent().payload, "short");
+    let start = world.now;
+    while !world.next_sent().head.last {}
+    assert_eq!((world.now.since(start), world.client.held()), (ms(20), 1));
+}
+
+#[test]
+fn short_and_long_held_operations_take_turns_by_packets() {
+    let mut world = World::open(ClientConfig { outstanding_max: 1, ..config() });
+    [1, 4000, 4000, 1, 1, 1, 1, 1, 1, 1].into_iter().for_each(|len| _ = world.submit_of(len));
+    let packets = [(); 10].map(|()| {
+        let sent = world.sent();
+        world.answer(&sent[0], NODES[0], b"");
+        sent.len()
+    });
+    assert_eq!(packets, [1, 1, 1, 1, 3, 1, 1, 1, 3, 1]);
+}
+
+#[test]
+fn each_copy_states_the_time_until_the_client_gives_up() {
+    let mut world = World::open(config());
+    let deadline = world.now + config().give_up;
+    world.submit("a");
+    for _ in 0..2 {
+        let left = world.next_sent().head.extensions.timing.unwrap().duration();
+        assert_eq!(left.as_micros(), deadline.since(world.now).as_micros());
+    }
+}
+
+#[test]
+fn a_late_answer_with_a_mark_is_no_evidence_of_lost_multicast() {
+    for (queue, unreached) in [(None, 3), (Some(50), 0)] {
+        let probing = Some(Probing { request: "members".into(), multicast: true });
+        let mut world = World::open(ClientConfig { probing, ..config() });
+        world.submit("a");
+        let (request, sent) = (world.only_sent(), world.now);
+        (0..2).for_each(|_| world.fire("retransmit request"));
+        world.answer_timed(&request, NODES[0], world.now.since(sent), queue);
+        assert_eq!(world.client.unreached().len(), unreached);
+    }
+}
