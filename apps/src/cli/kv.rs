@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Subcommand;
+use hovercraft_core::applier::MESSAGE_BYTES_MAX;
 use hovercraft_program::command::{
     ClientArgs, Connection, EXIT_FAILED, Failure, from_hex, has_stdout_failed, read_stdin, say, say_value, tell, to_hex,
 };
@@ -321,7 +322,11 @@ impl Store {
                 Some(Event::Unreadable { .. }) => return Err(unexpected_reply()),
                 Some(Event::Missed { count }) => {
                     return Err(Failure::new(format!("{count} changes are missing"))
-                        .means("There were more changes than this process has read.")
+                        .means(format!(
+                            "The cluster no longer had them. It keeps the newest {} MiB of the changes that its \
+                             watchers have not confirmed, and no change that is longer than `limits.reply_max`.",
+                            MESSAGE_BYTES_MAX >> 20
+                        ))
                         .todo(SCAN));
                 }
                 Some(Event::ContactLost { silence }) => {

@@ -3,17 +3,16 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use hovercraft_core::applier::MESSAGE_COST;
 
 use crate::events::event;
 
-/// Maximum number of messages that a session keeps.
-const MESSAGES_MAX: usize = 1024;
-/// Maximum total size of the messages that a session keeps, in bytes. The newest message is kept
-/// even if it is larger.
+/// Maximum size of the messages that a session keeps beside its newest one, in bytes. Each counts
+/// with its text and [`MESSAGE_COST`].
 const BYTES_MAX: usize = 1 << 20;
 
 /// The newest messages of a session. A successful write to a connection does not prove that the
-/// caller has a message, so only the limits remove one.
+/// caller has a message, so only the limit removes one.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// The messages as events, with their numbers.
@@ -34,11 +33,22 @@ impl Backlog {
     }
 
     fn keep(&mut self, number: u64, message: Bytes) {
-        (self.newest, self.bytes) = (number, self.bytes + message.len());
-        self.messages.push_back((number, message));
-        while self.messages.len() > MESSAGES_MAX || self.bytes > BYTES_MAX && self.messages.len() > 1 {
-            self.bytes -= self.messages.pop_front().map_or(0, |(_, oldest)| oldest.len());
+        while self.bytes > BYTES_MAX {
+            self.bytes -= self.messages.pop_front().map_or(0, |(_, oldest)| oldest.len() + MESSAGE_COST);
         }
+        (self.newest, self.bytes) = (number, self.bytes + message.len() + MESSAGE_COST);
+        self.messages.push_back((number, message));
+    }
+
+    /// Returns the number of the last message that the next one will displace, if there is any.
+    pub(crate) fn displaced_next(&self) -> Option<u64> {
+        let mut bytes = self.bytes;
+        let displaced = self.messages.iter().take_while(|(_, message)| {
+            let is_full = bytes > BYTES_MAX;
+            bytes -= message.len() + MESSAGE_COST;
+            is_full
+        });
+        displaced.last().map(|(number, _)| *number)
     }
 
     /// Notes that the next `count` messages are lost.
@@ -71,14 +81,16 @@ mod tests {
     fn a_reader_gets_each_message_or_learns_that_it_is_missed() {
         let mut backlog = Backlog::default();
         let missed = |id, count: u64| Some((id, event("missed", Some(id), count.to_string().as_bytes())));
-        (1..=MESSAGES_MAX as u64).for_each(|number| backlog.push(number, b"a"));
+        (1..=1024).for_each(|number| backlog.push(number, b"a"));
         assert_eq!(backlog.after(0), Some((1, event("message", Some(1), b"a"))));
         assert_eq!(backlog.after(1024), None);
         backlog.miss(2);
         assert_eq!((backlog.after(1024), backlog.after(1026)), (missed(1026, 2), None));
         backlog.push(1027, b"b");
-        assert_eq!((backlog.after(0), backlog.after(1025)), (missed(1, 1), missed(1026, 1)));
+        assert_eq!((backlog.after(1025), backlog.displaced_next()), (missed(1026, 1), None));
         backlog.push(1028, &vec![b'c'; BYTES_MAX]);
-        assert_eq!((backlog.after(7), backlog.messages.len()), (missed(1027, 1020), 1));
+        assert_eq!((backlog.after(0).map(|(id, _)| id), backlog.displaced_next()), (Some(1), Some(1028)));
+        backlog.push(1029, b"d");
+        assert_eq!((backlog.after(7), backlog.messages.len()), (missed(1028, 1021), 1));
     }
 }

@@ -85,6 +85,8 @@ struct Progress {
     backlog: Backlog,
     /// Number of streams that the session has had. Only the newest stream continues.
     streams: u64,
+    /// Id of the last event that the newest stream has delivered. The stream's end closes it.
+    delivered: Option<watch::Receiver<u64>>,
     end: Option<End>,
     /// Whether the cluster has confirmed the end in time, once that is known.
     is_end_confirmed: Option<bool>,
@@ -115,7 +117,7 @@ pub(crate) struct Reader {
     progress: watch::Receiver<Progress>,
     number: u64,
     /// Id of the last event that the stream has delivered.
-    last: u64,
+    last: watch::Sender<u64>,
 }
 
 impl Session {
@@ -164,7 +166,7 @@ impl Session {
         let end = loop {
             let deadline = *lock(&self.heard) + self.expiry;
             tokio::select! {
-                message = messages.next() => if let Err(end) = self.take(app, message) {
+                message = self.next_message(&mut messages) => if let Err(end) = self.take(app, message) {
                     break end;
                 },
                 () = tokio::time::sleep_until(deadline), if self.lifetime == Lifetime::Requests => {
@@ -185,6 +187,26 @@ impl Session {
         }
         let is_confirmed = began.elapsed() < patience && !matches!(self.client.obstacle(), Obstacle::Key(_));
         self.progress.send_modify(|progress| progress.is_end_confirmed = Some(is_confirmed));
+    }
+
+    /// Returns the next event, as soon as it displaces no message that the stream has yet to deliver.
+    /// One repaired message can release many times the backlog at once, which even a prompt caller
+    /// would miss. A dropped future loses no event.
+    async fn next_message(&self, messages: &mut Subscription) -> Option<Event> {
+        let mut changes = self.progress.subscribe();
+        loop {
+            let awaited = {
+                let progress = changes.borrow_and_update();
+                progress.backlog.displaced_next().zip(progress.delivered.clone())
+            };
+            let Some((displaced, mut delivered)) = awaited else { break };
+            tokio::select! {
+                _ = delivered.wait_for(|last| *last >= displaced) => break,
+                // Another stream may have replaced this one.
+                _ = changes.changed() => {}
+            }
+        }
+        messages.next().await
     }
 
     fn take(&self, app: &'static AnyApp, event: Option<Event>) -> Result<(), End> {
@@ -263,8 +285,9 @@ impl Session {
                 "Last-Event-ID is {last}, but this session has had {newest} messages"
             )));
         }
-        let mut number = 0;
+        let (mut number, (last, delivered)) = (0, watch::channel(last));
         self.progress.send_modify(|progress| {
+            progress.delivered = Some(delivered);
             progress.streams += 1;
             number = progress.streams;
         });
@@ -315,8 +338,9 @@ impl Reader {
                 if progress.streams != self.number {
                     return Err(End::Replaced);
                 }
-                if let Some((id, event)) = progress.backlog.after(self.last) {
-                    self.last = id;
+                let last = *self.last.borrow();
+                if let Some((id, event)) = progress.backlog.after(last) {
+                    self.last.send_replace(id);
                     return Ok(event);
                 }
                 if let Some(end) = progress.end.or(is_over.then_some(End::Stopping)) {

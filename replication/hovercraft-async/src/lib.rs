@@ -21,6 +21,7 @@ use futures_core::Stream;
 use hovercraft_core::service::Interface;
 use r2p2::Instant;
 use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
@@ -28,8 +29,9 @@ use tokio::task::AbortHandle;
 
 use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, Obstacle, decode_event, decode_reply};
 
-/// Maximum number of events that wait in a subscription. It learns how many more there were.
-const EVENTS_MAX: usize = 1024;
+/// Size of the events that wait in a subscription, from which it only counts further ones, in bytes.
+/// One repaired message can release the client's whole inbox at once.
+const FEED_BYTES: usize = 2 * INBOX_BYTES;
 
 /// A client of the service `S` for asynchronous programs.
 ///
@@ -113,7 +115,7 @@ impl<S: Interface> AsyncClient<S> {
     /// gets every event.
     ///
     /// Messages that arrive while there is no subscription wait for the first one, as far as the
-    /// group keeps them. A subscription that takes its events too slowly learns how many it has
+    /// group keeps them. A subscription that falls 16 MiB behind learns how many messages it has
     /// missed.
     ///
     /// With [`ClientOptions::session_expiry`], the client keeps its session alive while it only
@@ -233,6 +235,8 @@ impl<S> Drop for Subscription<S> {
 #[derive(Debug, Default)]
 struct Feed {
     events: VecDeque<Event>,
+    /// Cost of `events`.
+    bytes: usize,
     /// Sum of the later events, for which there was no room.
     missed: u64,
     has_session_ended: bool,
@@ -242,12 +246,20 @@ struct Feed {
 }
 
 impl Feed {
+    /// Returns the room that an event takes, in bytes.
+    fn cost(event: &Event) -> usize {
+        MESSAGE_COST + if let Event::Message { body, .. } = event { body.len() } else { 0 }
+    }
+
     fn push(&mut self, event: Event) {
-        let has_room = self.events.len() < EVENTS_MAX && self.missed == 0 && !self.has_session_ended;
+        let has_room = self.bytes < FEED_BYTES && self.missed == 0 && !self.has_session_ended;
         self.silence = None;
         match event {
             Event::ContactLost { silence } => self.silence = Some(silence),
-            event if has_room => self.events.push_back(event),
+            event if has_room => {
+                self.bytes += Self::cost(&event);
+                self.events.push_back(event);
+            }
             Event::Message { .. } | Event::Unreadable { .. } => self.missed += 1,
             Event::Missed { count } => self.missed += count,
             Event::SessionEnded => self.has_session_ended = true,
@@ -257,6 +269,7 @@ impl Feed {
 
     fn take(&mut self) -> Option<Event> {
         if let Some(event) = self.events.pop_front() {
+            self.bytes -= Self::cost(&event);
             return Some(event);
         }
         if self.missed > 0 {
@@ -493,14 +506,14 @@ mod tests {
 
     #[test]
     fn a_slow_subscription_learns_what_it_has_missed() {
-        let mut feed = Feed::default();
+        let (mut feed, fitting) = (Feed::default(), (FEED_BYTES / MESSAGE_COST) as u64);
         let message = |number| Event::Message { number, body: Bytes::new() };
-        for number in 1..=EVENTS_MAX as u64 + 2 {
+        for number in 1..=fitting + 2 {
             feed.push(message(number));
         }
         feed.push(Event::Missed { count: 3 });
         feed.push(Event::SessionEnded);
-        for number in 1..=EVENTS_MAX as u64 {
+        for number in 1..=fitting {
             assert_eq!(feed.take(), Some(message(number)));
         }
         assert_eq!(feed.take(), Some(Event::Missed { count: 5 }));

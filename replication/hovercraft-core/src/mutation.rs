@@ -323,7 +323,14 @@ mutations! {
     UpdatesWaitForReplier "updates-wait-for-replier" "§5.11"
         "Keep-alives get no entry while the queues of all repliers are full";
     MessagesNotRepeated "messages-not-repeated" "§5.10"
-        "The leader does not repeat unacknowledged messages to clients";
+        "The leader does not repeat the messages that a client lacks";
+    GapsUntold "gaps-untold" "§5.10" "A client names a gap in its messages only when the leader probes it";
+    RepairUnlimited "repair-unlimited" "§5.10" "The leader repeats all missing messages at once, without a window";
+    RoomIgnored "room-ignored" "§5.10" "The leader repeats messages for which the client has no room";
+    BacklogRepeated "backlog-repeated" "§5.10" "A silent client gets its oldest messages with each probe";
+    SilentClientsFlooded "silent-clients-flooded" "§5.10"
+        "Repliers send new messages to a client that has not acknowledged a full inbox";
+    MessagesCounted "messages-counted" "§5.10" "Nodes keep 1024 unacknowledged messages, however short they are";
     TimeOfLeader "time-of-leader" "§3.6"
         "The leader sets its own time of day, not the median of the members' clocks";
     TimeOfDayGoesBack "time-of-day-goes-back" "§3.6"
@@ -663,6 +670,12 @@ impl Mutation {
                 | Self::ReadersWrite
                 | Self::AnonymousSessionShown
                 | Self::AbandonedClosed
+                | Self::GapsUntold
+                | Self::RepairUnlimited
+                | Self::RoomIgnored
+                | Self::BacklogRepeated
+                | Self::SilentClientsFlooded
+                | Self::MessagesCounted
                 | Self::IdempotencyKeysShared
                 | Self::RevocationIgnored
                 | Self::FirstComeFirstServed

@@ -2,7 +2,8 @@
 //!
 //! - It never has more requests in flight than its limit.
 //! - It forwards every retransmission of an operation that it has admitted.
-//! - It forwards every session update. No run has enough clients to reach the limit for these.
+//! - It forwards every session update and receipt. No run has enough clients to reach the limit for
+//!   these.
 //! - It forwards all packets of a message or none.
 //! - It refuses requests only at its limit, and never ignores one.
 //!
@@ -95,7 +96,7 @@ impl Admission {
         };
         let kind_of = |packet: &Bytes| Packet::new_checked(&packet[..]).map(|packet| packet.kind()).ok();
         let says = |kind| said.iter().any(|packet| kind_of(packet) == Some(kind));
-        if matches!(operation, Operation::Session(_, 0)) && header.first && header.last && packet.payload().len() == 9 {
+        if matches!(operation, Operation::Session(_, 0)) && header.first && header.last {
             if says(MessageType::Request) { Ok(()) } else { Err(Violation::RequestIgnored { operation }) }
         } else if says(MessageType::Request) {
             self.passes(now, limit, rpc, operation)

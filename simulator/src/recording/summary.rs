@@ -31,6 +31,7 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
             let asks = match session {
                 _ if header.extensions.admin => "admin".to_owned(),
                 Some(session) if session.client == 0 => "open a session".to_owned(),
+                Some(session) if session.seq == 0 && body.len() >= r2p2::wire::Receipt::LEN_MIN => "receipt".to_owned(),
                 Some(session) if session.seq == 0 => "update the session".to_owned(),
                 _ if header.first => request(body),
                 _ => format!("packet {}", header.order),
@@ -61,6 +62,7 @@ pub fn summary(datagram: &Bytes, request: fn(&[u8]) -> String, reply: fn(&[u8]) 
         },
         MessageType::Ack => format!("send the other packets of rid {}", header.rid),
         MessageType::Event => match header.extensions.session {
+            Some(session) if session.seq == 0 => "probe for missing messages".to_owned(),
             Some(session) => format!("message {} of the service", session.seq),
             None => header.to_string(),
         },

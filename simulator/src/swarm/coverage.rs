@@ -66,7 +66,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("timers fired", "timers_fired"),
     ("messages sent to clients", "messages_sent"),
     ("messages repeated", "messages_repeated"),
-    ("messages dropped: too many", "messages_dropped"),
+    ("clients probed for their messages", "message_probes_sent"),
     ("messages dropped: too long", "messages_too_long"),
     ("session updates received", "session_updates_received"),
     ("Appends refused: slow service", "appends_dropped_log_full"),

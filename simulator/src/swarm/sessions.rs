@@ -13,14 +13,13 @@ use std::ops::Bound;
 use bytes::Bytes;
 use hovercraft_core::{Limits, QueryContext, SessionEnd};
 use r2p2::client::Event;
+use r2p2::wire::MESSAGE_COST;
 
 use super::options::Options;
 use crate::check::executed::{Action, Call, Logs, Place, lock};
 use crate::checkers::{Result, Violation};
 use crate::{Party, World};
 
-/// Number of unacknowledged messages that nodes keep for a session.
-const KEPT: usize = 1024;
 /// If all messages together have fewer bytes, nodes have room for them.
 const KEPT_BYTES: usize = 32 << 20;
 /// Maximum drift of clocks for which leases hold, in parts per million.
@@ -65,7 +64,7 @@ impl Sessions {
                 check_lease(options, world, client.0)?;
             }
             for (client, message) in &done.messages {
-                self.bytes += message.len();
+                self.bytes += message.len() + MESSAGE_COST;
                 self.all.entry(client.0).and_modify(|session| session.sent.push(message.clone()));
             }
         }
@@ -120,7 +119,7 @@ impl Sessions {
     fn taken(&mut self, id: u64, event: &Event, is_outdated: bool) -> Result {
         let Session { sent, taken, .. } = self.all.entry(id).or_default();
         let may_miss = |at: usize| {
-            let is_displaced = is_outdated || at + KEPT < sent.len() || self.bytes > KEPT_BYTES;
+            let is_displaced = is_outdated || self.bytes > KEPT_BYTES;
             sent.get(at).is_some_and(|message| is_displaced || message.len() > Limits::default().reply_max)
         };
         match event {

@@ -1,6 +1,5 @@
 //! The packets that one node sends for executed entries: [`Answering`].
 
-use bytes::Bytes;
 use r2p2::Address;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
@@ -233,8 +232,8 @@ impl Answering {
             key: ClientKey::of_answer(key),
             ..Extensions::default()
         };
-        let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: 0, extensions };
-        let body = message.body.map_or(&[][..], Bytes::as_ref);
+        let head = MessageHead { kind: MessageType::Event, policy: Policy::Fixed, rid: message.label, extensions };
+        let body = message.body.unwrap_or_default();
         write_packets(&head, body, self.packet_max, &mut |packet| send(to, packet)).expect(FITS);
     }
 

@@ -44,7 +44,7 @@ pub enum Effect {
     /// A retransmission has no answer: the write has not been executed, or the client no longer
     /// waits for it.
     NothingToAnswer,
-    /// Unacknowledged messages were repeated.
+    /// Clients were probed, or messages were repeated.
     Repeated,
     /// The state was hashed.
     Hashed,
@@ -79,9 +79,11 @@ r2p2::counters! {
     timers_fired,
     /// Messages of the service sent to clients for the first time.
     messages_sent,
-    /// Messages sent again, because the client has not acknowledged them.
+    /// Messages sent again or late, because a receipt of their client has named them.
     messages_repeated,
-    /// Unacknowledged messages dropped because there were too many. Their clients learn that.
+    /// Probes sent to clients with unacknowledged messages.
+    message_probes_sent,
+    /// Unacknowledged messages dropped because all together exceeded 64 MiB. Their clients learn that.
     messages_dropped,
     /// Messages longer than `reply_max`. Their clients learn that they miss one.
     messages_too_long,

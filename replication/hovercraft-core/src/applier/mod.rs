@@ -23,6 +23,7 @@ mod frozen;
 mod health;
 mod pipeline;
 mod refusal;
+mod repair;
 mod replicated;
 mod scheduler;
 #[cfg(test)]
@@ -55,12 +56,13 @@ pub use frozen::Frozen;
 use frozen::Head;
 use health::Health;
 use pipeline::Pipeline;
+pub use r2p2::wire::MESSAGE_COST;
 pub use refusal::ONLY_READS;
 pub use replicated::Agenda;
 use replicated::{Replicated, Turn};
 pub use scheduler::{Job, Plan, Route, Step, Ticket, VIEW_AGE_MAX, VIEWS_MAX, WINDOW_MAX, poll_time};
 use scheduler::{Lender, Next, Retired, Scheduler, Started};
-pub use unacknowledged::{MESSAGE_BYTES_MAX, MESSAGES_MAX};
+pub use unacknowledged::MESSAGE_BYTES_MAX;
 pub use work::{Committed, Work};
 
 /// The driver's function that sends a packet to an address. The driver must
@@ -143,8 +145,14 @@ impl Applier {
                 self.answering.set_timing(None);
                 self.answer_again(&request, send)
             }
-            Work::Repeat { now, all } => {
-                self.replicated.repeat(now, all, &mut self.counters, &mut |message, to| {
+            Work::Repair { now, client, number, receipt } => {
+                self.replicated.repair(now, client, (number, &receipt), &mut self.counters, &mut |message, to| {
+                    self.answering.send_message(message, to, send)
+                });
+                Effect::Repeated
+            }
+            Work::Probe { now, all } => {
+                self.replicated.probe(now, all, &mut self.counters, &mut |message, to| {
                     self.answering.send_message(message, to, send)
                 });
                 Effect::Repeated

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::{Session, SessionTerms};
+use r2p2::wire::{Receipt, Session, SessionTerms};
 use r2p2::{Address, Instant};
 
 use super::ApplierCounters;
@@ -23,9 +23,8 @@ use crate::service::{
 };
 use crate::session::{Admission, SessionTable, Standing, mix, mix_bytes};
 
-/// Number of messages after which one [`Work::Repeat`](super::Work::Repeat) begins with no further
-/// client.
-const REPEATED_MAX: usize = 256;
+/// Maximum number of probes for one [`Work::Probe`](super::Work::Probe).
+const PROBES_MAX: usize = 256;
 
 /// Sends a message of the service to a client, given as its address and the number of its key.
 pub(super) type Deliver<'a> = dyn FnMut(&Outgoing<'_>, (Address, u32)) + 'a;
@@ -69,7 +68,7 @@ pub(super) struct Turn {
     pub(super) is_skipped: bool,
 }
 
-/// Work for the leader that follows from the applied state: entries to order, messages to repeat.
+/// Work for the leader that follows from the applied state: entries to order, clients to probe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Agenda {
     /// Log time at which the next timer fires or the next session expires.
@@ -383,7 +382,7 @@ impl Replicated {
             // The client may acknowledge the message before the next checkpoint.
             self.replies_hash = self.replies_hash.wrapping_add(self.unacknowledged.hash());
             if let Some(deliver) = &mut deliver
-                && let Some(message) = self.unacknowledged.newest(client)
+                && let Some(message) = self.unacknowledged.first_copy(client)
             {
                 deliver(&message, receiver);
                 counters.messages_sent += 1;
@@ -391,20 +390,31 @@ impl Replicated {
         }
     }
 
-    /// Repeats unacknowledged messages: those that are due at the local time `now`, or with `all`
-    /// those of every client.
-    pub(super) fn repeat(
+    /// Probes the clients with unacknowledged messages: those that are due at the local time `now`,
+    /// or with `all` every one.
+    pub(super) fn probe(&mut self, now: Instant, all: bool, counters: &mut ApplierCounters, deliver: &mut Deliver<'_>) {
+        self.unacknowledged.probe(now, all, PROBES_MAX, &mut |probe| {
+            if let Some(receiver) = self.sessions.owner(probe.client) {
+                deliver(probe, receiver);
+                counters.message_probes_sent += 1;
+            }
+        });
+    }
+
+    /// Repeats the messages that a numbered receipt lacks, if `key` owns the session `client`. They
+    /// go to the address that the log has for the session, whoever has sent the receipt.
+    pub(super) fn repair(
         &mut self,
         now: Instant,
-        all: bool,
+        (client, key): (u64, u32),
+        receipt: (u32, &Receipt),
         counters: &mut ApplierCounters,
         deliver: &mut Deliver<'_>,
     ) {
-        self.unacknowledged.repeat(now, all, REPEATED_MAX, &mut |message| {
-            if let Some(receiver) = self.sessions.owner(message.client) {
-                deliver(message, receiver);
-                counters.messages_repeated += 1;
-            }
+        let Some(receiver) = self.sessions.owner(client).filter(|(_, owner)| *owner == key) else { return };
+        self.unacknowledged.repair(now, client, receipt, &mut |message| {
+            deliver(message, receiver);
+            *if message.number == 0 { &mut counters.message_probes_sent } else { &mut counters.messages_repeated } += 1;
         });
     }
 

@@ -1,37 +1,31 @@
 //! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge
 //! them (protocol.md §5.10).
 //!
-//! The messages and their numbers are replicated state. *When* to repeat them is not: only the
-//! leader does so, by its own clock.
+//! The messages and their numbers are replicated state. Their repetition is not: only the leader
+//! repeats messages, when a receipt names them, and probes the clients that acknowledge nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
+use r2p2::wire::{INBOX_BYTES, MESSAGE_COST, Receipt};
 use r2p2::{Handle, Instant, OrderedSlab};
 
+use super::repair::{Repair, Round};
 use crate::id::LogIndex;
 use crate::session::{SnapshotError, mix, mix_bytes};
 
-/// Maximum number of unacknowledged messages of one session. One more drops the oldest.
-pub const MESSAGES_MAX: usize = 1024;
-
 /// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
-/// `MESSAGE_COST`. Beyond it, the oldest messages of all sessions are dropped.
+/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped. Those belong to
+/// the clients that are furthest behind.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Memory that a message takes beside its body, in bytes.
-const MESSAGE_COST: usize = 128;
-
-/// Time until a message is repeated for the first time. An acknowledgement takes 10 ms and two
+/// Time without an acknowledgement until the first probe. An acknowledgement takes 10 ms and two
 /// round trips.
-const REPEAT_AFTER_MIN: Duration = Duration::from_millis(50);
+const PROBE_AFTER_MIN: Duration = Duration::from_millis(50);
 
-/// Maximum time between two repetitions.
-const REPEAT_AFTER_MAX: Duration = Duration::from_secs(2);
-
-/// Maximum number of messages that are repeated to one session at a time.
-const REPEATED_MAX: usize = 16;
+/// Maximum time between two probes.
+const PROBE_AFTER_MAX: Duration = Duration::from_secs(2);
 
 /// The unacknowledged messages of all sessions.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +36,7 @@ pub(super) struct Unacknowledged {
     bytes: usize,
     /// Sum of the hashes of all queues and messages.
     sum: u64,
-    repetition: Repetition,
+    probes: Probes,
 }
 
 /// The messages of one session. It exists from the first message until the session ends.
@@ -54,8 +48,12 @@ struct Queue {
     next: u64,
     /// The kept messages, which are the newest ones.
     kept: VecDeque<Handle>,
-    /// Local time of the next repetition of the kept messages, and the wait after that repetition.
-    repeat: (Instant, Duration),
+    /// Cost of the kept messages, in bytes.
+    bytes: usize,
+    /// Local time of the next probe, and the wait after that probe.
+    probe: (Instant, Duration),
+    /// The repetitions of this node, from the first receipt until all messages are acknowledged.
+    repair: Option<Box<Repair>>,
 }
 
 /// A message to a client.
@@ -71,28 +69,46 @@ pub(super) struct Message {
     hash: u64,
 }
 
-/// The schedule by which this node repeats unacknowledged messages if it leads. Each session with
-/// such messages is in exactly one of the two sets.
+/// The schedule by which this node probes clients if it leads. Each session with unacknowledged
+/// messages is in exactly one of the two sets.
 #[derive(Clone, Debug, Default)]
-struct Repetition {
-    /// Sessions without a time for the next repetition.
+struct Probes {
+    /// Sessions without a time for the next probe.
     fresh: BTreeSet<u64>,
-    /// Sessions by the local time of their next repetition.
+    /// Sessions by the local time of their next probe.
     due: BTreeSet<(Instant, u64)>,
 }
 
-/// A message on its way to a client.
+/// A message or a probe on its way to a client.
 #[derive(Debug)]
 pub(super) struct Outgoing<'a> {
     pub(super) client: u64,
+    /// Label that the client returns in its next receipt; 0 for none.
+    pub(super) label: u16,
+    /// Number of the message; 0 for a probe.
     pub(super) number: u64,
     /// Number of the oldest message that is kept for this client, which misses all earlier ones.
     pub(super) first: u64,
     pub(super) index: LogIndex,
-    pub(super) body: Option<&'a Bytes>,
+    pub(super) body: Option<&'a [u8]>,
 }
 
 impl Queue {
+    fn new(acknowledged: u64, next: u64) -> Self {
+        Self { acknowledged, next, kept: VecDeque::new(), bytes: 0, probe: Default::default(), repair: None }
+    }
+
+    /// Returns the kept message `number`.
+    fn get<'a>(&self, number: u64, messages: &'a OrderedSlab<Message>) -> &'a Message {
+        messages.get(self.kept[(number - self.first()) as usize])
+    }
+
+    /// Passes a probe to `send`. It states the numbers of the oldest and of the newest message.
+    fn send_probe(&self, client: u64, label: u16, send: &mut dyn FnMut(&Outgoing<'_>)) {
+        let newest = (self.next - 1).to_be_bytes();
+        send(&Outgoing { client, label, number: 0, first: self.first(), index: 0, body: Some(&newest) });
+    }
+
     /// Number of the oldest message that is kept.
     fn first(&self) -> u64 {
         self.next - self.kept.len() as u64
@@ -112,15 +128,20 @@ impl Message {
     fn cost(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len) + MESSAGE_COST
     }
+
+    /// Returns the message for a client whose oldest kept message is `first`.
+    fn outgoing(&self, first: u64, label: u16) -> Outgoing<'_> {
+        let Self { client, number, index, .. } = *self;
+        Outgoing { client, label, number, first, index, body: self.body.as_deref() }
+    }
 }
 
 impl Unacknowledged {
     /// Adds a message to an open session, and returns how many old messages were dropped for it.
     pub(super) fn push(&mut self, client: u64, index: LogIndex, body: Option<Bytes>) -> u64 {
-        let new = Queue { acknowledged: 0, next: 1, kept: VecDeque::new(), repeat: Default::default() };
-        let queue = self.queues.entry(client).or_insert(new);
+        let queue = self.queues.entry(client).or_insert_with(|| Queue::new(0, 1));
         if queue.acknowledged + 1 == queue.next {
-            self.repetition.fresh.insert(client);
+            self.probes.fresh.insert(client);
         }
         let message = Message::new(client, queue.next, index, body);
         if queue.next > 1 {
@@ -128,16 +149,10 @@ impl Unacknowledged {
         }
         queue.next += 1;
         self.sum = self.sum.wrapping_add(queue.hash(client)).wrapping_add(message.hash);
-        self.bytes += message.cost();
+        (self.bytes, queue.bytes) = (self.bytes + message.cost(), queue.bytes + message.cost());
         queue.kept.push_back(self.messages.push_back(message));
         let mut dropped = 0;
-        if queue.kept.len() > MESSAGES_MAX
-            && let Some(oldest) = queue.kept.pop_front()
-        {
-            self.remove(oldest);
-            dropped += 1;
-        }
-        while self.bytes > MESSAGE_BYTES_MAX
+        while (self.bytes > MESSAGE_BYTES_MAX || mutated!(MessagesCounted) && self.messages.len() > 1024)
             && let Some(oldest) = self.messages.front()
         {
             let client = self.messages.get(oldest).client;
@@ -149,9 +164,12 @@ impl Unacknowledged {
         dropped
     }
 
-    /// The newest message of a session.
-    pub(super) fn newest(&self, client: u64) -> Option<Outgoing<'_>> {
-        self.queues.get(&client).map(|queue| self.outgoing(client, queue, queue.next - 1))
+    /// Returns the newest message of a session, unless its client may lack the room for it. The
+    /// client then gets the message when a receipt asks for it.
+    pub(super) fn first_copy(&self, client: u64) -> Option<Outgoing<'_>> {
+        let queue = self.queues.get(&client)?;
+        let has_room = queue.bytes <= INBOX_BYTES || queue.kept.len() == 1 || mutated!(SilentClientsFlooded);
+        queue.kept.back().filter(|_| has_room).map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
     }
 
     /// Removes the messages up to `number`, which the client has taken or missed.
@@ -170,15 +188,17 @@ impl Unacknowledged {
         {
             removed.push(oldest);
         }
-        let (at, _) = std::mem::take(&mut queue.repeat);
+        let (at, _) = std::mem::take(&mut queue.probe);
         let is_complete = queue.acknowledged + 1 == queue.next;
-        self.repetition.due.remove(&(at, client));
-        // The client is alive, so the next messages are not repeated with the long waits of a
-        // silent one.
+        self.probes.due.remove(&(at, client));
+        // The client is alive, so its next probes do not have the long waits of a silent one.
         if is_complete {
-            self.repetition.fresh.remove(&client);
+            queue.repair = None;
+            // A backlog must not leave its memory with an idle session.
+            queue.kept.shrink_to(64);
+            self.probes.fresh.remove(&client);
         } else {
-            self.repetition.fresh.insert(client);
+            self.probes.fresh.insert(client);
         }
         removed.into_iter().for_each(|handle| self.remove(handle));
     }
@@ -187,52 +207,73 @@ impl Unacknowledged {
     pub(super) fn forget(&mut self, client: u64) {
         let Some(queue) = self.queues.remove(&client) else { return };
         self.sum = self.sum.wrapping_sub(queue.hash(client));
-        self.repetition.fresh.remove(&client);
-        self.repetition.due.remove(&(queue.repeat.0, client));
+        self.probes.fresh.remove(&client);
+        self.probes.due.remove(&(queue.probe.0, client));
         queue.kept.into_iter().for_each(|handle| self.remove(handle));
     }
 
     /// Whether any client has messages to acknowledge.
     pub(super) fn is_awaiting(&self) -> bool {
-        !self.repetition.fresh.is_empty() || !self.repetition.due.is_empty()
+        !self.probes.fresh.is_empty() || !self.probes.due.is_empty()
     }
 
-    /// Passes the messages whose repetition is due at `now` to `send`. With `all`, the messages of
-    /// every session are due. After `budget` messages, it begins with no further session.
-    pub(super) fn repeat(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
-        let wait = if all { Duration::ZERO } else { REPEAT_AFTER_MIN };
-        for client in std::mem::take(&mut self.repetition.fresh) {
+    /// Passes the messages that the receipt of `client` lacks to `send`, as far as the session's
+    /// window has room. `receipt` comes with its number.
+    pub(super) fn repair(
+        &mut self,
+        now: Instant,
+        client: u64,
+        receipt: (u32, &Receipt),
+        send: &mut dyn FnMut(&Outgoing<'_>),
+    ) {
+        let Some(queue) = self.queues.get_mut(&client).filter(|queue| queue.acknowledged + 1 < queue.next) else {
+            return;
+        };
+        let (mut repair, first) = (queue.repair.take().unwrap_or_else(|| Box::new(Repair::new(now))), queue.first());
+        match repair.follow(now, receipt, first..queue.next, |number| queue.get(number, &self.messages).cost()) {
+            Some((label, Round::Messages(numbers))) => {
+                numbers.into_iter().for_each(|number| send(&queue.get(number, &self.messages).outgoing(first, label)));
+            }
+            Some((label, Round::Probe)) => queue.send_probe(client, label, send),
+            None => {}
+        }
+        queue.repair = Some(repair);
+    }
+
+    /// Passes the probes that are due at `now` to `send`, at most `budget`. With `all`, the probes of
+    /// all sessions with unacknowledged messages are due.
+    pub(super) fn probe(&mut self, now: Instant, all: bool, budget: usize, send: &mut dyn FnMut(&Outgoing<'_>)) {
+        let wait = if all { Duration::ZERO } else { PROBE_AFTER_MIN };
+        for client in std::mem::take(&mut self.probes.fresh) {
             if let Some(queue) = self.queues.get_mut(&client) {
-                queue.repeat = (now + wait, REPEAT_AFTER_MIN);
-                self.repetition.due.insert((queue.repeat.0, client));
+                queue.probe = (now + wait, PROBE_AFTER_MIN);
+                self.probes.due.insert((queue.probe.0, client));
             }
         }
         if all {
-            for (at, client) in std::mem::take(&mut self.repetition.due) {
+            for (at, client) in std::mem::take(&mut self.probes.due) {
                 let at = at.min(now);
                 if let Some(queue) = self.queues.get_mut(&client) {
-                    queue.repeat = (at, REPEAT_AFTER_MIN);
-                    self.repetition.due.insert((at, client));
+                    queue.probe = (at, PROBE_AFTER_MIN);
+                    self.probes.due.insert((at, client));
                 }
             }
         }
         let mut sent = 0;
         while sent < budget
-            && let Some(&(at, client)) = self.repetition.due.first()
+            && let Some(&(at, client)) = self.probes.due.first()
             && at <= now
         {
-            self.repetition.due.pop_first();
+            self.probes.due.pop_first();
             let Some(queue) = self.queues.get_mut(&client) else { continue };
-            queue.repeat = (now + queue.repeat.1, (queue.repeat.1 * 2).min(REPEAT_AFTER_MAX));
-            self.repetition.due.insert((queue.repeat.0, client));
-            let queue = &self.queues[&client];
-            // If all messages were dropped, the last number tells the client that it has missed
-            // them.
-            let numbers = queue.first().min(queue.next - 1)..queue.next;
-            for number in numbers.take(REPEATED_MAX) {
-                send(&self.outgoing(client, queue, number));
-                sent += 1;
+            queue.probe = (now + queue.probe.1, (queue.probe.1 * 2).min(PROBE_AFTER_MAX));
+            self.probes.due.insert((queue.probe.0, client));
+            let label = queue.repair.as_mut().map_or(0, |repair| repair.begin_round(now));
+            queue.send_probe(client, label, send);
+            if mutated!(BacklogRepeated) {
+                queue.kept.iter().take(16).for_each(|kept| send(&self.messages.get(*kept).outgoing(queue.first(), 0)));
             }
+            sent += 1;
         }
     }
 
@@ -257,26 +298,24 @@ impl Unacknowledged {
         let sum = queues.chain(self.messages.iter().map(|message| message.hash)).fold(0, u64::wrapping_add);
         let is_counted = sum == self.sum && self.messages.iter().map(Message::cost).sum::<usize>() == self.bytes;
         invariant!(is_counted, "the hash and the size of the unacknowledged messages are those of their contents");
-        let Repetition { fresh, due } = &self.repetition;
+        let Probes { fresh, due } = &self.probes;
         for (client, queue) in &self.queues {
-            let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.repeat.0, *client)));
+            let bytes: usize = queue.kept.iter().map(|kept| self.messages.get(*kept).cost()).sum();
+            invariant!(bytes == queue.bytes, "session {client} counts {} of {bytes} bytes", queue.bytes);
+            queue.repair.as_deref().map_or(Ok(()), Repair::check)?;
+            let schedules = usize::from(fresh.contains(client)) + usize::from(due.contains(&(queue.probe.0, *client)));
             let is_right = schedules == usize::from(queue.acknowledged + 1 < queue.next);
-            invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a repetition");
+            invariant!(is_right, "exactly the sessions with unacknowledged messages are scheduled for a probe");
         }
         Ok(())
-    }
-
-    fn outgoing<'a>(&'a self, client: u64, queue: &Queue, number: u64) -> Outgoing<'a> {
-        let first = queue.first();
-        let place = number.checked_sub(first).and_then(|place| queue.kept.get(place as usize));
-        let message = place.map(|handle| self.messages.get(*handle));
-        let (index, body) = message.map_or((0, None), |message| (message.index, message.body.as_ref()));
-        Outgoing { client, number, first, index, body }
     }
 
     fn remove(&mut self, handle: Handle) {
         let message = self.messages.remove(handle);
         self.bytes -= message.cost();
+        if let Some(queue) = self.queues.get_mut(&message.client) {
+            queue.bytes -= message.cost();
+        }
         self.sum = self.sum.wrapping_sub(message.hash);
     }
 
@@ -306,10 +345,10 @@ impl Unacknowledged {
             if acknowledged >= next {
                 return Err(damaged);
             }
-            let queue = Queue { acknowledged, next, kept: VecDeque::new(), repeat: Default::default() };
+            let queue = Queue::new(acknowledged, next);
             table.sum = table.sum.wrapping_add(queue.hash(client));
             if acknowledged + 1 < next {
-                table.repetition.fresh.insert(client);
+                table.probes.fresh.insert(client);
             }
             table.queues.insert(client, queue);
         }
@@ -331,7 +370,7 @@ impl Unacknowledged {
             }
             let message = Message::new(client, number, index, body);
             table.sum = table.sum.wrapping_add(message.hash);
-            table.bytes += message.cost();
+            (table.bytes, queue.bytes) = (table.bytes + message.cost(), queue.bytes + message.cost());
             queue.kept.push_back(table.messages.push_back(message));
         }
         if expected.iter().any(|(client, expected)| table.queues[client].next != *expected) {
@@ -353,30 +392,38 @@ mod tests {
         Instant::from_nanos(millis * 1_000_000)
     }
 
-    /// The numbers that are repeated, each with the oldest number that is kept.
-    fn repeated(table: &mut Unacknowledged, now: Instant, all: bool) -> Vec<(u64, u64, u64)> {
+    /// The probes that are due: their session, its newest message, and its oldest kept one.
+    fn probes(table: &mut Unacknowledged, now: Instant, all: bool) -> Vec<(u64, u64, u64)> {
         let mut sent = Vec::new();
-        table.repeat(now, all, 100, &mut |message| sent.push((message.client, message.number, message.first)));
+        table.probe(now, all, 100, &mut |probe| sent.push((probe.client, probe.body.unwrap().get_u64(), probe.first)));
         assert_eq!(table.check(), Ok(()));
         sent
     }
 
+    /// The numbers that follow a receipt of session 7 with this gap. 0 is a probe.
+    fn repeated(table: &mut Unacknowledged, gap: std::ops::Range<u64>) -> Vec<u64> {
+        let (receipt, mut sent) =
+            (Receipt { newest: 99, room: 1 << 20, gaps: vec![gap], ..Receipt::default() }, Vec::new());
+        table.repair(at(0), 7, (1, &receipt), &mut |message| sent.push(message.number));
+        sent
+    }
+
     #[test]
-    fn messages_are_repeated_until_they_are_acknowledged() {
+    fn clients_are_probed_until_they_have_acknowledged_their_messages() {
         let mut table = Unacknowledged::default();
         for (client, text) in [(7, "a"), (8, "b"), (7, "c")] {
             assert_eq!(table.push(client, 5, bytes(text)), 0);
         }
-        assert_eq!(table.newest(7).map(|message| (message.number, message.body.cloned())), Some((2, bytes("c"))));
-        assert_eq!(repeated(&mut table, at(0), false), []);
-        assert_eq!(repeated(&mut table, at(49), false), []);
-        assert_eq!(repeated(&mut table, at(50), false), [(7, 1, 1), (7, 2, 1), (8, 1, 1)]);
-        assert_eq!(repeated(&mut table, at(99), false), []);
+        assert_eq!(table.first_copy(7).map(|message| (message.number, message.body)), Some((2, Some(&b"c"[..]))));
+        assert_eq!(probes(&mut table, at(0), false), []);
+        assert_eq!(probes(&mut table, at(49), false), []);
+        assert_eq!(probes(&mut table, at(50), false), [(7, 2, 1), (8, 1, 1)]);
+        assert_eq!(probes(&mut table, at(99), false), []);
         table.acknowledge(7, 1);
         table.acknowledge(8, 9);
-        assert_eq!(repeated(&mut table, at(99), true), [(7, 2, 2)]);
+        assert_eq!((probes(&mut table, at(99), true), repeated(&mut table, 1..9)), (vec![(7, 2, 2)], vec![2]));
         table.acknowledge(7, 2);
-        assert!(!table.is_awaiting() && repeated(&mut table, at(9999), true).is_empty());
+        assert!(!table.is_awaiting() && probes(&mut table, at(9999), true).is_empty());
         assert_eq!(table.fill(), (0, 0));
         table.forget(7);
         table.forget(8);
@@ -386,19 +433,19 @@ mod tests {
     #[test]
     fn a_silent_client_learns_that_it_has_missed_the_oldest_messages() {
         let mut table = Unacknowledged::default();
-        for _ in 0..MESSAGES_MAX {
-            assert_eq!(table.push(7, 5, bytes("a")), 0);
+        let (body, count) = (Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]), MESSAGE_BYTES_MAX as u64 >> 20);
+        for number in 1..=count {
+            assert_eq!(table.push(7, 5, Some(body.clone())), 0);
+            assert_eq!(table.first_copy(7).is_some(), number <= INBOX_BYTES as u64 >> 20, "message {number}");
         }
-        assert_eq!(table.push(7, 6, bytes("b")), 1);
-        assert_eq!(repeated(&mut table, at(0), true)[0], (7, 2, 2));
-        // Another client's messages drop all of them.
-        let large = Bytes::from(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST]);
-        assert_eq!(table.push(8, 7, Some(large)), MESSAGES_MAX as u64);
-        let next = MESSAGES_MAX as u64 + 2;
-        assert_eq!(repeated(&mut table, at(50), true), [(7, next - 1, next), (8, 1, 1)]);
-        assert_eq!(table.fill().1, MESSAGE_BYTES_MAX);
-        table.acknowledge(7, next - 1);
-        assert_eq!(repeated(&mut table, at(50), true), [(8, 1, 1)]);
+        assert_eq!((table.fill().1, table.push(7, 6, bytes("b"))), (MESSAGE_BYTES_MAX, 1));
+        assert_eq!((repeated(&mut table, 1..2), probes(&mut table, at(0), true)), (vec![0], vec![(7, count + 1, 2)]));
+        // Another client's message drops all of them.
+        assert_eq!(table.push(8, 7, Some(vec![0; MESSAGE_BYTES_MAX - MESSAGE_COST].into())), count);
+        assert!(table.first_copy(8).is_some(), "one message always has room");
+        assert_eq!(probes(&mut table, at(50), true), [(7, count + 1, count + 2), (8, 1, 1)]);
+        table.acknowledge(7, count + 1);
+        assert_eq!(probes(&mut table, at(50), true), [(8, 1, 1)]);
     }
 
     #[test]
@@ -413,7 +460,8 @@ mod tests {
         let mut from = &snapshot[..];
         let mut restored = Unacknowledged::parse(&mut from).unwrap();
         assert_eq!((restored.hash(), restored.fill(), from), (table.hash(), table.fill(), &[][..]));
-        assert_eq!(repeated(&mut restored, at(0), true), repeated(&mut table, at(0), true));
+        assert_eq!(probes(&mut restored, at(0), true), probes(&mut table, at(0), true));
+        assert_eq!(repeated(&mut restored, 1..9), [2, 3]);
         for len in 0..snapshot.len() {
             assert!(Unacknowledged::parse(&mut &snapshot[..len]).is_err(), "{len} bytes");
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
-use r2p2::wire::{Mark, Timing};
+use r2p2::wire::{Mark, Receipt, Timing};
 
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
@@ -71,13 +71,25 @@ pub enum Work {
     Forwarders(Vec<Address>),
     /// Hash the state, for [`Applier::take_checkpoint`](super::Applier::take_checkpoint).
     Checkpoint,
-    /// Repeat unacknowledged messages to clients. Only the leader does so.
-    Repeat {
+    /// Probe the clients that have not acknowledged their messages for a while. Only the leader
+    /// does so.
+    Probe {
         /// The time, on the clock of this node.
         now: Instant,
-        /// Whether to repeat the messages of every client at once, because a replier may have
-        /// failed before it sent them.
+        /// Whether to probe every client with messages at once, because a replier may have failed
+        /// before it sent them.
         all: bool,
+    },
+    /// Repeat the messages that a client lacks. Only the leader does so.
+    Repair {
+        /// Time at which the receipt arrived, on the clock of this node.
+        now: Instant,
+        /// The client's session, and the key with which the client has proved itself.
+        client: (u64, u32),
+        /// The client's number for the receipt. It has 31 bits.
+        number: u32,
+        /// The client's statement about its messages.
+        receipt: Receipt,
     },
     /// Execute and answer a read that has no log entry of its own, on the present state.
     Query {

@@ -938,9 +938,9 @@ impl Node {
         is_taken
     }
 
-    /// Repeats messages to clients, and orders an upkeep entry if one is due.
+    /// Probes clients with unacknowledged messages, and orders an upkeep entry if one is due.
     fn keep_up(&mut self, now: Instant) {
-        self.time.repeat_messages(now, self.execution.applied(), &mut self.out);
+        self.time.probe_clients(now, self.execution.applied(), &mut self.out);
         if !self.time.knows_time_of_day() {
             self.check_time_of_day(now);
         }

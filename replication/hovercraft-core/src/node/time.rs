@@ -5,7 +5,7 @@
 //! - An idle durable cluster records log time, so that a restart loses little of it.
 //! - If a timer is due or a session has expired, and no entry comes, the leader orders an upkeep
 //!   entry. The same entry has the updates of all sessions that have come in the meantime.
-//! - The leader repeats messages that clients have not acknowledged.
+//! - The leader repeats the messages that a client's receipt lacks, and probes silent clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::server::Via;
-use r2p2::wire::Session;
+use r2p2::wire::{Receipt, Session};
 use r2p2::{Instant, Shares};
 
 use super::clocks::{OwnClock, Reading, Readings, Verdict, seconds_ahead};
@@ -70,8 +70,8 @@ const UNRECORDED_WITH_SESSIONS: Duration = Duration::from_secs(10);
 /// client can keep its session alive.
 const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
-/// Interval at which the leader looks for messages to repeat.
-const REPEAT_EVERY: Duration = Duration::from_millis(20);
+/// Interval at which the leader looks for clients to probe.
+const PROBE_EVERY: Duration = Duration::from_millis(20);
 
 /// A node's view of log time and time of day, and the work that waits for an upkeep entry.
 #[derive(Debug)]
@@ -84,8 +84,8 @@ pub(super) struct Timekeeper {
     heard: Option<(Term, Instant, Instant)>,
     /// The last report of the applier.
     agenda: Agenda,
-    /// As a follower: recent session updates, by session and rid.
-    seen: BTreeSet<(u64, u16)>,
+    /// As a follower: recent session updates and receipts, by session and number.
+    seen: BTreeSet<(u64, u32)>,
     /// As the leader: when it was elected.
     elected_at: Instant,
     /// As the leader: the index up to which it must have executed the log to know the agreed time.
@@ -104,11 +104,19 @@ pub(super) struct Timekeeper {
     waiting: Waiting,
     /// When to order the next upkeep entry, if nothing happens before.
     wake: Option<Instant>,
-    /// When to look for messages to repeat.
-    repeat_at: Instant,
+    /// When to look for clients to probe.
+    probe_at: Instant,
     /// Index of the last entry whose messages a failed node may have had to send. When it is
-    /// executed, the leader repeats all unacknowledged messages.
-    repeat_all_after: Option<LogIndex>,
+    /// executed, the leader probes all clients with unacknowledged messages.
+    probe_all_after: Option<LogIndex>,
+}
+
+/// The contents of a request with seq 0.
+enum SessionRequest {
+    /// An update, which gets an entry and an answer.
+    Update(SessionUpdate),
+    /// A receipt, which gets neither. It is the work for the leader's applier.
+    Receipt(Work),
 }
 
 /// Session updates that wait for an upkeep entry.
@@ -175,8 +183,8 @@ impl Timekeeper {
             refused_median_s: None,
             waiting: Waiting::default(),
             wake: None,
-            repeat_at: Instant::ZERO,
-            repeat_all_after: None,
+            probe_at: Instant::ZERO,
+            probe_all_after: None,
         }
     }
 
@@ -190,7 +198,7 @@ impl Timekeeper {
     pub(super) fn begin_to_lead(&mut self, now: Instant, log: &Log, applied: LogIndex) -> Instant {
         let last = log.last();
         (self.is_checked, self.proposed, self.correction, self.waiting, self.wake) = Default::default();
-        (self.elected_at, self.repeat_all_after) = (now, Some(last));
+        (self.elected_at, self.probe_all_after) = (now, Some(last));
         // Only a snapshot and upkeep entries change the agreed time.
         let is_upkeep = |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Upkeep);
         self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_upkeep).unwrap_or(log.first() - 1);
@@ -208,7 +216,7 @@ impl Timekeeper {
     /// Notes that a node has failed, which may have had to send messages for the entries up to
     /// `last`.
     pub(super) fn note_failure(&mut self, last: LogIndex) {
-        self.repeat_all_after = Some(last);
+        self.probe_all_after = Some(last);
     }
 
     /// Takes the applier's report of its timers, sessions and clock. Returns whether it is new.
@@ -403,19 +411,34 @@ impl Timekeeper {
 
 /// Upkeep entries: timers, sessions, and messages to clients.
 impl Timekeeper {
-    /// Parses the update of a session: a request with seq 0. A malformed one is counted.
-    fn parse_update(head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<SessionUpdate> {
+    /// Parses a request with seq 0, and returns it with its session and number. A malformed one is
+    /// counted.
+    fn parse(now: Instant, head: &RequestHead, body: &[u8], out: &mut Outbox) -> Option<((u64, u32), SessionRequest)> {
         let RequestHead { client: address, rid, key, session: Some(session), .. } = *head else { return None };
         let (client, number) = (session.client, session.first_unacked as u32 & Session::UPDATE_NUMBER_MAX);
-        let Some((acknowledged, end)) = parse_update_body(body).filter(|_| client < NUMBER_MAX) else {
-            out.counters_mut().requests_refused_invalid_session += 1;
-            return None;
+        let request = match parse_update_body(body) {
+            Some((acknowledged, end)) => {
+                Some(SessionRequest::Update(SessionUpdate { client, key, acknowledged, end, address, rid, number }))
+            }
+            None => Receipt::parse(body)
+                .map(|receipt| SessionRequest::Receipt(Work::Repair { now, client: (client, key), number, receipt })),
         };
-        Some(SessionUpdate { client, key, acknowledged, end, address, rid, number })
+        let request = request.filter(|_| client < NUMBER_MAX);
+        out.counters_mut().requests_refused_invalid_session += u64::from(request.is_none());
+        Some(((client, number), request?))
     }
 
-    /// Takes the update of a session. The leader collects it for an entry. A follower passes a
-    /// retransmission, or a copy for itself alone, to the leader, which may be deaf to clients.
+    /// Lets the applier repeat the messages that a receipt lacks.
+    fn repair(work: Work, out: &mut Outbox) {
+        out.counters_mut().receipts_received += 1;
+        if !mutated!(MessagesNotRepeated) {
+            out.apply(work);
+        }
+    }
+
+    /// Takes an update of a session, or a receipt. The leader collects an update for an entry, and
+    /// follows a receipt at once. A follower passes a retransmission, or a copy for itself alone, to
+    /// the leader, which may be deaf to clients.
     pub(super) fn take_update(
         &mut self,
         now: Instant,
@@ -425,9 +448,9 @@ impl Timekeeper {
         raft: &Consensus,
         out: &mut Outbox,
     ) {
-        let Some(update) = Self::parse_update(&head, &body, out) else { return };
+        let Some((name, request)) = Self::parse(now, &head, &body, out) else { return };
         if !raft.is_leader() {
-            let is_repeated = self.is_repeated(&update) && !mutated!(RepeatedUpdatesNotPassed);
+            let is_repeated = self.is_repeated(name) && !mutated!(RepeatedUpdatesNotPassed);
             let is_overdue = via == Via::Unicast || is_repeated;
             match raft.leader().filter(|_| is_overdue && !mutated!(UpdatesNotPassed)) {
                 Some(leader) => {
@@ -436,32 +459,34 @@ impl Timekeeper {
                 }
                 None => out.counters_mut().session_updates_ignored_not_leader += 1,
             }
-        } else if self.waiting.add(now, update) {
-            out.counters_mut().session_updates_received += 1;
-        } else {
-            out.counters_mut().session_updates_refused_full += 1;
+            return;
+        }
+        match request {
+            SessionRequest::Receipt(work) => Self::repair(work, out),
+            SessionRequest::Update(update) if self.waiting.add(now, update) => {
+                out.counters_mut().session_updates_received += 1;
+            }
+            SessionRequest::Update(_) => out.counters_mut().session_updates_refused_full += 1,
         }
     }
 
-    /// Notes an update that a follower receives. Returns whether it has received this one before.
-    fn is_repeated(&mut self, update: &SessionUpdate) -> bool {
+    /// Notes the session and the number of an update or a receipt that a follower receives. Returns
+    /// whether it has received this one before.
+    fn is_repeated(&mut self, name: (u64, u32)) -> bool {
         if self.seen.len() == SEEN_MAX {
             self.seen.clear();
         }
-        !self.seen.insert((update.client, update.rid))
+        !self.seen.insert(name)
     }
 
-    /// Lets the applier repeat the messages that clients have not acknowledged, if that is due.
-    pub(super) fn repeat_messages(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
-        let all = self.repeat_all_after.is_some_and(|last| applied >= last);
-        if !self.agenda.has_messages || !all && now < self.repeat_at || mutated!(MessagesNotRepeated) {
+    /// Lets the applier probe the clients that have not acknowledged their messages, if that is due.
+    pub(super) fn probe_clients(&mut self, now: Instant, applied: LogIndex, out: &mut Outbox) {
+        let all = self.probe_all_after.take_if(|last| applied >= *last).is_some();
+        if !self.agenda.has_messages || !all && now < self.probe_at {
             return;
         }
-        if all {
-            self.repeat_all_after = None;
-        }
-        self.repeat_at = now + REPEAT_EVERY;
-        out.apply(Work::Repeat { now, all });
+        self.probe_at = now + PROBE_EVERY;
+        out.apply(Work::Probe { now, all });
     }
 
     /// As the leader, decides whether an upkeep entry is due, and when to look again. If one is
@@ -535,16 +560,16 @@ impl Timekeeper {
 
 /// Mode `unreplicated`, where nothing has to be agreed and log time is the node's own.
 impl Timekeeper {
-    /// Fires the timers that are due, and repeats messages to clients.
+    /// Fires the timers that are due, and probes clients.
     pub(super) fn keep_up_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
         let (due, has_messages) = (self.agenda.due, self.agenda.has_messages);
-        self.repeat_messages(now, execution.applied(), out);
+        self.probe_clients(now, execution.applied(), out);
         // While a request or an upkeep entry is on its way, the next report of the applier decides.
         if due <= now && execution.dispatched() == execution.applied() {
             self.execute_alone(now, &Upkeep::default(), execution, out);
         }
-        let repeats = has_messages.then_some(self.repeat_at);
-        self.wake = repeats.into_iter().chain([due]).filter(|at| *at > now).min();
+        let probes = has_messages.then_some(self.probe_at);
+        self.wake = probes.into_iter().chain([due]).filter(|at| *at > now).min();
     }
 
     /// Sets the time of day of the service, if this node's clock differs from it.
@@ -561,7 +586,7 @@ impl Timekeeper {
         }
     }
 
-    /// Executes the update of a session at once.
+    /// Executes the update of a session at once, or follows a receipt.
     pub(super) fn update_alone(
         &self,
         now: Instant,
@@ -570,8 +595,12 @@ impl Timekeeper {
         execution: &mut Execution,
         out: &mut Outbox,
     ) {
-        if let Some(update) = Self::parse_update(head, body, out) {
-            self.execute_alone(now, &Upkeep { updates: vec![update], ..Upkeep::default() }, execution, out);
+        match Self::parse(now, head, body, out) {
+            Some((_, SessionRequest::Update(update))) => {
+                self.execute_alone(now, &Upkeep { updates: vec![update], ..Upkeep::default() }, execution, out);
+            }
+            Some((_, SessionRequest::Receipt(work))) => Self::repair(work, out),
+            None => {}
         }
     }
 

@@ -147,8 +147,13 @@ impl Connection {
         let mut is_woken = false;
         loop {
             if let Some(event) = self.core.poll_event() {
-                // The acknowledgement.
-                self.flush()?;
+                // The acknowledgement. A slow application may need longer for its backlog than the
+                // session lasts, so the client also reads the answers to its updates.
+                if self.clock.now() >= self.timeout {
+                    while self.turn()? {}
+                } else {
+                    self.flush()?;
+                }
                 return Ok(Some(event));
             }
             let more = self.turn()?;

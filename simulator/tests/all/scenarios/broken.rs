@@ -177,6 +177,15 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::TimerTooEarly, timers_and_messages::no_timer_fires_before_its_time_although_the_cluster_is_busy),
     (Mutation::LogTimeStops, timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time),
     (Mutation::MessagesNotRepeated, timers_and_messages::a_lost_message_is_repeated_until_the_client_has_it),
+    (Mutation::GapsUntold, super::watchers::lost_messages_are_repaired_as_fast_as_they_flow),
+    (Mutation::MessagesCounted, super::watchers::a_distant_watcher_misses_nothing),
+    (Mutation::RepairUnlimited, super::watchers::a_backlog_fills_a_narrow_link_and_does_not_overflow_it),
+    (Mutation::BacklogRepeated, super::watchers::a_silent_watcher_gets_small_probes_and_not_its_backlog),
+    (Mutation::SilentClientsFlooded, super::watchers::a_silent_watcher_gets_small_probes_and_not_its_backlog),
+    (
+        Mutation::RoomIgnored,
+        super::watchers::a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed,
+    ),
     (Mutation::SnapshotWithoutTimers, timers_and_messages::timers_and_messages_survive_a_restart_from_a_snapshot),
     (
         Mutation::OwnExpiryIgnored,

@@ -41,6 +41,7 @@
 //!   `reads::no_read_uses_a_log_position_from_a_deposed_leader`
 //! - §5.8, a restarted node uses the answer to a question that it asked before:
 //!   `reads::a_restarted_node_ignores_positions_requested_before_the_restart`
+//! - §5.10, a watcher is behind a lossy or narrow link, far away, or silent: `watchers`
 //! - §6.6, a commit notice or an AggCommit overtakes its Append on a follower with a divergent log:
 //!   `messages::a_commit_notice_commits_nothing_in_a_divergent_log`,
 //!   `aggregator::an_agg_commit_commits_nothing_in_a_divergent_log`
@@ -202,6 +203,7 @@ mod silence;
 mod strangers;
 mod time;
 mod timers_and_messages;
+mod watchers;
 mod windows;
 mod workers;
 

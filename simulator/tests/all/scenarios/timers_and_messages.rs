@@ -96,38 +96,6 @@ pub(crate) fn a_lost_message_is_repeated_until_the_client_has_it() {
 }
 
 #[test]
-fn a_client_that_takes_nothing_learns_how_much_it_has_missed() {
-    let mut world = office(6, |config| config.clients = 2);
-    world.elect();
-    call(&mut world, 0, &Request::Time);
-    world.ignore_events(0, true);
-    let all = 3000;
-    for number in 0..all {
-        call(&mut world, 1, &Request::Tell(number));
-    }
-    // The other client receives the messages too, and has yet to acknowledge the last ones.
-    world.run_for(100 * MS);
-    assert_eq!(world.applier(1).expect("the node runs").messages().0, hovercraft_core::applier::MESSAGES_MAX);
-    world.ignore_events(0, false);
-    world.run_for(Duration::from_secs(10));
-    let (mut next, mut missed) = (0, 0);
-    for (_, event) in world.events(0) {
-        match event {
-            Event::Message { body, .. } => {
-                assert_eq!(decode(&body), Ok(Note::Told(next)));
-                next += 1;
-            }
-            Event::Missed { count } => (next, missed) = (next + count, missed + count),
-            Event::Unreadable { .. } => unreachable!("the client takes bytes"),
-            Event::SessionEnded => panic!("the session has ended"),
-            Event::ContactLost { .. } => {}
-        }
-    }
-    assert_eq!(next, all);
-    assert!((900..=2000).contains(&missed), "{missed} missed");
-}
-
-#[test]
 pub(crate) fn timers_and_messages_survive_a_restart_from_a_snapshot() {
     let mut world = office(7, |config| (config.clients, config.node.durable) = (2, true));
     world.elect();

@@ -5,11 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-/// Maximum number of messages that wait for the application or for an earlier message.
-const MESSAGES_MAX: usize = 1024;
-
-/// Maximum size of all waiting messages in bytes. The next message in order is always accepted.
-const BYTES_MAX: usize = 8 << 20;
+use crate::wire::{INBOX_BYTES, MESSAGE_COST, Receipt};
 
 /// A message that the service has sent unasked, or a notice about such messages or the session.
 ///
@@ -23,9 +19,10 @@ pub enum Event<M = Bytes> {
         /// Contents of the message.
         body: M,
     },
-    /// The servers no longer had the next messages, because the client has acknowledged none for
-    /// too long, or because they were too long. Or the service has changed its types, so that this
-    /// client would misread them.
+    /// The servers no longer had the next messages. The event does not say why. The servers drop
+    /// their oldest unacknowledged messages when those of all clients exceed a budget in bytes. They
+    /// also drop a message that is too long, or that this client would misread because the service
+    /// has changed its types.
     Missed {
         /// Number of missed messages.
         count: u64,
@@ -53,6 +50,8 @@ pub enum Event<M = Bytes> {
 }
 
 /// Orders the messages of a session, and keeps them until the application takes them.
+///
+/// It holds [`INBOX_BYTES`], and beyond that the message for which the application waits.
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// Number of the next message in order.
@@ -60,40 +59,89 @@ pub(super) struct Inbox {
     /// Messages that have overtaken an earlier one. `None` is a message that the servers did not
     /// keep.
     early: BTreeMap<u64, Option<Bytes>>,
+    /// Number of the newest message that is known to exist.
+    newest: u64,
+    /// The missing messages up to `newest`: the first number of each gap, and the number after it.
+    gaps: BTreeMap<u64, u64>,
     /// Events in order, each with the number of the last message that it covers. That is 0 for
     /// events of earlier sessions.
     ready: VecDeque<(u64, Event)>,
     /// Number of the last message that the application has taken or missed.
     taken: u64,
+    /// Cost of the early and the ready messages.
     bytes: usize,
+}
+
+/// Returns the room that a message takes, in bytes.
+fn cost(body: Option<&Bytes>) -> usize {
+    body.map_or(0, Bytes::len) + MESSAGE_COST
 }
 
 impl Inbox {
     pub(super) const fn new() -> Self {
-        Self { next: 1, early: BTreeMap::new(), ready: VecDeque::new(), taken: 0, bytes: 0 }
+        Self {
+            next: 1,
+            early: BTreeMap::new(),
+            newest: 0,
+            gaps: BTreeMap::new(),
+            ready: VecDeque::new(),
+            taken: 0,
+            bytes: 0,
+        }
     }
 
     /// Adds a message. The servers no longer have the messages before `first`. Returns whether the
     /// message was new and had room.
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
-        self.skip_to(first);
-        let len = body.as_ref().map_or(0, Bytes::len);
-        let is_full = self.early.len() + self.ready.len() >= MESSAGES_MAX || self.bytes + len > BYTES_MAX;
-        let has_room = !is_full || number == self.next && self.ready.is_empty();
-        if number < self.next || !has_room || self.early.contains_key(&number) {
-            return false;
-        }
-        self.bytes += len;
+        self.expect(number, first);
+        let cost = cost(body.as_ref());
+        let has_room = self.bytes + cost <= INBOX_BYTES || number == self.next && self.ready.is_empty();
+        let gap = self.gaps.range(..=number).next_back().filter(|(_, end)| number < **end && has_room);
+        let Some((&start, &end)) = gap else { return false };
+        self.gaps.remove(&start);
+        self.gaps.extend([(start, number), (number + 1, end)].into_iter().filter(|(start, end)| start < end));
+        self.bytes += cost;
         self.early.insert(number, body);
         self.sort();
         true
+    }
+
+    /// Notes that the message `newest` exists, and that the servers no longer have the messages
+    /// before `first`.
+    pub(super) fn expect(&mut self, newest: u64, first: u64) {
+        // No session has so many messages, and the number after the newest one must exist.
+        let newest = newest.max(first.saturating_sub(1)).min(u64::MAX - 1);
+        if newest > self.newest {
+            let adjacent = self.gaps.last_key_value().filter(|(_, end)| **end > self.newest);
+            self.gaps.insert(adjacent.map_or(self.newest + 1, |(start, _)| *start), newest + 1);
+            self.newest = newest;
+        }
+        self.skip_to(first);
+    }
+
+    /// Number of the newest message that is known to exist; 0 if there is none.
+    pub(super) const fn newest(&self) -> u64 {
+        self.newest
+    }
+
+    /// Returns whether any of the messages from `first` to `last` is known to be missing.
+    pub(super) fn lacks_any(&self, first: u64, last: u64) -> bool {
+        first <= last && self.gaps.range(..=last).next_back().is_some_and(|(_, end)| *end > first)
+    }
+
+    /// Returns a receipt without a label for the messages up to `newest`.
+    pub(super) fn receipt(&self, newest: u64) -> Receipt {
+        let gaps =
+            self.gaps.range(..=newest).take(Receipt::GAPS_MAX).map(|(start, end)| *start..(newest + 1).min(*end));
+        let room = INBOX_BYTES.saturating_sub(self.bytes) as u64;
+        Receipt { taken: self.taken, newest, room, label: 0, gaps: gaps.collect() }
     }
 
     /// Takes the next event for the application.
     pub(super) fn take(&mut self) -> Option<Event> {
         let (last, event) = self.ready.pop_front()?;
         if let Event::Message { body, .. } = &event {
-            self.bytes -= body.len();
+            self.bytes -= cost(Some(body));
         }
         self.taken = self.taken.max(last);
         Some(event)
@@ -116,25 +164,30 @@ impl Inbox {
     /// Begins another session. With `tells`, the application learns that the last one has ended.
     pub(super) fn begin(&mut self, tells: bool) {
         for (_, body) in std::mem::take(&mut self.early) {
-            self.bytes -= body.map_or(0, |body| body.len());
+            self.bytes -= cost(body.as_ref());
         }
         self.ready.iter_mut().for_each(|(last, _)| *last = 0);
         if tells && self.ready.back().is_none_or(|(_, event)| *event != Event::SessionEnded) {
             self.ready.push_back((0, Event::SessionEnded));
         }
-        (self.next, self.taken) = (1, 0);
+        self.gaps.clear();
+        (self.next, self.newest, self.taken) = (1, 0, 0);
     }
 
-    /// Checks that no message waits although it is next, and that the size of the messages is known.
+    /// Checks that no message waits although it is next, and that the gaps and the size of the
+    /// messages are known.
     pub(super) fn check(&self) -> Result<(), String> {
         invariant!(self.taken < self.next, "message {} was taken before it arrived", self.taken);
         let is_sorted = self.early.first_key_value().is_none_or(|(number, _)| *number > self.next);
         invariant!(is_sorted, "an early message is not after message {}", self.next);
+        let missing: u64 = self.gaps.iter().map(|(start, end)| end - start).sum();
+        let is_covered = missing + self.early.len() as u64 == self.newest + 1 - self.next;
+        invariant!(is_covered, "{missing} messages from {} to {} are in gaps", self.next, self.newest);
         let ready = self.ready.iter().filter_map(|(_, event)| match event {
             Event::Message { body, .. } => Some(body),
             _ => None,
         });
-        let bytes: usize = ready.chain(self.early.values().flatten()).map(Bytes::len).sum();
+        let bytes: usize = ready.map(Some).chain(self.early.values().map(Option::as_ref)).map(cost).sum();
         invariant!(bytes == self.bytes, "the inbox counts {} of {bytes} bytes", self.bytes);
         Ok(())
     }
@@ -144,7 +197,10 @@ impl Inbox {
         while let Some(body) = self.early.remove(&self.next) {
             match body {
                 Some(body) => self.ready.push_back((self.next, Event::Message { number: self.next, body })),
-                None => self.miss(self.next, 1),
+                None => {
+                    self.bytes -= cost(None);
+                    self.miss(self.next, 1);
+                }
             }
             self.next += 1;
         }
@@ -152,12 +208,13 @@ impl Inbox {
 
     /// Gives up the messages before `first` that have not arrived.
     fn skip_to(&mut self, first: u64) {
-        while self.next < first {
-            let next = self.early.first_key_value().map_or(first, |(number, _)| first.min(*number));
-            if next > self.next {
-                self.miss(next - 1, next - self.next);
-                self.next = next;
+        while let Some(gap) = self.gaps.first_entry().filter(|gap| *gap.key() < first) {
+            let (start, end) = gap.remove_entry();
+            if first < end {
+                self.gaps.insert(first, end);
             }
+            self.next = first.min(end);
+            self.miss(self.next - 1, self.next - start);
             self.sort();
         }
     }
@@ -215,16 +272,25 @@ mod tests {
     }
 
     #[test]
-    fn an_application_that_takes_nothing_holds_a_bounded_number_of_messages() {
+    fn a_receipt_names_the_missing_messages() {
         let mut inbox = Inbox::new();
-        for number in 1..=MESSAGES_MAX as u64 {
-            assert!(accept(&mut inbox, number, 1));
-        }
-        assert!(!accept(&mut inbox, MESSAGES_MAX as u64 + 1, 1));
-        assert_eq!(inbox.take(), Some(message(1)));
-        assert!(accept(&mut inbox, MESSAGES_MAX as u64 + 1, 1));
+        [1, 4, 6].into_iter().for_each(|number| assert!(accept(&mut inbox, number, 1)));
+        [8, 9].into_iter().for_each(|newest| inbox.expect(newest, 1));
+        assert_eq!((inbox.receipt(9).gaps, inbox.receipt(7).gaps), (vec![2..4, 5..6, 7..10], vec![2..4, 5..6, 7..8]));
+        assert_eq!([(4, 4), (4, 5), (3, 4)].map(|(first, last)| inbox.lacks_any(first, last)), [false, true, true]);
+        inbox.expect(u64::MAX, u64::MAX);
+        assert!(!accept(&mut inbox, u64::MAX, u64::MAX) && inbox.check().is_ok());
+    }
+
+    #[test]
+    fn an_application_that_takes_nothing_holds_a_bounded_number_of_bytes() {
+        let (mut inbox, count) = (Inbox::new(), INBOX_BYTES as u64 / 1024);
+        let body = Some(Bytes::from(vec![0; 1024 - MESSAGE_COST]));
+        assert!((1..=count).all(|number| inbox.accept(number, 1, body.clone())));
+        assert!(!inbox.accept(count + 1, 1, None) && inbox.receipt(0).room == 0);
+        assert!(inbox.take().is_some() && inbox.accept(count + 1, 1, body));
         let mut inbox = Inbox::new();
-        assert!(inbox.accept(1, 1, Some(vec![0; BYTES_MAX + 1].into())), "one message always has room");
+        assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())), "one message always has room");
         assert!(!accept(&mut inbox, 2, 1));
     }
 

@@ -26,6 +26,7 @@ mod outcome;
 mod output;
 mod paths;
 mod readers;
+mod receipts;
 mod rids;
 mod routing;
 mod session;
@@ -430,6 +431,7 @@ impl Client {
             self.handle_timer(now, ticket);
         }
         self.send_due_update(now);
+        self.send_due_receipt(now);
         self.counters.contacts_lost += u64::from(self.updates.report_lost_contact(now, &self.sessions));
     }
 
@@ -852,6 +854,9 @@ impl Client {
         if let Some(at) = keep_alive.filter(|at| *at < next.0) {
             next = (at, "keep the session alive");
         }
+        if let Some(at) = self.updates.receipt_at().filter(|at| *at < next.0) {
+            next = (at, "name missing messages");
+        }
         if let Some(at) = self.output.next_paced().filter(|at| *at < next.0) {
             next = (at, "send the next packet of a long request");
         }
@@ -1037,10 +1042,13 @@ impl Client {
             self.counters.messages_ignored += 1;
             return;
         };
-        match self.reassembler.accept_parsed(now, from, header, payload) {
+        // The rid is a label. Without it, packets of different repetitions complete one message.
+        self.updates.note_label(now, header.rid);
+        match self.reassembler.accept_parsed(now, from, &Header { rid: 0, ..*header }, payload) {
+            Ok(Some(probe)) if session.seq == 0 => self.updates.receive_probe(now, session.first_unacked, &probe.body),
             Ok(Some(message)) => {
                 let body = message.extensions.status.is_none().then_some(message.body);
-                if self.updates.receive(session.seq, session.first_unacked, body) {
+                if self.updates.receive(now, session, header.rid, body) {
                     self.counters.messages_received += 1;
                 } else {
                     self.counters.messages_repeated += 1;
@@ -1122,6 +1130,21 @@ impl Client {
         {
             self.send_update(now, client, Fate::Lives);
         }
+    }
+
+    /// Tells the leader which messages are missing, if that is due.
+    fn send_due_receipt(&mut self, now: Instant) {
+        let Some((number, receipt)) = self.updates.take_receipt(now, || self.nonces.take_update()) else { return };
+        let (Some(client), Some(rid)) = (self.session(), self.operations.spare_rid()) else { return };
+        let session = Some(wire::Session { client, seq: 0, first_unacked: number.into() });
+        let cluster = Some(self.cluster).filter(|cluster| *cluster != 0);
+        let extensions = Extensions { session, cluster, ..Extensions::default() };
+        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid, extensions };
+        let body = receipt.emit(self.config.packet_max - extensions.header_len());
+        let to = routing::Destinations::group(self.paths.unreached());
+        let written =
+            write_packets(&head, &body, self.config.packet_max, &mut |packet| self.output.send_to_all(&to, packet));
+        self.counters.receipts_sent += u64::from(written.is_ok());
     }
 
     /// Sends the request that a [`renew`](Self::renew) needs next, or notes that it is complete.

@@ -23,6 +23,13 @@ pub(super) struct Destinations<'a> {
     pub(super) in_turn: Option<Address>,
 }
 
+impl<'a> Destinations<'a> {
+    /// Returns the group, and the nodes that it does not reach.
+    pub(super) const fn group(unreached: &'a [Address]) -> Self {
+        Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
+    }
+}
+
 /// Learns from answers and timeouts where requests should go.
 #[derive(Debug)]
 pub(super) struct Routing {

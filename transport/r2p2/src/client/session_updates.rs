@@ -2,7 +2,7 @@
 //! the end of the session (protocol.md §5.10, §5.11).
 //!
 //! All three are *updates*, requests with seq 0. One update is in flight at a time, and it carries
-//! everything that is due.
+//! everything that is due. Receipts for the service's messages travel beside the updates.
 
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ use super::contact::Contact;
 use super::inbox::{Event, Inbox};
 use super::operation::Role;
 use super::outcome::Ticket;
+use super::receipts::Receipts;
 use super::session::Sessions;
 use crate::Instant;
+use crate::wire::{Receipt, Session};
 
 /// Time for which the leader collects updates, which is not part of the round-trip time.
 pub(super) const COLLECTED_FOR: Duration = Duration::from_millis(20);
@@ -37,13 +39,14 @@ pub(super) struct SessionUpdates {
     /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
     expiry: Option<Duration>,
     inbox: Inbox,
+    receipts: Receipts,
     contact: Contact,
     /// The update in flight, and its effect on the session.
     in_flight: Option<(Ticket, Fate)>,
     /// Highest message number whose acknowledgement the servers have confirmed.
     confirmed: u64,
-    /// Whether the servers have repeated a message that the application has taken, which shows that
-    /// they lack its acknowledgement.
+    /// Whether the servers have sent a probe for messages that the application has taken, which
+    /// shows that they lack the acknowledgement.
     is_asked_again: bool,
     /// Time at which the application asked for a keep-alive, until the servers have confirmed one.
     renewal: Option<Instant>,
@@ -54,6 +57,7 @@ impl SessionUpdates {
         Self {
             expiry,
             inbox: Inbox::new(),
+            receipts: Receipts::default(),
             contact: Contact::default(),
             in_flight: None,
             confirmed: 0,
@@ -62,13 +66,37 @@ impl SessionUpdates {
         }
     }
 
-    /// Adds the message `number` of the service. The servers no longer have the messages before
-    /// `first`, and `body` is `None` if they did not keep this one. Returns whether the message was
-    /// new and had room.
-    pub(super) fn receive(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
-        let is_new = self.inbox.accept(number, first, body);
-        self.is_asked_again |= !is_new && number <= self.inbox.taken();
+    /// Notes the label of a packet of an EVENT, whose message may still be incomplete.
+    pub(super) fn note_label(&mut self, now: Instant, label: u16) {
+        self.receipts.note_label(now, label, &self.inbox);
+    }
+
+    /// Adds the message of an EVENT of the open session, whose last packet had `label`. Returns
+    /// whether the message was new and had room.
+    pub(super) fn receive(&mut self, now: Instant, named: Session, label: u16, body: Option<Bytes>) -> bool {
+        let is_new = self.inbox.accept(named.seq, named.first_unacked, body);
+        self.receipts.plan(now, label != 0, &self.inbox);
         is_new
+    }
+
+    /// Takes a probe: an EVENT whose body is the number of the newest message. The servers no longer
+    /// have the messages before `first`.
+    pub(super) fn receive_probe(&mut self, now: Instant, first: u64, body: &[u8]) {
+        let Ok(newest) = body.try_into().map(u64::from_be_bytes) else { return };
+        self.inbox.expect(newest, first);
+        self.is_asked_again |= first.min(newest) <= self.inbox.taken();
+        self.receipts.plan(now, self.inbox.lacks_any(1, u64::MAX), &self.inbox);
+    }
+
+    /// Returns when [`take_receipt`](Self::take_receipt) has to be called next.
+    #[inline]
+    pub(super) fn receipt_at(&self) -> Option<Instant> {
+        self.receipts.due_at()
+    }
+
+    /// Returns the receipt that is due, with its number. `next_number` supplies that of a new one.
+    pub(super) fn take_receipt(&mut self, now: Instant, next_number: impl FnOnce() -> u32) -> Option<(u32, Receipt)> {
+        self.receipts.take(now, &self.inbox, next_number)
     }
 
     /// Takes the next event for the application.
@@ -137,6 +165,10 @@ impl SessionUpdates {
     pub(super) fn sent(&mut self, now: Instant, ticket: Ticket, fate: Fate) {
         (self.in_flight, self.is_asked_again) = (Some((ticket, fate)), false);
         self.contact.ask(now);
+        // The application has taken messages, and the leader may be waiting for that room.
+        if self.inbox.taken() > self.confirmed {
+            self.receipts.plan(now, self.receipts.has_named_gaps(&self.inbox), &self.inbox);
+        }
     }
 
     /// Records that the servers have confirmed an update of the open session, which acknowledged the
@@ -160,13 +192,16 @@ impl SessionUpdates {
         if self.inbox.is_used() {
             self.session_ended();
         }
+        // A session that the client has left may have had only gaps.
+        self.inbox.begin(false);
+        self.receipts = Receipts::default();
     }
 
     /// Records that the session has ended. An application that has received messages or has chosen
     /// an expiry time gets [`Event::SessionEnded`].
     pub(super) fn session_ended(&mut self) {
         self.inbox.begin(self.expiry.is_some() || self.inbox.is_used());
-        self.contact = Contact::default();
+        (self.contact, self.receipts) = Default::default();
         (self.confirmed, self.is_asked_again) = (0, false);
     }
 
@@ -223,9 +258,10 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_acknowledged_when_it_is_taken_and_when_it_is_repeated() {
+    fn a_message_is_acknowledged_when_it_is_taken_and_when_a_probe_asks_for_it() {
         let (mut updates, _) = open();
-        assert!(updates.receive(1, 1, Some("a".into())) && !updates.owes_acknowledgement());
+        let named = Session { client: 7, seq: 1, first_unacked: 1 };
+        assert!(updates.receive(at(0), named, 0, Some("a".into())) && !updates.owes_acknowledgement());
         assert!(updates.take_event().is_some() && updates.owes_acknowledgement());
         let (role, body) = updates.compose(7, 1, Fate::Lives);
         assert_eq!(body[..], [0, 0, 0, 0, 0, 0, 0, 1, 0]);
@@ -235,7 +271,8 @@ mod tests {
         updates.confirm(1);
         updates.ended();
         assert!(!updates.owes_acknowledgement());
-        assert!(!updates.receive(1, 1, Some("a".into())) && updates.owes_acknowledgement());
+        updates.receive_probe(at(0), 1, &1_u64.to_be_bytes());
+        assert!(updates.owes_acknowledgement());
     }
 
     #[test]

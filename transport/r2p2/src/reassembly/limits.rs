@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::slot::SLOT_COST;
-use crate::wire::Header;
+use crate::wire::{Header, Receipt};
 
 /// Limits of a [`Reassembler`](super::Reassembler). When a limit is exceeded, the oldest incomplete
 /// message is dropped, because it is the most likely to have lost a packet. The smallest effective
@@ -46,8 +46,12 @@ impl ReassemblyLimits {
     /// Returns the length limit of the message to which this packet belongs.
     #[inline]
     pub(super) fn len_max(&self, header: &Header) -> usize {
-        let opens_session = header.extensions.session.is_some_and(|session| session.client == 0);
-        if opens_session { self.message_max.max(self.opening_max) } else { self.message_max }
+        self.message_max.max(match header.extensions.session {
+            Some(session) if session.client == 0 => self.opening_max,
+            // Updates and receipts are no requests of the application.
+            Some(session) if session.seq == 0 => Receipt::LEN_MAX,
+            _ => 0,
+        })
     }
 
     pub(super) fn sanitized(self) -> Self {

@@ -11,6 +11,7 @@ mod extension;
 mod header;
 mod nodes;
 mod packet;
+mod receipt;
 mod timing;
 
 #[cfg(test)]
@@ -28,6 +29,7 @@ pub use extension::{
 pub use header::{Header, MessageType, Policy};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
+pub use receipt::{INBOX_BYTES, MESSAGE_COST, Receipt};
 pub use timing::{Mark, Timing, stamp};
 
 /// First byte of every packet.

@@ -327,7 +327,7 @@ impl Scheduler {
         let committed = match work {
             Work::Apply(committed) => committed,
             Work::Query { .. } => return self.plan_request(lender.service, work),
-            Work::Answer { .. } | Work::Repeat { .. } => return Some(Plan::default()),
+            Work::Answer { .. } | Work::Probe { .. } | Work::Repair { .. } => return Some(Plan::default()),
             Work::Checkpoint if mutated!(CheckpointOvertaken) => return Some(Plan::default()),
             _ => return None,
         };

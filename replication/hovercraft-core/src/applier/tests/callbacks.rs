@@ -184,16 +184,16 @@ fn the_replier_sends_the_messages_of_its_entry() {
     assert_eq!(messages(&mut node.sent), [(2, 1, b"here".to_vec())]);
     let counters = *node.applier.counters();
     assert_eq!((counters.messages_sent, counters.messages_without_session), (1, 1));
-    // The leader repeats both, and no message that is acknowledged.
-    let repeat = |node: &mut Node| {
-        let sent = &mut node.sent;
-        let work = Work::Repeat { now: Instant::ZERO, all: true };
+    // The leader repeats no message that is acknowledged, and none for another key.
+    let repeat = |node: &mut Node, key| {
+        let (sent, gap) = (&mut node.sent, 1..3);
+        let receipt = r2p2::wire::Receipt { newest: 2, room: 1000, gaps: vec![gap], ..Default::default() };
+        let work = Work::Repair { now: Instant::ZERO, client: (session, key), number: 1, receipt };
         node.applier.handle(work, &mut |to, packet| sent.push(receive(1, to, &packet))).unwrap();
         messages(&mut node.sent)
     };
-    assert_eq!(repeat(&mut node), [(1, 1, b"elsewhere".to_vec()), (2, 1, b"here".to_vec())]);
     node.upkeep(3, 2, &[(session, 1, false)]);
-    assert_eq!(repeat(&mut node), [(2, 2, b"here".to_vec())]);
+    assert_eq!([5, 0].map(|key| repeat(&mut node, key)), [vec![], vec![(2, 2, b"here".to_vec())]]);
     node.upkeep(4, 2, &[(session, 2, false)]);
     assert!(!node.applier.agenda().has_messages);
 }

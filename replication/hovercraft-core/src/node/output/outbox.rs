@@ -148,7 +148,8 @@ impl Outbox {
 
     /// Gives work to the applier.
     pub(crate) fn apply(&mut self, work: Work) {
-        let is_answer = || matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Repeat { .. });
+        let is_answer =
+            || matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Probe { .. } | Work::Repair { .. });
         if !(self.withholds_work || self.withholds_answers && is_answer()) {
             self.push(Output::Apply(work));
         }

@@ -38,10 +38,10 @@ fn a_session_is_kept_alive_acknowledged_and_closed_by_updates() {
     assert_eq!((world.client.poll_event(), world.client.poll_event()), (Some(message(1, "a")), Some(message(2, "b"))));
     let taken = world.only_sent();
     assert_eq!(update(&taken), (2, 0));
-    world.receive(NODES[2], &event(SESSION, 2, 2, b"b"));
+    world.receive(NODES[2], &event(SESSION, 0, 2, &[0, 0, 0, 0, 0, 0, 0, 2]));
     world.answer(&taken, NODES[0], b"");
     let again = world.only_sent();
-    assert_eq!((update(&again), world.client.poll_event()), ((2, 0), None), "a repeated message is acknowledged again");
+    assert_eq!((update(&again), world.client.poll_event()), ((2, 0), None), "a probe is acknowledged again");
     world.answer(&again, NODES[0], b"");
 
     world.client.close(world.now);

@@ -1,0 +1,263 @@
+//! Messages to a client that only watches: under loss, far away, behind a narrow link, or silent.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use hovercraft_core::applier::{ApplierCounters, MESSAGE_BYTES_MAX};
+use hovercraft_core::client::Event;
+use hovercraft_core::service::{Typed, encode};
+use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, Timing};
+use r2p2::Instant;
+use r2p2::client::Kind;
+use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+use serde::{Deserialize, Serialize};
+use simulator::{Party, World, WorldConfig};
+
+use super::desk::MS;
+
+const WATCHER: usize = 0;
+const WRITER: usize = 1;
+/// Length of a long message, in bytes.
+const LONG: usize = 60_000;
+
+/// A service that sends numbered messages to one watcher.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Feed {
+    watcher: Option<ClientId>,
+    sent: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Watch,
+    /// Sends so many messages of so many bytes. Each begins with its number.
+    Publish(u64, usize),
+}
+
+impl Service for Feed {
+    type Request = Request;
+    type Reply = ();
+    type Event = ();
+
+    fn classify(_: &Request) -> Class {
+        Class::Write
+    }
+
+    fn apply(&mut self, request: Request, context: &mut Context<'_>) {
+        let Request::Publish(count, len) = request else { return self.watcher = context.client() };
+        for _ in 0..count {
+            self.sent += 1;
+            let mut message = vec![0; len];
+            message[..8].copy_from_slice(&self.sent.to_be_bytes());
+            context.send_bytes(self.watcher.expect("the watcher comes first"), message);
+        }
+    }
+
+    fn query(&self, _: Request, _: &QueryContext) {}
+}
+
+/// A cluster with a watcher and a writer.
+struct Watch {
+    world: World,
+    /// Time at which each message was requested.
+    published: Vec<Instant>,
+    /// Bytes of the EVENTs that nodes have sent.
+    event_bytes: Rc<Cell<usize>>,
+}
+
+impl Watch {
+    fn new(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Self {
+        let mut config = WorldConfig::new(seed, 3);
+        (config.clients, config.node.timing) = (2, Timing { tick: MS, ..Timing::default() });
+        change(&mut config);
+        let mut world = World::new(config, Typed::<Feed>::default);
+        world.elect();
+        for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
+            world.submit(client, Kind::Write, encode(&request));
+            assert!(world.run_until(1000 * MS, |world| world.has_completions_of(client)));
+        }
+        let event_bytes = Rc::new(Cell::new(0));
+        let bytes = Rc::clone(&event_bytes);
+        world.lose_when(move |flight| {
+            bytes.set(bytes.get() + if flight.what == "event" { flight.packet.len() } else { 0 });
+            false
+        });
+        Self { world, published: Vec::new(), event_bytes }
+    }
+
+    /// Loses this share of the datagrams from and to the watcher.
+    fn lose(&mut self, share: f64) -> u64 {
+        let mut rng = SmallRng::seed_from_u64(1);
+        self.world.lose_when(move |flight| {
+            [flight.from, flight.to].contains(&Party::Client(WATCHER)) && rng.random_bool(share)
+        })
+    }
+
+    /// Publishes `count` messages of `len` bytes in each of `millis` milliseconds.
+    fn publish(&mut self, millis: u32, count: u64, len: usize) {
+        for _ in 0..millis {
+            self.world.submit(WRITER, Kind::Write, encode(&Request::Publish(count, len)));
+            self.published.extend((0..count).map(|_| self.world.now()));
+            self.world.run_for(MS);
+            self.world.completions(WRITER);
+        }
+    }
+
+    /// Waits until all messages are acknowledged. Returns the sorted delays of those that the
+    /// watcher has taken. It must have taken or missed each one, in order.
+    fn finish(&mut self) -> Vec<Duration> {
+        let (mut delays, mut next) = (Vec::new(), 1);
+        let end = self.world.now() + 20_000 * MS;
+        while next <= self.published.len() as u64 || self.unacknowledged() > 0 {
+            assert!(self.world.now() < end, "the watcher waits for message {next} of {}", self.published.len());
+            self.world.run_for(10 * MS);
+            for (at, event) in self.world.events(WATCHER) {
+                match event {
+                    Event::Message { number, body } => {
+                        assert_eq!((number, &body[..8]), (next, &next.to_be_bytes()[..]));
+                        delays.push(at.since(self.published[next as usize - 1]));
+                        next += 1;
+                    }
+                    Event::Missed { count } => next += count,
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+        delays.sort_unstable();
+        delays
+    }
+
+    /// Like [`finish`](Self::finish), for a watcher that must miss nothing. Returns the median and
+    /// the longest delay.
+    fn finish_complete(&mut self) -> (Duration, Duration) {
+        let delays = self.finish();
+        assert_eq!(delays.len(), self.published.len(), "the watcher has missed messages");
+        (delays[delays.len() / 2], delays[delays.len() - 1])
+    }
+
+    fn unacknowledged(&self) -> usize {
+        self.world.running().into_iter().filter_map(|id| Some(self.world.applier(id)?.messages().0)).sum()
+    }
+
+    fn count(&self, counter: fn(&ApplierCounters) -> u64) -> u64 {
+        self.world.running().into_iter().filter_map(|id| Some(counter(self.world.applier(id)?.counters()))).sum()
+    }
+}
+
+#[test]
+fn a_watcher_without_loss_sends_no_receipt_and_gets_no_probe() {
+    let mut watch = Watch::new(1, |_| ());
+    watch.publish(200, 3, 20);
+    watch.finish_complete();
+    let receipts = watch.world.client(WATCHER).core().counters().receipts_sent;
+    assert_eq!((receipts, watch.count(|applier| applier.messages_repeated + applier.message_probes_sent)), (0, 0));
+}
+
+#[test]
+pub(crate) fn lost_messages_are_repaired_as_fast_as_they_flow() {
+    for (seed, per_milli, loss) in [(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)] {
+        let mut watch = Watch::new(seed, |config| config.network.loss = loss);
+        watch.publish(400, per_milli, 20);
+        let (median, longest) = watch.finish_complete();
+        assert!(median < 10 * MS && longest < 200 * MS, "seed {seed}: {median:?}, at most {longest:?}");
+        let repeated = watch.count(|applier| applier.messages_repeated);
+        assert!(repeated < watch.published.len() as u64 / 3, "seed {seed}: {repeated} messages are repeated");
+    }
+}
+
+/// More than 1024 messages are on their way at any time.
+#[test]
+pub(crate) fn a_distant_watcher_misses_nothing() {
+    let mut watch = Watch::new(6, |_| ());
+    watch.world.set_distance(Party::Client(WATCHER), 30 * MS);
+    watch.lose(0.05);
+    watch.publish(800, 30, 20);
+    // A message waits for the repair of all earlier ones, and a few of those are lost three times.
+    let (median, longest) = watch.finish_complete();
+    assert!(median < 250 * MS && longest < 450 * MS, "{median:?}, at most {longest:?}");
+    let repeated = watch.count(|applier| applier.messages_repeated);
+    assert!(repeated < watch.published.len() as u64 / 10, "{repeated} messages are repeated");
+}
+
+#[test]
+fn a_watcher_misses_nothing_when_a_node_dies() {
+    for kills_leader in [true, false] {
+        let mut watch = Watch::new(7, |_| ());
+        watch.lose(0.05);
+        watch.publish(100, 30, 20);
+        let leader = watch.world.elect();
+        watch.world.kill(if kills_leader { leader } else { leader % 3 + 1 });
+        watch.publish(200, 30, 20);
+        let (_, longest) = watch.finish_complete();
+        assert!(longest < 250 * MS, "{longest:?}");
+    }
+}
+
+#[test]
+fn a_deaf_leader_gets_receipts_from_its_followers() {
+    let mut watch = Watch::new(8, |_| ());
+    let leader = watch.world.elect();
+    watch.world.block(Party::Client(WATCHER), Party::Node(leader));
+    watch.lose(0.05);
+    watch.publish(100, 3, 20);
+    watch.finish_complete();
+    assert!(watch.count(|applier| applier.messages_repeated) > 0 && watch.world.leader() == Some(leader));
+}
+
+#[test]
+fn long_messages_are_completed_by_packets_of_several_copies() {
+    let mut watch = Watch::new(9, |_| ());
+    watch.lose(0.05);
+    watch.publish(30, 1, LONG);
+    watch.finish_complete();
+    // Only one copy in nine has all its packets.
+    let repeated = watch.count(|applier| applier.messages_repeated);
+    assert!(repeated < 3 * 30, "{repeated} messages are repeated");
+}
+
+#[test]
+pub(crate) fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
+    for len in [1000, LONG] {
+        let mut watch = Watch::new(10, |config| {
+            (config.network.bandwidth, config.network.queue_max) = (Some(100_000_000), 256 << 10);
+            config.network.in_order = true;
+        });
+        let outage = watch.lose(1.0);
+        watch.publish(50, (LONG / len) as u64, len);
+        watch.world.remove_rule(outage);
+        watch.event_bytes.set(0);
+        // The link needs 260 ms for the backlog.
+        let (_, longest) = watch.finish_complete();
+        let bytes = watch.event_bytes.get();
+        assert!(longest < 450 * MS && bytes < 50 * LONG * 5 / 4, "{len} bytes each: {bytes} bytes in {longest:?}");
+    }
+}
+
+#[test]
+pub(crate) fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
+    let mut watch = Watch::new(11, |_| ());
+    let outage = watch.lose(1.0);
+    watch.publish(100, 2, LONG);
+    let bytes = watch.event_bytes.replace(0);
+    assert!(bytes < INBOX_BYTES * 11 / 10, "{bytes} bytes of first copies");
+    watch.world.run_for(4000 * MS);
+    let bytes = watch.event_bytes.get();
+    assert!((1..1000).contains(&bytes), "{bytes} bytes in 4 s");
+    watch.world.remove_rule(outage);
+    watch.finish_complete();
+}
+
+#[test]
+pub(crate) fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed() {
+    let [held, kept] = [INBOX_BYTES, MESSAGE_BYTES_MAX].map(|bytes| bytes / (LONG + MESSAGE_COST));
+    let mut watch = Watch::new(12, |_| ());
+    watch.world.ignore_events(WATCHER, true);
+    watch.publish(130, 10, LONG);
+    watch.world.run_for(200 * MS);
+    assert_eq!((watch.count(|applier| applier.messages_repeated), watch.unacknowledged()), (0, 3 * kept));
+    watch.world.ignore_events(WATCHER, false);
+    assert_eq!(watch.finish().len(), held + kept);
+}

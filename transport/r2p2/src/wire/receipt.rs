@@ -1,0 +1,141 @@
+//! The receipt, in which a client states which messages of the service it lacks (protocol.md §5.10).
+
+use std::ops::Range;
+
+use bytes::{Buf, BufMut, Bytes};
+
+/// Room of a client for messages that its application has not taken, in bytes. Each message counts
+/// with its body and [`MESSAGE_COST`].
+pub const INBOX_BYTES: usize = 8 << 20;
+
+/// Bytes with which a message of the service counts beside its body, in budgets and windows. It is
+/// about the length of its headers, and about the memory that keeps it.
+pub const MESSAGE_COST: usize = 128;
+
+/// A client's statement about the messages of its session. It is the body of a request with seq 0.
+///
+/// On the wire it is `taken` u64, `newest` u64, `room` u64 and `label` u16. Each gap follows as two
+/// numbers in LEB128: its distance from the previous gap or from `taken + 1`, and its length.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Receipt {
+    /// Number of the last message that the application has taken or missed.
+    pub taken: u64,
+    /// Number of the last message that the receipt covers. Up to it, all messages outside of `gaps`
+    /// have arrived.
+    pub newest: u64,
+    /// Free room of the client in bytes, at most [`INBOX_BYTES`].
+    pub room: u64,
+    /// Label of the latest packet that had one, or 0. The leader labels its repetitions and probes.
+    pub label: u16,
+    /// Numbers of the missing messages, in ascending order, after `taken` and up to `newest`.
+    pub gaps: Vec<Range<u64>>,
+}
+
+impl Receipt {
+    /// Length of a receipt without gaps, in bytes. It exceeds that of a sealed session update, so
+    /// that a gateway can tell the two apart.
+    pub const LEN_MIN: usize = 26;
+    /// Length limit of a receipt in bytes. It fits one packet on every path, and about 500 gaps.
+    pub const LEN_MAX: usize = 1024;
+    /// Number of gaps from which a receipt is certainly cut.
+    pub const GAPS_MAX: usize = Self::LEN_MAX / 2;
+
+    /// Encodes the receipt in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If
+    /// a gap does not fit, the encoded receipt covers only the messages before that gap.
+    pub fn emit(&self, len_max: usize) -> Bytes {
+        let room = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
+        let (mut gaps, mut newest, mut from) = (Vec::new(), self.newest, self.taken + 1);
+        for gap in &self.gaps {
+            let len = gaps.len();
+            put_leb128(&mut gaps, gap.start - from);
+            put_leb128(&mut gaps, gap.end - gap.start);
+            if gaps.len() > room {
+                gaps.truncate(len);
+                newest = gap.start - 1;
+                break;
+            }
+            from = gap.end;
+        }
+        let mut to = Vec::with_capacity(Self::LEN_MIN + gaps.len());
+        [self.taken, newest, self.room].into_iter().for_each(|number| to.put_u64(number));
+        to.put_u16(self.label);
+        to.put_slice(&gaps);
+        to.into()
+    }
+
+    /// Decodes a receipt. Any bytes are safe. `None` if they are too few or too many, or if a gap is
+    /// empty or ends after `newest`.
+    pub fn parse(mut bytes: &[u8]) -> Option<Self> {
+        if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&bytes.len()) {
+            return None;
+        }
+        let (taken, newest, room, label) = (bytes.get_u64(), bytes.get_u64(), bytes.get_u64(), bytes.get_u16());
+        let (mut gaps, mut from) = (Vec::new(), taken.checked_add(1)?);
+        while !bytes.is_empty() {
+            let start = from.checked_add(get_leb128(&mut bytes)?)?;
+            from = start.checked_add(get_leb128(&mut bytes)?).filter(|end| *end > start && end - 1 <= newest)?;
+            gaps.push(start..from);
+        }
+        Some(Self { taken, newest, room, label, gaps })
+    }
+
+    /// Returns whether the message `number` is in a gap.
+    pub fn lacks(&self, number: u64) -> bool {
+        self.gaps.get(self.gaps.partition_point(|gap| gap.end <= number)).is_some_and(|gap| gap.start <= number)
+    }
+}
+
+fn put_leb128(to: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        to.push(number as u8 | 0x80);
+        number >>= 7;
+    }
+    to.push(number as u8);
+}
+
+fn get_leb128(from: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..u64::BITS).step_by(7) {
+        let byte = from.try_get_u8().ok()?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return Some(number);
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_receipt_is_decoded_unchanged() {
+        let gaps = vec![8..9, 200..70_000, 70_001..u64::MAX];
+        let receipt = Receipt { taken: 7, newest: u64::MAX - 1, room: 5, label: 9, gaps };
+        assert_eq!(Receipt::parse(&receipt.emit(usize::MAX)).as_ref(), Some(&receipt));
+        assert_eq!([7, 8, 9, 69_999, 70_000].map(|number| receipt.lacks(number)), [false, true, false, true, false]);
+        assert_eq!(Receipt::parse(&Receipt { newest: 9, ..receipt }.emit(usize::MAX)), None);
+    }
+
+    #[test]
+    fn gaps_at_the_limit_and_one_past_it() {
+        let fitting = (Receipt::LEN_MAX - Receipt::LEN_MIN) as u64 / 2;
+        for (count, newest) in [(fitting, 5000), (fitting + 1, 2 * fitting + 1)] {
+            let gaps = (1..=count).map(|gap| 2 * gap..2 * gap + 1).collect();
+            let decoded = Receipt::parse(&Receipt { newest: 5000, gaps, ..Receipt::default() }.emit(2000)).unwrap();
+            assert_eq!((decoded.gaps.len() as u64, decoded.newest), (fitting, newest));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_safe(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+            if let Some(receipt) = Receipt::parse(&bytes) {
+                prop_assert_eq!(Receipt::parse(&receipt.emit(usize::MAX)), Some(receipt));
+            }
+        }
+    }
+}
