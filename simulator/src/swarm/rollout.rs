@@ -176,6 +176,9 @@ impl Rollout {
             if install(options, world, operator, id, OLD) {
                 // One refusal is enough. More would keep the cluster from using the new version.
                 (self.gone_back, self.goes_back) = (Some(id), !self.is_proposed);
+            } else if self.is_healed {
+                // The group may be unable to lose a node until a dead member is replaced.
+                self.upgrade_one(options, world, operator, &waiting);
             }
         } else if options.upgrade_at_once && options.disk.is_some() && self.rng.random_bool(AT_ONCE) {
             let running = members.into_iter().filter(|id| world.node(*id).is_some());
@@ -189,15 +192,21 @@ impl Rollout {
                     world.start(id);
                 }
             }
-        } else if let Some(&id) = waiting.choose(&mut self.rng) {
-            // A node that is too old must stop by itself.
-            if world.node(id).is_some() && is_outdated(world, id) {
-                return;
-            }
-            // A dead member blocks the change until it returns, is removed, or is left out.
-            if !(operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id)) {
-                install(options, world, operator, id, NEW);
-            }
+        } else {
+            self.upgrade_one(options, world, operator, &waiting);
+        }
+    }
+
+    /// Gives the new program to one of the members that do not run it, or removes that member.
+    fn upgrade_one(&mut self, options: &Options, world: &mut World, operator: &mut Operator, waiting: &[u16]) {
+        let Some(&id) = waiting.choose(&mut self.rng) else { return };
+        // A node that is too old must stop by itself.
+        if world.node(id).is_some() && is_outdated(world, id) {
+            return;
+        }
+        // A dead member blocks the change until it returns, is removed, or is left out.
+        if !(operator.is_dead(id) && self.rng.random() && operator.remove_dead(world, id)) {
+            install(options, world, operator, id, NEW);
         }
     }
 }

@@ -31,6 +31,9 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // The operator waited to take a node back to the old program, which a group with a dead member
+    // cannot afford. So it never replaced that member.
+    636942137856,
     // Two entries opened a session for one client behind a NAT. The first one took the introduction
     // of the second out of the unordered set.
     18442245983965799278,
