@@ -190,6 +190,8 @@ mutations! {
         "A follower that is behind sends hints for requests that were ordered long ago";
     HintsBehindLog "hints-behind-log" "§7.1"
         "A follower that needs a snapshot sends hints for requests that have left the leader's log";
+    OverloadHinted "overload-hinted" "§7.1"
+        "A follower sends hints for requests that an overloaded leader has queued or dropped";
     HintsNeverEnd "hints-never-end" "§7.1" "A follower keeps sending hints for a request that the leader has fetched";
     AppendNotRepeated "append-not-repeated" "§5.4"
         "The leader does not retransmit entries that are not acknowledged";
@@ -701,6 +703,7 @@ impl Mutation {
                 | Self::HintsOfOld
                 | Self::HintsBehindLog
                 | Self::HintsNeverEnd
+                | Self::OverloadHinted
                 | Self::RepeatedUpdatesNotPassed
                 | Self::UpdatesWaitForReplier
                 | Self::OwnRemovalTaken

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use r2p2::wire::Mark;
 use r2p2::{Digest, Instant};
 
 use super::bodies::Bodies;
@@ -49,7 +50,8 @@ pub(super) struct Follower {
     /// Appends that wait for an earlier one or for a body.
     pending: PendingAppends,
     /// When this node last may have missed that requests were ordered long ago: its log was far
-    /// behind the leader's, or requests had waited in its sockets.
+    /// behind the leader's, or requests had waited in its sockets. An overloaded leader counts too,
+    /// because it needs no Hints either.
     behind: Option<Instant>,
     term: InTerm,
 }
@@ -259,8 +261,13 @@ impl Follower {
         let mut prefix = append;
         prefix.entries.0.truncate(taken);
         let reaches_end = prefix.last() >= raft.log().last();
-        if !prefix.entries.0.is_empty() {
+        if let Some(last) = prefix.entries.0.last() {
             self.term.appended_at = Some(now);
+            // Under an overloaded leader, a request that waits is queued there or was dropped for
+            // lack of room. A Hint would only add to the load.
+            if last.entry.mark != Mark::NONE && !mutated!(OverloadHinted) {
+                self.note_behind(now);
+            }
         }
         // A late copy of an armed Append does not show whether later Appends are armed too.
         let arm = (prefix.arm == 0 || reaches_end).then_some(prefix.arm);
@@ -670,6 +677,8 @@ impl Follower {
     /// Requests that came while this node was far behind, or late, are left out. They may have been
     /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
     /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
+    ///
+    /// Requests that came while the leader marked its entries as overloaded are left out too.
     ///
     /// A request stays here if the leader fetches it and then answers from its cache, or refuses
     /// it. Its hints must end all the same, because each of them moves the whole body.

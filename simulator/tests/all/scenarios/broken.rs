@@ -123,6 +123,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::OverloadTakenForDeafness, super::silence::a_leader_whose_link_drops_requests_is_not_deaf),
     (Mutation::HeartbeatCopiesLate, super::silence::the_loss_of_multicast_under_load_causes_no_suspicion),
     (Mutation::DropsTakenForLostMulticast, super::silence::dropped_heartbeats_cause_no_copies_of_appends),
+    (Mutation::OverloadHinted, super::silence::followers_add_no_hints_to_the_load_of_a_flooded_leader),
+    (Mutation::UpdatesNotPassed, super::silence::an_idle_session_survives_a_flood_of_the_leader),
     (Mutation::KeepAliveBacksOff, leases::a_short_session_survives_a_deaf_leader_after_slow_answers),
     (Mutation::RouterBelievesOldProcess, routers::a_worker_stays_although_its_last_process_leaves_late),
     (Mutation::DeafTransfersNeverPause, client_keys::two_clients_change_the_leader_ever_more_rarely),

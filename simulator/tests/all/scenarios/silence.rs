@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use r2p2::client::Kind;
 use r2p2::server::Via;
+use simulator::overload::{Experiment, Flow, Pace, Setup};
 use simulator::registers::Request::Add;
 use simulator::{NetworkConfig, Party, Scenario, WorldConfig};
 
@@ -15,7 +16,7 @@ fn cluster(change: impl FnOnce(&mut WorldConfig)) -> (Scenario, [u16; 3]) {
     let setup = Scenario::cluster(3).clients(2).with(|config| {
         (config.node.timing.tick, config.network.in_order) = (5 * MS, true);
         // Each request is sent once to all nodes, so the load does not depend on the answers.
-        config.plain_clients = 1;
+        (config.plain_clients, config.client.congestion_control) = (1, false);
     });
     let mut s = setup.patient_clients().with(change).registers();
     let nodes = s.cast();
@@ -259,4 +260,49 @@ pub(crate) fn a_leader_whose_service_is_as_busy_as_all_others_stays() {
     s.client(1).begin(Add(1, 1));
     s.run_for(1500 * MS);
     assert_one_election(&s, leader);
+}
+
+/// Eight clients without congestion control offer three times as much as the leader can read, and
+/// its socket overflows. The followers are fast. A ninth client only keeps its session alive.
+fn flood_the_leader(time: Duration) -> (Experiment, u16) {
+    let mut setup = Setup::new(1, 9, Duration::ZERO);
+    let world = &mut setup.world;
+    (world.client.congestion_control, world.client.session_expiry) = (false, Some(200 * MS));
+    (world.network.socket_max, world.read_at_once) = (128 << 10, 8);
+    let mut experiment = Experiment::new(&setup);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    experiment.world_mut().host_mut(leader).settings_mut().datagram_time = MS / 2;
+    experiment.offer(&[Flow { clients: 0..8, ..setup.flow(Pace::Rate(3000.0)) }], time);
+    (experiment, leader)
+}
+
+/// §7.1 [the leader fetches the requests that it had no time to read]
+#[test]
+pub(crate) fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
+    let (experiment, leader) = flood_the_leader(600 * MS);
+    let counters = experiment.world().node(leader).expect("the leader runs").counters();
+    assert!(counters.requests_marked > 100 && counters.hints_received <= 6, "{counters:?}");
+    assert_eq!(experiment.elections(), 0);
+}
+
+/// §5.11: keep-alives wait in the leader's socket, or are dropped there. Followers pass their
+/// copies on, to the other socket.
+#[test]
+pub(crate) fn an_idle_session_survives_a_flood_of_the_leader() {
+    let (experiment, _) = flood_the_leader(600 * MS);
+    assert_eq!((experiment.expired_sessions(), experiment.elections()), (0, 0));
+}
+
+/// §7.3, §7.15: long requests of clients without congestion control fill all links at once.
+#[test]
+fn full_links_cause_no_election_and_few_copies() {
+    let mut setup = Setup { len: 32_000, ..Setup::new(1, 16, Duration::ZERO) };
+    setup.world.client.congestion_control = false;
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(100_000_000), 400 << 10);
+    let mut experiment = Experiment::new(&setup);
+    experiment.offer(&[setup.flow(Pace::InFlight(64))], 600 * MS);
+    let counters = (1..=3).filter_map(|id| experiment.world().node(id)).map(|node| *node.counters());
+    let copies: u64 = counters.map(|counters| counters.multicast_copies_sent).sum();
+    assert!(copies <= 120, "{copies} copies are more than one of each heartbeat for each follower");
+    assert_eq!(experiment.elections(), 0);
 }
