@@ -78,7 +78,8 @@ fn is_limited_by(mut s: Scenario, len: usize, bottleneck: Bottleneck) {
     s.run_for(100 * MS);
     assert_eq!(offer(&mut s, (1, 1), len, 10), [None; 10], "one request at a time");
     let heavy = offer(&mut s, (CLIENTS, 16), len, 40);
-    assert_eq!(heavy[20..], [Some(bottleneck); 20], "{heavy:?}");
+    // Clients report a full link only once they no longer retransmit, which may take a second.
+    assert_eq!(heavy[25..], [Some(bottleneck); 15], "{heavy:?}");
     s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
     assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&None));
 }
