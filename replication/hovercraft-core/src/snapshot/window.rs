@@ -82,6 +82,11 @@ impl ChunkWindow {
         self.latest.1
     }
 
+    /// Notes that the chunks before `end` were asked for earlier, so that they measure nothing.
+    pub fn note_asked_earlier(&mut self, end: u64) {
+        self.fresh = self.fresh.max(end);
+    }
+
     /// Notes that a chunk was asked for.
     pub fn ask(&mut self, now: Instant, number: u64) {
         if self.awaits(number) {

@@ -159,7 +159,7 @@ impl Transfer {
                 out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
-            receiver.chunks = Some(Chunks::new(receiver.first_asked, info, chunks_max));
+            receiver.chunks = Some(Chunks::new(receiver.asked_at, receiver.has_repeated, info, chunks_max));
             out.archive(ArchiveWork::Begin(info));
         }
         let Some(chunks) = &mut receiver.chunks else { return };
@@ -348,9 +348,7 @@ impl Transfer {
         }
         receiver.is_resting = false;
         receiver.asked(now);
-        if receiver.attempts == 0 {
-            receiver.first_asked = now;
-        }
+        receiver.asked_at = now;
         let Some(source) = receiver.source() else { return };
         let fetch = SnapshotFetch { id: 0, min: receiver.min, first: 0, count };
         out.send(source.node(), term, &Message::SnapshotFetch(fetch));
@@ -433,8 +431,11 @@ struct Receiver {
     wait: Duration,
     /// When the next attempt begins, if nothing arrives before.
     ask_at: Instant,
-    /// Time of the first question for any snapshot that the source has not answered.
-    first_asked: Instant,
+    /// Time of the last question for any snapshot.
+    asked_at: Instant,
+    /// Whether a question to this source has timed out, so that an answer may belong to an earlier
+    /// question than the last.
+    has_repeated: bool,
     /// Whether nothing may be asked for before `ask_at`.
     is_resting: bool,
     /// State of the chunks, once a source has said which snapshot it has.
@@ -457,7 +458,8 @@ impl Receiver {
             wait: rtt.timeout(),
             rtt,
             ask_at: now,
-            first_asked: now,
+            asked_at: now,
+            has_repeated: false,
             is_resting: true,
             chunks: None,
         }
@@ -520,7 +522,7 @@ impl Receiver {
 
     /// Notes that the source has not answered in time.
     fn failed(&mut self) {
-        self.attempts += 1;
+        (self.attempts, self.has_repeated) = (self.attempts + 1, true);
         let doubled = self.rtt.timed_out(self.wait);
         if self.attempts > 1 {
             self.wait = doubled;
@@ -540,7 +542,7 @@ impl Receiver {
             let asked = chunks.window.change_source(chunks.max);
             chunks.ask_again(asked);
         }
-        self.rtt = initial_rtt();
+        (self.rtt, self.has_repeated) = (initial_rtt(), false);
         self.wait = self.rtt.timeout();
         if self.vain < self.sources.len() {
             self.rest(now);
@@ -581,9 +583,12 @@ struct Chunks {
 impl Chunks {
     /// State after the first answer to a question for any snapshot, which has also asked for the
     /// chunks of a first window.
-    fn new(asked_at: Instant, info: SnapshotInfo, max: usize) -> Self {
+    fn new(asked_at: Instant, has_repeated: bool, info: SnapshotInfo, max: usize) -> Self {
         let mut window = ChunkWindow::new(max);
         let next = info.chunks().min(window.room() as u64);
+        if has_repeated {
+            window.note_asked_earlier(next);
+        }
         (0..next).for_each(|number| window.ask(asked_at, number));
         Self { info, next, max, window, again: BTreeSet::new(), writing: BTreeSet::new(), is_sealing: false }
     }
