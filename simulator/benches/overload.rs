@@ -7,8 +7,9 @@
 //!
 //! The bench runs the real cores in virtual time; see [`simulator::overload`]. Three nodes need
 //! 5 µs for each datagram and 10 µs for each batch. For each row it first finds the peak in a closed
-//! loop. Then the clients offer a multiple of the peak, whether earlier operations have been
-//! answered or not. At last they offer half the peak until the cluster is back to normal.
+//! loop without congestion control. Then the clients offer a multiple of the peak, whether earlier
+//! operations have been answered or not. At last they offer half the peak until the cluster is back
+//! to normal.
 //!
 //! The name of a row has the number of clients, the service time, the time after which clients give
 //! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows
@@ -24,7 +25,7 @@ use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use network_roles::gateway::GatewayConfig;
 use r2p2::client::Kind;
 use r2p2::congestion::TARGET_DELAY;
-use simulator::overload::{Setup, Trial};
+use simulator::overload::{Measurement, Setup, Trial};
 
 const US: Duration = Duration::from_micros(1);
 const MS: Duration = Duration::from_millis(1);
@@ -91,13 +92,40 @@ fn rows() -> Vec<Row> {
         add("far-clients", clients, 100 * US, PATIENT, &|setup| setup.client_distance = 15 * MS);
         add("far-followers", clients, 100 * US, PATIENT, &|setup| setup.follower_distance = 15 * MS);
     }
+    add("uncontrolled", 200, 100 * US, IMPATIENT, &|setup| *setup = uncontrolled(setup));
     add("gateway sessionless", 200, US, IMPATIENT, &|setup| {
         let world = &mut setup.world;
         world.gateway = Some(GatewayConfig { in_flight_max: 256, ..GatewayConfig::default() });
         (world.plain_clients, world.client.unicast_after) = (world.clients, AROUND_GATEWAY_AFTER);
+        world.client.congestion_control = false;
         world.client.packet_max -= r2p2::FORWARDED_LEN;
     });
     rows
+}
+
+/// The closed loops of one cluster, which all of its rows share.
+struct Cluster {
+    /// Highest goodput without congestion control, in operations per second.
+    peak: f64,
+    /// The same with congestion control.
+    controlled_peak: f64,
+    /// Percent by which congestion control slows down a client with one operation in flight.
+    lone_client: f64,
+}
+
+impl Cluster {
+    fn measure(setup: &Setup) -> Self {
+        let before = uncontrolled(setup);
+        let lone_client = percent_worse(&setup.closed_loop(1), &before.closed_loop(1));
+        Self { peak: before.peak(), controlled_peak: setup.peak(), lone_client }
+    }
+}
+
+/// The open loops of one row.
+struct Results {
+    trial: Trial,
+    /// The same load without congestion control, if it is below the peak.
+    uncontrolled: Option<Measurement>,
 }
 
 /// A figure with a goal, and its worst value so far.
@@ -106,17 +134,17 @@ struct Goal {
     limit: f64,
     /// Whether the figure must be at least `limit`. Otherwise it must be at most that.
     is_minimum: bool,
-    /// Returns the figure of a trial with this peak, if the row counts for the goal.
-    of: fn(&Row, f64, &Trial) -> Option<f64>,
+    /// Returns the figure of a row, if the row counts for the goal.
+    of: fn(&Row, &Cluster, &Results) -> Option<f64>,
     worst: Option<(f64, String)>,
 }
 
 impl Goal {
-    fn at_least(figure: &'static str, limit: f64, of: fn(&Row, f64, &Trial) -> Option<f64>) -> Self {
+    fn at_least(figure: &'static str, limit: f64, of: fn(&Row, &Cluster, &Results) -> Option<f64>) -> Self {
         Self { figure, limit, is_minimum: true, of, worst: None }
     }
 
-    fn at_most(figure: &'static str, limit: f64, of: fn(&Row, f64, &Trial) -> Option<f64>) -> Self {
+    fn at_most(figure: &'static str, limit: f64, of: fn(&Row, &Cluster, &Results) -> Option<f64>) -> Self {
         Self { is_minimum: false, ..Self::at_least(figure, limit, of) }
     }
 
@@ -124,8 +152,8 @@ impl Goal {
         if self.is_minimum { value < than } else { value > than }
     }
 
-    fn note(&mut self, row: &Row, peak: f64, trial: &Trial) {
-        if let Some(value) = (self.of)(row, peak, trial)
+    fn note(&mut self, row: &Row, cluster: &Cluster, results: &Results) {
+        if let Some(value) = (self.of)(row, cluster, results)
             && self.worst.as_ref().is_none_or(|(worst, _)| self.is_worse(value, *worst))
         {
             self.worst = Some((value, row.name.clone()));
@@ -142,31 +170,48 @@ impl Goal {
 
 fn goals() -> Vec<Goal> {
     vec![
-        Goal::at_least("goodput under overload, % of the peak", 90.0, |row, peak, trial| {
-            (row.load > 1.0).then(|| 100.0 * trial.loaded.goodput() / peak)
+        Goal::at_least("goodput under overload, % of the peak", 90.0, |row, cluster, results| {
+            (row.load > 1.0).then(|| 100.0 * results.trial.loaded.goodput() / cluster.peak)
+        }),
+        Goal::at_least("the peak with congestion control, % of that without", 95.0, |_, cluster, _| {
+            Some(100.0 * cluster.controlled_peak / cluster.peak)
         }),
         Goal::at_most(
             "p99 at 3 times, 200 clients, up to 100 µs, in ms",
             millis(5 * TARGET_DELAY),
-            |row, _, trial| {
+            |row, _, results| {
                 let counts = row.load == 3.0 && row.setup.world.clients == 200 && row.setup.service_time <= 100 * US;
-                counts.then(|| millis(trial.loaded.latency(0.99)))
+                counts.then(|| millis(results.trial.loaded.latency(0.99)))
             },
         ),
-        Goal::at_least("Jain's fairness among 200 clients", 0.9, |row, _, trial| {
-            (row.setup.world.clients == 200).then(|| trial.loaded.fairness())
+        Goal::at_least("Jain's fairness among 200 clients", 0.9, |row, _, results| {
+            (row.setup.world.clients == 200).then(|| results.trial.loaded.fairness())
         }),
-        Goal::at_most("back to normal, in s", 2.0, |row, _, trial| {
-            let seconds = trial.recovery.map_or(f64::INFINITY, |time| time.as_secs_f64());
+        Goal::at_most("back to normal, in s", 2.0, |row, _, results| {
+            let seconds = results.trial.recovery.map_or(f64::INFINITY, |time| time.as_secs_f64());
             (row.setup.world.client.give_up == IMPATIENT).then_some(seconds)
         }),
-        Goal::at_least("goodput at 80 % load, % of the offered load", 97.0, |row, peak, trial| {
-            (row.load < 1.0).then(|| 100.0 * trial.loaded.goodput() / (peak * row.load))
+        Goal::at_most("throughput and p50 at 80 % load, % worse", 3.0, |_, _, results| {
+            Some(percent_worse(&results.trial.loaded, results.uncontrolled.as_ref()?))
         }),
-        Goal::at_most("elections and expired sessions", 0.0, |_, _, trial| {
-            Some((trial.elections + trial.expired_sessions) as f64)
+        Goal::at_most("throughput and p50 of a lone client, % worse", 3.0, |_, cluster, _| Some(cluster.lone_client)),
+        Goal::at_most("elections and expired sessions", 0.0, |_, _, results| {
+            Some((results.trial.elections + results.trial.expired_sessions) as f64)
         }),
     ]
+}
+
+/// Returns the same setup without congestion control in the clients.
+fn uncontrolled(setup: &Setup) -> Setup {
+    let mut setup = setup.clone();
+    setup.world.client.congestion_control = false;
+    setup
+}
+
+/// Returns by how many percent the goodput or the median latency is worse than in `before`.
+fn percent_worse(after: &Measurement, before: &Measurement) -> f64 {
+    let slower = after.latency(0.5).div_duration_f64(before.latency(0.5)) - 1.0;
+    100.0 * slower.max(1.0 - after.goodput() / before.goodput())
 }
 
 fn millis(time: Duration) -> f64 {
@@ -196,13 +241,17 @@ fn main() {
         let has_all = |words: &String| words.split([',', ' ']).all(|word| name.split(' ').any(|own| own == word));
         wanted.is_empty() || wanted.iter().any(has_all)
     };
-    let (mut goals, mut peaks) = (goals(), BTreeMap::new());
+    let (mut goals, mut clusters) = (goals(), BTreeMap::new());
     println!("{:<46}  peak/s  goodput   p50 ms   p99 ms  Jain recovery  terms expired  outcomes", "");
     for row in rows().iter().filter(|row| is_wanted(&row.name)) {
-        let peak = *peaks.entry(row.cluster.clone()).or_insert_with(|| row.setup.peak());
-        let trial = row.setup.trial(peak, row.load);
-        print(row, peak, &trial);
-        goals.iter_mut().filter(|_| row.has_goals).for_each(|goal| goal.note(row, peak, &trial));
+        let cluster = clusters.entry(row.cluster.clone()).or_insert_with(|| Cluster::measure(&row.setup));
+        let trial = row.setup.trial(cluster.peak, row.load);
+        print(row, cluster.peak, &trial);
+        if row.has_goals {
+            let uncontrolled = (row.load < 1.0).then(|| uncontrolled(&row.setup).trial(cluster.peak, row.load).loaded);
+            let results = Results { trial, uncontrolled };
+            goals.iter_mut().for_each(|goal| goal.note(row, cluster, &results));
+        }
     }
     println!("\n{:<52} {:<13} {:>8}  {:<6}  in row", "figure", "goal", "worst", "");
     goals.iter().for_each(Goal::print);

@@ -636,14 +636,8 @@ impl Mutation {
                 | Self::NetworkDelayIgnored
                 | Self::SocketTimeIgnored
                 | Self::CommittedQueueIgnored
-                | Self::WindowNeverPauses
-                | Self::OldOperationsSent
                 | Self::TimeoutsPause
-                | Self::UnusedWindowGrows
                 | Self::UpdatesWait
-                | Self::SentNotExecuted
-                | Self::MarkHashed
-                | Self::ShortAlwaysFirst
                 | Self::GivenUpOrdered
                 | Self::GivenUpHinted
                 | Self::MovesNotRecorded

@@ -121,6 +121,7 @@ where
         is_deterministic: false,
         has_oversized: true,
         has_sessionless_writes: true,
+        has_overload: false,
     };
     Check { plan, seed: 1, kind: PhantomData }
 }
@@ -286,6 +287,12 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// writes, because they may take effect more than once.
     pub(crate) fn sessionless_writes(mut self) -> Self {
         self.plan.has_sessionless_writes = true;
+        self
+    }
+
+    /// Lets runs end with the overload phase that their seeds draw.
+    pub(crate) fn overload(mut self) -> Self {
+        self.plan.has_overload = true;
         self
     }
 

@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hovercraft_core::Term;
+use hovercraft_core::{Mode, Term};
 use r2p2::Instant;
-use r2p2::client::{Kind, Ticket};
+use r2p2::client::{Kind, NotExecuted, Outcome, Ticket};
 use r2p2::wire::Packet;
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -67,13 +67,9 @@ impl Experiment {
     /// Starts the cluster, and returns when it has a leader and all clients have their sessions.
     pub fn new(setup: &Setup) -> Self {
         let (mut world, clients) = (World::new(setup.world.clone(), Registers::default), setup.world.clients);
-        let leader = world.elect();
-        for id in 1..=world.hosts() {
-            let settings = world.host_mut(id).settings_mut();
-            (settings.datagram_time, settings.service_time) = (setup.datagram_time, setup.service_time);
-            if id != leader {
-                world.set_distance(Party::Node(id), setup.follower_distance);
-            }
+        let leader = if setup.world.node.mode == Mode::Unreplicated { 1 } else { world.elect() };
+        for id in (1..=world.hosts()).filter(|id| *id != leader) {
+            world.set_distance(Party::Node(id), setup.follower_distance);
         }
         let operations: Rc<RefCell<Vec<Operation>>> = Rc::default();
         let (rng, unfinished) = (stream(setup.world.seed, "offered load", 0), vec![BTreeMap::new(); clients]);
@@ -89,6 +85,11 @@ impl Experiment {
                 new.world.run_until(setup.world.client.give_up, |world| world.has_completions_of(client));
                 new.world.completions(client);
             }
+        }
+        // The requests for sessions must not overload the cluster before the experiment begins.
+        for id in 1..=new.world.hosts() {
+            let settings = new.world.host_mut(id).settings_mut();
+            (settings.datagram_time, settings.service_time) = (setup.datagram_time, setup.service_time);
         }
         new.world.lose_when(move |flight| {
             if let Some(operation) = number_in(flight).and_then(|number| usize::try_from(number).ok())
@@ -164,6 +165,16 @@ impl Experiment {
     pub fn measure(&self, span: &Range<Instant>, flow: usize) -> Measurement {
         let operations = self.operations.borrow();
         Measurement::new(operations.iter().filter(|operation| operation.flow as usize == flow), span, self.world.now())
+    }
+
+    /// Describes an operation that has ended as not executed although a copy of it was sent. Only a
+    /// client without a session may do that, after a DROP.
+    pub fn sent_but_not_executed(&self) -> Option<String> {
+        let operations = self.operations.borrow();
+        let refused = outcome_name(&Outcome::NotExecuted(NotExecuted::NeverSent));
+        let Operation { client, sent, ended, .. } =
+            operations.iter().find(|operation| operation.outcome == refused && operation.sent < Instant::FAR_FUTURE)?;
+        Some(format!("client {client} sent an operation at {sent:?}, and ended it as not executed at {ended:?}"))
     }
 
     /// Returns the number of terms that have begun after that of the first leader.

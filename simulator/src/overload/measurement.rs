@@ -32,6 +32,7 @@ pub struct Measurement {
     /// Sorted times from the first sending to the end, for the operations sent during the span.
     latencies: Vec<Duration>,
     outcomes: BTreeMap<&'static str, u64>,
+    longest_hold: Duration,
 }
 
 impl Measurement {
@@ -41,8 +42,8 @@ impl Measurement {
         span: &Range<Instant>,
         now: Instant,
     ) -> Self {
-        let (answers, latencies, outcomes) = Default::default();
-        let mut new = Self { time: span.end.since(span.start), answers, latencies, outcomes };
+        let (answers, latencies, outcomes, longest_hold) = Default::default();
+        let mut new = Self { time: span.end.since(span.start), answers, latencies, outcomes, longest_hold };
         for operation in operations {
             let has_ended = span.contains(&operation.ended);
             if has_ended || span.contains(&operation.submitted) {
@@ -52,6 +53,7 @@ impl Measurement {
                 *new.outcomes.entry(operation.outcome).or_default() += 1;
             }
             if span.contains(&operation.sent) {
+                new.longest_hold = new.longest_hold.max(operation.sent.since(operation.submitted));
                 new.latencies.push(operation.ended.min(now).since(operation.sent));
             }
         }
@@ -74,6 +76,11 @@ impl Measurement {
     pub fn latency(&self, quantile: f64) -> Duration {
         let at = (self.latencies.len() as f64 * quantile) as usize;
         self.latencies.get(at).or(self.latencies.last()).copied().unwrap_or_default()
+    }
+
+    /// Returns the longest time for which an operation waited in its client before it was sent.
+    pub fn longest_hold(&self) -> Duration {
+        self.longest_hold
     }
 
     /// Returns Jain's index of the answers: 1 if all clients got equally many, and 1/n if one of n

@@ -48,6 +48,8 @@ pub const STATES: &[(&str, &str)] = &[
     ("ordering delayed: no replier or full window", "ordering_stalls"),
     ("requests refused: unordered set full", "requests_refused_full"),
     ("requests dropped: waited too long", "requests_refused_waited_too_long"),
+    ("requests dropped: given up by their client", "requests_refused_given_up"),
+    ("requests marked: standing queue", "requests_marked"),
     ("requests refused: too long", "requests_refused_too_long"),
     ("writes executed", "writes_applied"),
     ("reads executed", "queries"),

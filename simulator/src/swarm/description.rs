@@ -55,9 +55,10 @@ impl fmt::Display for Options {
         let receivers: Vec<String> = self.receiver_loss.iter().map(|share| percent(*share)).collect();
         writeln!(
             f,
-            "receivers  additional loss {}; slow: {:?}; deaf to clients: {:?}",
+            "receivers  additional loss {}; slow: {:?}; distant: {:?}; deaf to clients: {:?}",
             receivers.join(" "),
             self.slow,
+            self.distant,
             self.deaf
         )?;
         let Self { fault_time, fault_every, splits, one_way, partial, pauses, kills, forgeries, keys, .. } = self;
@@ -114,6 +115,7 @@ impl fmt::Display for Options {
             ("stragglers", self.stragglers),
             ("loopback", self.loopback),
             ("slow-services", self.slow_services),
+            ("service-time", !self.service_time.is_zero()),
             ("wrong-dates", self.wrong_dates),
             ("batches", self.turn.is_some()),
             ("small-buffers", self.small_buffers),
@@ -125,6 +127,9 @@ impl fmt::Display for Options {
         let others: Vec<&str> = others.into_iter().filter_map(|(name, is_drawn)| is_drawn.then_some(name)).collect();
         writeln!(f, "also       {}", others.join(", "))?;
         writeln!(f, "lasting    {:?}", self.lasting)?;
+        if let Some(overload) = &self.overload {
+            writeln!(f, "overload   {overload}")?;
+        }
         let schedule = faults::schedule(self);
         if schedule.len() <= LISTED_MAX {
             let faults: Vec<String> = schedule.iter().map(ToString::to_string).collect();

@@ -62,6 +62,10 @@ impl Injector {
         if let Some((slow, processing)) = options.slow {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
+        if let Some((distant, one_way)) = options.distant {
+            world.set_distance(Party::Node(distant), one_way);
+        }
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.service_time);
         let mut injector =
             Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
         world.impersonate(options.imposters);
@@ -288,7 +292,9 @@ impl Injector {
         world.resume_gateway();
         world.start_gateway();
         for id in 1..=world.hosts() {
-            world.host_mut(id).settings_mut().processing = None;
+            let settings = world.host_mut(id).settings_mut();
+            (settings.processing, settings.service_time) = (None, Duration::ZERO);
+            world.set_distance(Party::Node(id), Duration::ZERO);
             repair(world, id);
             world.resume(id);
             world.set_disk_fault(id, None);

@@ -1,8 +1,9 @@
 //! Randomised runs. A seed determines cluster, limits, workload and faults ([`Options`]).
 //!
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
-//! majority must recover and answer all clients. In the last phase the cluster must work as well as
-//! a new one, and survive the end of its leader.
+//! majority must recover and answer all clients. In the third phase the cluster must work as well as
+//! a new one, and survive the end of its leader. Some runs then overload a second cluster
+//! ([`Overload`]).
 
 mod background_work;
 pub(crate) mod case;
@@ -23,6 +24,7 @@ mod neighbour;
 mod network;
 mod operator;
 pub(crate) mod options;
+mod overload;
 pub mod overrides;
 mod partitions;
 mod paths;
@@ -44,6 +46,7 @@ pub use explorer::Explorer;
 pub use fault_kinds::{FaultId, FaultKind, LastingFault};
 pub use faults::Fault;
 pub use options::Options;
+pub use overload::{Bottleneck, Overload};
 pub use overrides::Overrides;
 pub use recovery::HEAL_BOUND;
 pub use registers::{LongRegisters, registers};

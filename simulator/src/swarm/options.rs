@@ -13,6 +13,7 @@ use r2p2::wire::Policy;
 
 use super::fault_kinds::{FaultId, LastingFault};
 use super::network::network;
+use super::overload::Overload;
 use super::random::Draw;
 use crate::world::{ClockConfig, DiskConfig, ExitDetectionConfig};
 use crate::{NetworkConfig, WorldConfig};
@@ -70,6 +71,11 @@ pub struct Options {
     pub receiver_loss: Vec<f64>,
     /// A slow node and its processing time for each datagram, during the fault phase.
     pub slow: Option<(u16, Duration)>,
+    /// A distant node and its one-way delay to all other hosts, during the fault phase.
+    pub distant: Option<(u16, Duration)>,
+    /// Time that the services need for each request during the fault phase. Requests then queue up,
+    /// so that clients get marks and pause while there are faults.
+    pub service_time: Duration,
     /// A node that receives nothing from clients during the fault phase.
     pub deaf: Option<u16>,
     /// Whether there are partitions into two sides.
@@ -149,6 +155,8 @@ pub struct Options {
     /// Whether the run ends with a drill: a phase without faults, in which the network loses all
     /// retransmissions, and then the leader dies.
     pub drill: bool,
+    /// A last phase, in which clients overload a second cluster. Only with the project's own service.
+    pub overload: Option<Overload>,
     /// Unit of the intervals between faults; see [`FaultKind`](super::FaultKind).
     pub fault_every: Duration,
     /// Duration of the fault phase.
@@ -242,6 +250,7 @@ impl Options {
         self.receiver_loss.resize(nodes.into(), 0.0);
         self.deaf = self.deaf.filter(|id| *id <= nodes);
         self.slow = self.slow.filter(|(id, _)| *id <= nodes);
+        self.distant = self.distant.filter(|(id, _)| *id <= nodes);
         self.kills = self.kills.min((nodes - 1) / 2);
     }
 
@@ -450,6 +459,14 @@ impl Options {
             slow: draw
                 .chance("slow", 0.2)
                 .then(|| (draw.range("slow node", 1..=nodes), draw.micros("slowness", 10..=500))),
+            distant: draw
+                .chance("distant", 0.1)
+                .then(|| (draw.range("distant node", 1..=nodes), draw.micros("distance", 1_000..=30_000))),
+            service_time: if draw.chance("busy", 0.1) {
+                draw.micros("service time", 100..=3_000)
+            } else {
+                Duration::ZERO
+            },
             deaf: draw.chance("deaf", 0.2).then(|| draw.range("deaf node", 1..=nodes)),
             splits: draw.chance("splits", 0.3),
             one_way: draw.chance("one-way", 0.3),
@@ -494,6 +511,7 @@ impl Options {
             only: None,
             lasting: if draw.chance("lasting", 0.4) { *draw.pick("lasting fault", &LASTING) } else { None },
             drill: true,
+            overload: Overload::draw(draw),
             fault_every: draw.micros("fault every", 5_000..=150_000),
             fault_time: draw.micros("fault time", 100_000..=2_000_000),
             tick: draw.micros("tick", 1_000..=5_000),

@@ -12,6 +12,7 @@ use hovercraft_core::Mode;
 
 use super::fault_kinds::FaultId;
 use super::options::Options;
+use super::overload::Overload;
 use crate::NetworkConfig;
 use crate::world::ExitDetectionConfig;
 
@@ -110,6 +111,16 @@ pub const FEATURES: &[Feature] = &[
     feature("wrong-kinds", |o| (o.wrong_kinds, o.policy) = (0.0, None)),
     feature("lasting", |o| o.lasting = None),
     feature("drill", |o| o.drill = false),
+    feature("overload", |o| o.overload = None),
+    feature("narrow-links", |o| o.overload.iter_mut().for_each(Overload::widen_links)),
+    feature("mixed-lengths", |o| o.overload.iter_mut().for_each(|overload| overload.mixes_lengths = false)),
+    feature("distance", |o| {
+        o.distant = None;
+        if let Some(overload) = &mut o.overload {
+            (overload.client_distance, overload.follower_distance) = (Duration::ZERO, Duration::ZERO);
+        }
+    }),
+    feature("service-time", |o| o.service_time = Duration::ZERO),
     feature("rests", |o| o.rests = 0.0),
     feature("reads", |o| o.mix[0] = 0),
     feature("sets", |o| o.mix[1] = 0),

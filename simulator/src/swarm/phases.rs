@@ -10,6 +10,7 @@ use super::events::ErrorWatch;
 use super::injector::Injector;
 use super::neighbour::Neighbour;
 use super::options::Options;
+use super::overload::Overload;
 use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
 use super::verdict::{Report, Verdict};
 use super::workload::{Workload, age_of_client};
@@ -52,9 +53,9 @@ pub(crate) fn run_plan(
     let verdict = found.map(Verdict::Safety).unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
     let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
     let mut world: Option<World> = slot;
-    let recording = world.as_mut().and_then(World::take_recording);
+    let recorded = world.as_mut().and_then(World::take_recording);
     let (world, workload) = (world.as_ref(), workload.as_ref());
-    let report = Report {
+    let mut report = Report {
         seed: options.seed,
         mode: options.mode,
         verdict,
@@ -70,7 +71,38 @@ pub(crate) fn run_plan(
         recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
         log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
     };
-    (report, recording)
+    let overload = options.overload.filter(|_| plan.has_overload && !has_failed);
+    let failure = overload.and_then(|overload| run_overload(&overload, options, recording, &mut report));
+    (report, failure.or(recorded))
+}
+
+/// Executes the overload phase, and adds it to the report. If the phase fails, returns its recording.
+fn run_overload(
+    overload: &Overload,
+    options: &Options,
+    recording: Option<RecordingConfig>,
+    report: &mut Report,
+) -> Option<Recording> {
+    let (mut slot, watch) = (None, ErrorWatch::default());
+    let verdict = panics::catch(|| watch.over(|| overload.run(options, recording, &mut slot)));
+    let logged = watch.first().map(|what| Verdict::Safety(Violation::ErrorLogged { what }));
+    let verdict = logged.unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let has_failed = verdict != Verdict::Clean;
+    if has_failed {
+        (report.verdict, report.recent) = (verdict, Vec::new());
+    }
+    let world = slot.as_mut()?.world_mut();
+    report.delivered += world.transit().delivered();
+    report.trace ^= world.transit().trace();
+    report.time += world.now().since(Instant::ZERO);
+    for (name, count) in world.counter_totals() {
+        *report.tally.entry(name).or_default() += count;
+    }
+    if !has_failed {
+        return None;
+    }
+    report.recent = world.recent().map(ToString::to_string).collect();
+    world.take_recording()
 }
 
 /// Returns options and a plan that agree on whether the run has an upgrade.

@@ -46,6 +46,7 @@ const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20
 pub fn registers() -> Simulation {
     check_of(Parallel::<LongRegisters<2>, Bytewise>::default)
         .upgrade_from(Parallel::<LongRegisters<1>, Bytewise>::default)
+        .overload()
         .into()
 }
 

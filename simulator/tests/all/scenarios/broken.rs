@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use hovercraft_core::mutation::{self, Mutation};
 
 use super::{
-    aggregator, bodies, callers, changes, client_keys, clients, clusters, divergence, elections, forgetful,
+    aggregator, bodies, callers, changes, client_keys, clients, clusters, congestion, divergence, elections, forgetful,
     introductions, leaders, leases, members, messages, moves, multicast, old_copies, overload, paths, plain, reads,
     recordings, replay, routers, timers_and_messages,
 };
@@ -96,6 +96,14 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::RepeatedUpdatesNotPassed, leases::idle_sessions_survive_a_leader_that_does_not_hear_the_gateway),
     (Mutation::UpdatesWaitForReplier, leases::an_idle_session_survives_a_pause_of_all_services),
     (Mutation::GatewayRefusesUpdates, leases::idle_sessions_survive_a_gateway_without_credits),
+    (Mutation::GivenUpOrdered, congestion::the_leader_orders_no_request_that_was_given_up_in_its_queue),
+    (Mutation::GivenUpHinted, congestion::followers_send_no_hints_for_a_request_that_was_given_up),
+    (Mutation::TimeoutsPause, congestion::a_client_does_not_pause_after_a_failover),
+    (Mutation::MarksIgnored, congestion::clients_slow_down_for_a_queue_before_the_service),
+    (Mutation::CommittedQueueIgnored, congestion::clients_slow_down_for_a_queue_before_the_service),
+    (Mutation::SocketTimeIgnored, congestion::clients_slow_down_for_a_queue_in_the_socket),
+    (Mutation::NetworkDelayIgnored, congestion::clients_slow_down_for_a_queue_in_the_network),
+    (Mutation::UpdatesWait, congestion::a_client_that_pauses_keeps_its_session),
     (Mutation::FollowersNotExcused, overload::a_leader_stays_in_office_while_its_followers_do_not_run),
     (Mutation::ReadPlaceOfThePast, reads::no_read_uses_a_log_position_from_a_deposed_leader),
     (Mutation::ReadPlaceOfAnyProcess, reads::a_restarted_node_ignores_positions_requested_before_the_restart),

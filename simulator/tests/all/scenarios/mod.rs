@@ -166,6 +166,7 @@
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
 //! - §9, late acknowledgements of followers with slow disks look like a slow link: `bottlenecks`
+//! - §9, clients give up, pause, or time out together: `congestion`
 
 mod aggregator;
 mod bodies;
@@ -177,6 +178,7 @@ mod changes;
 mod client_keys;
 mod clients;
 mod clusters;
+mod congestion;
 mod desk;
 mod divergence;
 mod elections;
