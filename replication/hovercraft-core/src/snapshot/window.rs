@@ -16,6 +16,13 @@ const REORDERING: Duration = Duration::from_millis(1);
 /// Number of chunks that are worth a question of their own, however large the window is.
 const GROUP: usize = 16;
 
+/// Size of the window, in chunks, below which rare losses do not count. If 1 % of the datagrams are
+/// lost, so is one of the first 17 chunks, and the window would stop doubling far below its balance.
+const TOLERANT_BELOW: usize = 64;
+
+/// Number of chunks that must arrive for each loss that counts as rare.
+const ARRIVALS_PER_RARE_LOSS: usize = 8;
+
 /// Decides how many chunks may be asked of one source. That number grows to bandwidth times delay,
 /// and shrinks when chunks wait in a queue or are lost.
 #[derive(Debug)]
@@ -31,6 +38,8 @@ pub struct ChunkWindow {
     fresh: u64,
     /// Turn and round trip of the latest chunk that was asked for once and has arrived.
     latest: (u64, Duration),
+    /// Number of recent arrivals that have not excused a loss.
+    arrivals: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +61,7 @@ impl ChunkWindow {
             turns: 0,
             fresh: 0,
             latest: (0, Duration::ZERO),
+            arrivals: ARRIVALS_PER_RARE_LOSS,
         }
     }
 
@@ -104,6 +114,7 @@ impl ChunkWindow {
     pub fn arrived(&mut self, now: Instant, number: u64) -> Option<Duration> {
         let asked = self.asked.remove(&number)?;
         self.order.remove(&asked.turn);
+        self.arrivals = (self.arrivals + 1).min(TOLERANT_BELOW);
         let round_trip = (!asked.is_repeated).then(|| now.since(asked.at));
         let queue = round_trip.map_or(Queueing::Begun, |time| Queueing::observe(&mut self.path, now, time));
         self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
@@ -135,7 +146,11 @@ impl ChunkWindow {
             let Some(asked) = self.asked.get(oldest.get()).copied().filter(&is_lost) else { break };
             let number = oldest.remove();
             self.asked.remove(&number);
-            self.flow.lost(now, asked.at, CHUNK_LEN);
+            if self.arrivals >= ARRIVALS_PER_RARE_LOSS && self.flow.size() < TOLERANT_BELOW * CHUNK_LEN {
+                self.arrivals -= ARRIVALS_PER_RARE_LOSS;
+            } else {
+                self.flow.lost(now, asked.at, CHUNK_LEN);
+            }
             self.flow.forget(CHUNK_LEN);
             lost.push(number);
         }
