@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::wire::{Extensions, FIRST_BODY_LEN, Header, MessageType, Policy, SEAL_GROWTH};
+use crate::wire::{Extensions, FIRST_BODY_LEN, Header, Mark, MessageType, Policy, SEAL_GROWTH, Timing};
 
 /// A complete message.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -114,7 +114,13 @@ impl<'a> Cut<'a> {
         let len = body.len();
         // The packets of a client with a key are sealed later, which must not make them too long.
         let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() { SEAL_GROWTH } else { 0 });
-        let Some(first_max) = packet_max.checked_sub(head.extensions.header_len()) else {
+        // Packets of two copies of a response may complete one message, so all copies are cut alike.
+        // [The copy from the cache has no timing, and its packets put other bytes at the same places.]
+        let mut longest = head.extensions;
+        if head.kind == MessageType::Response && longest.session.is_some() {
+            longest.timing = Some(Timing { micros: 0, mark: Mark::NONE });
+        }
+        let Some(first_max) = packet_max.checked_sub(longest.header_len()) else {
             return Err(TooLong { len, limit: 0 });
         };
         let later_len = packet_max - head.extensions.of_later_packets().header_len();
@@ -188,6 +194,19 @@ mod tests {
     const C_PACKET_MAX: usize = HEADER_LEN + PAYLOAD_MAX;
 
     /// The expected bytes are those that `r2p2_prepare_msg` of the C implementation writes.
+    #[test]
+    fn a_response_has_the_same_later_packets_with_and_without_a_timing() {
+        let later = |timing| {
+            let session = Some(crate::wire::Session { client: 1, seq: 2, first_unacked: 2 });
+            let extensions = Extensions { session, timing, ..Extensions::default() };
+            let head = MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid: 7, extensions };
+            let (body, mut packets) = (Vec::from_iter(0..=255), Vec::new());
+            write_later_packets(&head, &body, 128, &mut |packet| packets.push(packet)).unwrap();
+            packets
+        };
+        assert_eq!(later(None), later(Some(Timing { micros: 5, mark: Mark::NONE })));
+    }
+
     #[test]
     fn single_packet_messages_match_the_c_implementation() {
         let packets = cut(&head(MessageType::Request, Policy::Replicated), b"set k v", C_PACKET_MAX);
