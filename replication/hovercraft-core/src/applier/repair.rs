@@ -5,6 +5,9 @@
 //! the latest label that has arrived. That gives the round trip, and shows that a missing message of
 //! an earlier round is lost and not on its way. So no timeout can repeat a long message that still
 //! crosses a narrow link.
+//!
+//! A receipt may lie, so the window does not bound the leader's work. A [`Budget`] does, with limits
+//! for the receipts in a period and for the messages in a round.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -23,6 +26,55 @@ const PROBE_AFTER: Duration = Duration::from_millis(5);
 
 /// The bits of a round's number that its label has. The highest bit is set, because 0 is no label.
 const LABEL_BITS: u16 = 0x7fff;
+
+/// Maximum number of messages in one round. The applier executes no entry meanwhile.
+const ROUND_MAX: usize = 1024;
+
+/// Maximum number of repetitions in flight. Each receipt is compared with them.
+const FLIGHTS_MAX: usize = 8 * ROUND_MAX;
+
+/// Maximum number of receipts that are followed in one [`PERIOD`]. A client sends half as many.
+const RECEIPTS_MAX: u32 = 8;
+
+/// Time in which receipts are counted. A client repeats a receipt only after a longer time.
+const PERIOD: Duration = Duration::from_millis(4);
+
+/// Number of repetitions that a message adds to the budget. At a loss of 30 %, a message of 1 MiB
+/// needs six.
+const REPEATS: usize = 8;
+
+/// Bytes that a second adds to the budget, so that a repair ends at any loss.
+const BYTES_PER_SECOND: f64 = 128_000.0;
+
+/// The bytes that the leader may still repeat to one client.
+#[derive(Clone, Debug)]
+struct Budget {
+    /// It is negative after a message that cost more than was left.
+    bytes: f64,
+    /// Number of the first message that has not added to it.
+    next: u64,
+    /// Time up to which it has grown.
+    at: Instant,
+}
+
+impl Budget {
+    /// Adds the shares of new messages and of the time. It saves at most [`REPEATS`] times the
+    /// `bytes` of the `kept` messages.
+    fn grow(&mut self, now: Instant, (kept, bytes): &(Range<u64>, usize), cost_of: impl Fn(u64) -> usize) {
+        let new: usize = (self.next.max(kept.start)..kept.end).map(cost_of).sum();
+        let added = (REPEATS * new) as f64 + now.since(self.at).as_secs_f64() * BYTES_PER_SECOND;
+        *self = Self { bytes: (self.bytes + added).min((REPEATS * bytes) as f64), next: kept.end, at: now };
+    }
+
+    /// Pays for a message. Returns whether anything was left.
+    fn spend(&mut self, cost: usize) -> bool {
+        let is_left = self.bytes > 0.0;
+        if is_left {
+            self.bytes -= cost as f64;
+        }
+        is_left
+    }
+}
 
 /// The repetitions to one client that are in flight, and their window. It is not replicated.
 #[derive(Clone, Debug)]
@@ -43,6 +95,9 @@ pub(super) struct Repair {
     arrived: u64,
     /// Number of the latest receipt.
     receipt: Option<u32>,
+    /// Start of the period, and the number of receipts that were followed in it.
+    period: (Instant, u32),
+    budget: Budget,
 }
 
 /// A repeated message that no receipt has shown to be received or lost.
@@ -77,16 +132,19 @@ impl Repair {
             sent: None,
             arrived: round,
             receipt: None,
+            period: (now, 0),
+            budget: Budget { bytes: 0.0, next: 0, at: now },
         }
     }
 
     /// Takes the receipt `number`, and returns the next round with its label, if one is needed.
-    /// The nodes keep the messages `kept`, and `cost_of` returns the cost of one of them in bytes.
+    /// `kept` has the numbers of the messages that the nodes keep, and their cost in bytes. `cost_of`
+    /// returns the cost of one of them.
     pub(super) fn follow(
         &mut self,
         now: Instant,
         (number, receipt): (u32, &Receipt),
-        kept: Range<u64>,
+        kept: (Range<u64>, usize),
         cost_of: impl Fn(u64) -> usize,
     ) -> Option<(u16, Round)> {
         // An overtaken receipt lacks messages that have arrived since.
@@ -94,7 +152,17 @@ impl Repair {
         if ahead > Session::UPDATE_NUMBER_MAX / 2 {
             return None;
         }
-        self.receipt = Some(number);
+        if now.since(self.period.0) >= PERIOD {
+            self.period = (now, 0);
+        }
+        // Each follower may pass on a copy.
+        let is_copy = ahead == 0 && self.period.1 > 0;
+        if is_copy || self.period.1 == RECEIPTS_MAX {
+            return None;
+        }
+        (self.receipt, self.period.1) = (Some(number), self.period.1 + 1);
+        self.budget.grow(now, &kept, &cost_of);
+        let (kept, _) = kept;
         self.end_flights(now, receipt);
         let chosen = self.choose(now, receipt, &kept, cost_of);
         if chosen.is_empty() {
@@ -149,7 +217,7 @@ impl Repair {
     }
 
     /// Returns the oldest missing messages that are not in flight, with their costs, as far as the
-    /// window and the client have room.
+    /// window, the client and the budget have room.
     fn choose(
         &mut self,
         now: Instant,
@@ -163,11 +231,15 @@ impl Repair {
             if in_flight.peek() == Some(&&number) {
                 continue;
             }
+            if chosen.len() == ROUND_MAX || self.flights.len() + chosen.len() == FLIGHTS_MAX {
+                break;
+            }
             let cost = cost_of(number);
             // The client always accepts the message for which its application waits.
             let has_room = (bytes + cost) as u64 <= receipt.room || number == receipt.taken + 1;
             if !(has_room || mutated!(RoomIgnored))
                 || !(self.window.admits(now, bytes, cost) || mutated!(RepairUnlimited))
+                || !self.budget.spend(cost)
             {
                 break;
             }
@@ -196,7 +268,7 @@ mod tests {
     fn follow(repair: &mut Repair, millis: u32, label: u16, gap: Range<u64>, room: usize) -> (u16, Round) {
         let receipt = Receipt { taken: 0, newest: 99, room: (room * COST) as u64, label, gaps: vec![gap] };
         let now = Instant::ZERO + Duration::from_millis(millis.into());
-        let round = repair.follow(now, (millis, &receipt), 1..90, |_| COST);
+        let round = repair.follow(now, (millis, &receipt), (1..90, 89 * COST), |_| COST);
         assert_eq!(repair.check(), Ok(()));
         round.unwrap_or((label, messages(0..0)))
     }
@@ -223,6 +295,44 @@ mod tests {
         let (probe, round) = follow(&mut repair, 9000, first, 1..2, 100);
         assert_eq!((round, follow(&mut repair, 9001, probe, 1..2, 100).1), (Round::Probe, messages(1..2)));
         assert_eq!(follow(&mut repair, 8999, probe, 1..3, 100).1, messages(0..0), "the receipt is overtaken");
+    }
+
+    /// The client confirms each round. It asks for the lower and the upper half of its messages in
+    /// turn, so its window only grows.
+    #[test]
+    fn false_receipts_cause_a_bounded_number_of_repetitions() {
+        let (count, cost, mut repair) = (4000, 128, Repair::new(Instant::ZERO));
+        let (mut label, mut repeated) = (0, Vec::new());
+        for millis in 0..500 {
+            let start = 1 + u64::from(millis % 2) * count / 2;
+            let gap = start..start + count / 2;
+            let receipt = Receipt { taken: 0, newest: count, room: u64::MAX, label, gaps: vec![gap] };
+            let (now, kept) = (Instant::ZERO + Duration::from_millis(millis.into()), 1..count + 1);
+            let mut sent = 0;
+            if let Some((next, round)) = repair.follow(now, (millis, &receipt), (kept, count as usize * cost), |_| cost)
+            {
+                label = next;
+                sent = if let Round::Messages(numbers) = round { numbers.len() } else { 0 };
+            }
+            repeated.push(sent);
+        }
+        assert_eq!(repeated.iter().max(), Some(&ROUND_MAX));
+        assert!(repeated.iter().sum::<usize>() <= REPEATS * count as usize + 501, "{repeated:?}");
+        assert!(repeated[490..].iter().sum::<usize>() > 0, "the repair goes on slowly");
+    }
+
+    #[test]
+    fn a_flood_of_receipts_is_ignored_until_the_period_ends() {
+        let mut repair = Repair::new(Instant::ZERO);
+        let mut is_followed = |now, number: u32, lacking: u64| {
+            let gap = lacking..lacking + 1;
+            let receipt = Receipt { newest: 99, room: 1 << 20, gaps: vec![gap], ..Receipt::default() };
+            repair.follow(now, (number, &receipt), (1..100, 99 * 128), |_| 128).is_some()
+        };
+        assert!(is_followed(Instant::ZERO, 1, 1) && !is_followed(Instant::ZERO, 1, 2), "the second is a copy");
+        let followed = (2..50).filter(|number| is_followed(Instant::ZERO, *number, (*number).into())).count();
+        assert_eq!(followed as u32, RECEIPTS_MAX - 1);
+        assert!(is_followed(Instant::ZERO + PERIOD, 50, 50));
     }
 
     #[test]

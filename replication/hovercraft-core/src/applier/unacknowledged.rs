@@ -16,8 +16,8 @@ use crate::id::LogIndex;
 use crate::session::{SnapshotError, mix, mix_bytes};
 
 /// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
-/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped. Those belong to
-/// the clients that are furthest behind.
+/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped, whoever has
+/// filled the room. So dead clients shorten the time that all others have for a repair.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Time without an acknowledgement until the first probe. An acknowledgement takes 10 ms and two
@@ -168,7 +168,10 @@ impl Unacknowledged {
     /// client then gets the message when a receipt asks for it.
     pub(super) fn first_copy(&self, client: u64) -> Option<Outgoing<'_>> {
         let queue = self.queues.get(&client)?;
-        let has_room = queue.bytes <= INBOX_BYTES || queue.kept.len() == 1 || mutated!(SilentClientsFlooded);
+        // Dropped messages are missing from `bytes`, but may still fill the client's room.
+        let is_counted = queue.first() == queue.acknowledged + 1;
+        let has_room =
+            is_counted && (queue.bytes <= INBOX_BYTES || queue.kept.len() == 1) || mutated!(SilentClientsFlooded);
         queue.kept.back().filter(|_| has_room).map(|newest| self.messages.get(*newest).outgoing(queue.first(), 0))
     }
 
@@ -230,7 +233,8 @@ impl Unacknowledged {
             return;
         };
         let (mut repair, first) = (queue.repair.take().unwrap_or_else(|| Box::new(Repair::new(now))), queue.first());
-        match repair.follow(now, receipt, first..queue.next, |number| queue.get(number, &self.messages).cost()) {
+        let kept = (first..queue.next, queue.bytes);
+        match repair.follow(now, receipt, kept, |number| queue.get(number, &self.messages).cost()) {
             Some((label, Round::Messages(numbers))) => {
                 numbers.into_iter().for_each(|number| send(&queue.get(number, &self.messages).outgoing(first, label)));
             }
@@ -446,6 +450,18 @@ mod tests {
         assert_eq!(probes(&mut table, at(50), true), [(7, count + 1, count + 2), (8, 1, 1)]);
         table.acknowledge(7, count + 1);
         assert_eq!(probes(&mut table, at(50), true), [(8, 1, 1)]);
+    }
+
+    #[test]
+    fn first_copies_end_although_many_silent_clients_share_the_room() {
+        let (mut table, body) = (Unacknowledged::default(), Bytes::from(vec![0; (1 << 20) - MESSAGE_COST]));
+        for _ in 0..8 {
+            (0..10).for_each(|client| _ = table.push(client, 5, Some(body.clone())));
+        }
+        assert!((0..10).all(|client| table.first_copy(client).is_none()));
+        table.acknowledge(3, 2);
+        table.push(3, 6, bytes("a"));
+        assert!(table.first_copy(3).is_some(), "the client has acknowledged what it has missed");
     }
 
     #[test]

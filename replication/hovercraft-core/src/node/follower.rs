@@ -50,8 +50,7 @@ pub(super) struct Follower {
     /// Appends that wait for an earlier one or for a body.
     pending: PendingAppends,
     /// When this node last may have missed that requests were ordered long ago: its log was far
-    /// behind the leader's, or requests had waited in its sockets. An overloaded leader counts too,
-    /// because it needs no Hints either.
+    /// behind the leader's, or requests had waited in its sockets.
     behind: Option<Instant>,
     term: InTerm,
 }
@@ -59,6 +58,8 @@ pub(super) struct Follower {
 /// The part of a follower's state that ends with each term or role.
 #[derive(Debug, Default)]
 struct InTerm {
+    /// When the last entry came that the leader has marked as overloaded.
+    marked_at: Option<Instant>,
     /// Whether the next batch sends an acknowledgement.
     ack_due: bool,
     /// Whether the next acknowledgement also answers a heartbeat.
@@ -266,7 +267,7 @@ impl Follower {
             // Under an overloaded leader, a request that waits is queued there or was dropped for
             // lack of room. A Hint would only add to the load.
             if last.entry.mark != Mark::NONE && !mutated!(OverloadHinted) {
-                self.note_behind(now);
+                self.term.marked_at = Some(now);
             }
         }
         // A late copy of an armed Append does not show whether later Appends are armed too.
@@ -678,16 +679,19 @@ impl Follower {
     /// ordered without its knowledge, and so long ago that the leader would not recognise them. The
     /// same holds for bodies that it has fetched for entries which a snapshot has covered since.
     ///
-    /// Requests that came while the leader marked its entries as overloaded are left out too.
+    /// A leader that marks its entries as overloaded gets no Hints. Afterwards, it gets them for
+    /// requests from that time only if their clients have retransmitted them.
     ///
     /// A request stays here if the leader fetches it and then answers from its cache, or refuses
     /// it. Its hints must end all the same, because each of them moves the whole body.
     pub(super) fn send_hint(&mut self, now: Instant, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) {
         let after = self.config.timing.hint_after;
         let behind = self.behind;
+        let is_after_marks = |at| self.term.marked_at.is_none_or(|marked| at > marked + after);
         let Some(leader) = raft.leader() else { return };
         if !self.config.mode.is_spread()
             || mutated!(HintsNotSent)
+            || !is_after_marks(now)
             || self.term.hinted.is_some_and(|at| now.since(at) < after)
         {
             return;
@@ -700,6 +704,7 @@ impl Follower {
             .filter(|waiting| now < waiting.arrival.deadline || mutated!(GivenUpHinted))
             .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
+            .filter(|waiting| waiting.is_repeated || is_after_marks(waiting.at))
             .take(crate::message::ITEMS_MAX)
             .map(|waiting| waiting.head.identity)
             .collect();
@@ -837,6 +842,23 @@ mod tests {
             }
             follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
             assert_eq!(parts.sent().len(), hints, "{millis} {is_late}");
+        }
+    }
+
+    #[test]
+    fn after_the_marks_have_ended_a_hint_names_retransmitted_requests() {
+        for (millis, is_repeated, hints) in [(25, true, 0), (26, false, 0), (26, true, 1)] {
+            let (mut parts, mut follower) = following(|_| {});
+            parts.insert_request(1);
+            parts.insert_request(2);
+            let mut marked = entry(2, 2);
+            marked.entry.mark = Mark::from_bits(1);
+            take(&mut parts, &mut follower, append(0, vec![marked]));
+            if is_repeated {
+                parts.bodies.recognise(at(10), &request(1).0, parts.replica.raft(), &mut parts.out);
+            }
+            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            assert_eq!(parts.out.counters().hints_sent, hints, "{millis} {is_repeated}");
         }
     }
 

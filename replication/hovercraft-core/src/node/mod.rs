@@ -493,13 +493,14 @@ impl Node {
     /// that time the node cannot see the queue in its socket.
     pub fn handle_client_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
         if self.takes_input() {
-            self.out.counters_mut().client_packets_for_all += u64::from(via == Via::Group || self.config.unicast);
             if now >= arrived + STALE_AFTER {
                 self.follower.note_behind(now);
             }
             self.load.note_socket_wait(now.since(arrived));
             self.intake.handle_packet(now, arrived.min(now), via, from, packet);
-            self.take_requests(now);
+            let is_for_log = self.take_requests(now) || Intake::is_part_for_log(packet);
+            let is_for_all = via == Via::Group || self.config.unicast;
+            self.out.counters_mut().client_packets_for_all += u64::from(is_for_log && is_for_all);
         }
     }
 
@@ -515,14 +516,19 @@ impl Node {
             && self.intake.server().reassembler().held_messages() == 0
     }
 
-    /// Hands each complete request of a client to the part that handles it.
-    fn take_requests(&mut self, now: Instant) {
+    /// Hands each complete request of a client to the part that handles it. Returns whether one
+    /// was for the log, and no copy of a known one.
+    fn take_requests(&mut self, now: Instant) -> bool {
+        let (mut is_for_log, copies) = (false, self.out.counters().requests_duplicate);
         while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
             match incoming {
                 Incoming::Request { arrival, head, body, .. } if self.is_unreplicated() => {
                     self.execute_alone(now, arrival, &head, body)
                 }
-                Incoming::Request { via, arrival, head, body } => self.handle_request(now, via, arrival, head, body),
+                Incoming::Request { via, arrival, head, body } => {
+                    is_for_log = true;
+                    self.handle_request(now, via, arrival, head, body);
+                }
                 Incoming::DirectRead { arrival, head, body } => self.take_direct_read(now, arrival, head, body),
                 Incoming::SessionUpdate { head, body, .. } if self.is_unreplicated() => {
                     self.time.update_alone(now, &head, &body, &mut self.execution, &mut self.out);
@@ -539,6 +545,7 @@ impl Node {
         if let Some(misdirected) = self.intake.flush(self.replica.raft(), &mut self.out) {
             self.peers.report_misdirected(misdirected);
         }
+        is_for_log && self.out.counters().requests_duplicate == copies
     }
 
     /// Handles a request for the log. A follower answers a retransmission to itself alone, if it

@@ -71,6 +71,8 @@ pub struct Waiting {
     /// Whether a leader has already ordered the request: this node has fetched the body for an
     /// entry.
     pub is_ordered: bool,
+    /// Whether a later copy has arrived.
+    pub is_repeated: bool,
     /// Number of times that this node has sent the body to the leader since the client's last copy.
     sent: u8,
     /// Term of that leader.
@@ -129,8 +131,17 @@ impl UnorderedSet {
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
         self.arrivals.push_back((self.stays, head.identity));
-        let waiting =
-            Waiting { head, body, at: now, arrival, stay: self.stays, is_ordered: false, sent: 0, sent_in: 0 };
+        let waiting = Waiting {
+            head,
+            body,
+            at: now,
+            arrival,
+            stay: self.stays,
+            is_ordered: false,
+            is_repeated: false,
+            sent: 0,
+            sent_in: 0,
+        };
         let replaced = self.waiting.insert(head.identity, waiting);
         debug_assert!(replaced.is_none(), "the caller has checked that the request is not in the set");
         Ok(self.stays)
@@ -163,7 +174,8 @@ impl UnorderedSet {
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
         let arrival = Arrival::at(at);
-        let waiting = Waiting { head, body, at, arrival, stay: self.stays, is_ordered, sent: 0, sent_in: 0 };
+        let waiting =
+            Waiting { head, body, at, arrival, stay: self.stays, is_ordered, is_repeated: false, sent: 0, sent_in: 0 };
         self.waiting.insert(head.identity, waiting);
         Some(self.stays)
     }
@@ -171,9 +183,9 @@ impl UnorderedSet {
     /// Notes a later copy of a request in the set. Its client may have given up other operations
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting { head, sent, .. }) = self.waiting.get_mut(&copy.identity) else { return };
+        let Some(Waiting { head, sent, is_repeated, .. }) = self.waiting.get_mut(&copy.identity) else { return };
         // The client still has no answer, so the leader must learn of this copy too.
-        *sent = 0;
+        (*sent, *is_repeated) = (0, true);
         // The client may have moved.
         head.client = copy.client;
         if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {

@@ -207,6 +207,21 @@ fn a_deaf_leader_gets_receipts_from_its_followers() {
     assert!(watch.count(|applier| applier.messages_repeated) > 0 && watch.world.leader() == Some(leader));
 }
 
+/// §7.1: the leader hears the watcher, but not the writer.
+#[test]
+fn receipts_and_updates_do_not_excuse_a_deaf_leader() {
+    let mut watch = Watch::new(13, |_| ());
+    let leader = watch.world.elect();
+    watch.world.block(Party::Client(WRITER), Party::Node(leader));
+    watch.lose(0.2);
+    for _ in 0..110 {
+        watch.publish(1, 10, 20);
+        watch.world.run_for(9 * MS);
+    }
+    let counters = watch.world.node(leader).expect("the node runs").counters();
+    assert!(counters.receipts_received > 32 && counters.leadership_transferred_multicast_lost == 1, "{counters:?}");
+}
+
 #[test]
 fn long_messages_are_completed_by_packets_of_several_copies() {
     let mut watch = Watch::new(9, |_| ());

@@ -51,7 +51,8 @@ pub enum Event<M = Bytes> {
 
 /// Orders the messages of a session, and keeps them until the application takes them.
 ///
-/// It holds [`INBOX_BYTES`], and beyond that the message for which the application waits.
+/// It holds [`INBOX_BYTES`], and beyond that the first message of each session that the
+/// application has not taken.
 #[derive(Debug)]
 pub(super) struct Inbox {
     /// Number of the next message in order.
@@ -95,7 +96,8 @@ impl Inbox {
     pub(super) fn accept(&mut self, number: u64, first: u64, body: Option<Bytes>) -> bool {
         self.expect(number, first);
         let cost = cost(body.as_ref());
-        let has_room = self.bytes + cost <= INBOX_BYTES || number == self.next && self.ready.is_empty();
+        // The leader repeats this message whatever the room is, also if earlier sessions fill it.
+        let has_room = self.bytes + cost <= INBOX_BYTES || number == self.next && number == self.taken + 1;
         let gap = self.gaps.range(..=number).next_back().filter(|(_, end)| number < **end && has_room);
         let Some((&start, &end)) = gap else { return false };
         self.gaps.remove(&start);
@@ -292,6 +294,14 @@ mod tests {
         let mut inbox = Inbox::new();
         assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES + 1].into())), "one message always has room");
         assert!(!accept(&mut inbox, 2, 1));
+    }
+
+    #[test]
+    fn the_first_message_of_a_session_has_room_behind_those_of_an_earlier_one() {
+        let mut inbox = Inbox::new();
+        assert!(inbox.accept(1, 1, Some(vec![0; INBOX_BYTES].into())));
+        inbox.begin(true);
+        assert!(accept(&mut inbox, 1, 1) && !accept(&mut inbox, 2, 1));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::message::Message;
 use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
-use r2p2::wire::{ClientKey, Extensions, Mark, Policy, ReplyStatus, Session, write_drop_for};
+use r2p2::wire::{ClientKey, Extensions, Mark, MessageType, Packet, Policy, ReplyStatus, Session, write_drop_for};
 use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
@@ -111,6 +111,14 @@ impl Intake {
             self.shared = (now, now);
         }
         self.server.handle_datagram(arrived, via, from, packet);
+    }
+
+    /// Whether `packet` is one of several packets of a request that asks for a log entry.
+    pub(super) fn is_part_for_log(packet: &[u8]) -> bool {
+        Packet::new_checked(packet).is_ok_and(|packet| {
+            let is_whole = packet.is_first() && packet.is_last();
+            packet.kind() == MessageType::Request && packet.policy() != Policy::Fixed && !is_whole
+        })
     }
 
     /// Forgets incomplete requests that are too old.

@@ -50,7 +50,7 @@ pub(super) struct Health {
 }
 
 /// Tells an overloaded leader from a deaf one. Both miss requests, but the overloaded one keeps
-/// receiving packets of clients meanwhile.
+/// receiving packets of requests for the log meanwhile.
 ///
 /// The comparison is in packets, because one dropped packet spoils a long request. A link that
 /// drops a third of the packets may spoil all requests, and still delivers most packets.

@@ -148,7 +148,7 @@ r2p2::counters! {
     bodies_unexpected,
     /// Missing bodies that were not asked for, because too many were missing.
     fetches_skipped,
-    /// Packets of clients that were addressed to all nodes. Without multicast, all their packets.
+    /// Packets to all nodes that had a new request for the log, or a part of a long one.
     client_packets_for_all,
     /// Hints sent.
     hints_sent,
