@@ -48,6 +48,13 @@ impl Append {
         self.prev + self.entries.0.len() as u64
     }
 
+    /// Whether a follower reports the arrival of this Append, because it evidently serves to catch
+    /// up. No shared Append has only committed entries, or bodies of requests if `is_spread`.
+    pub(crate) fn is_reported(&self, is_spread: bool) -> bool {
+        let brings_body = |first: &AppendEntry| first.body.is_some() && first.entry.is_request() && is_spread;
+        self.entries.0.first().is_some_and(|first| self.commit >= self.last() || brings_body(first))
+    }
+
     /// Length of the fields after the envelope, in bytes.
     pub fn encoded_len(&self) -> usize {
         let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);

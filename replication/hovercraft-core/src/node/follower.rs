@@ -6,6 +6,7 @@
 //!
 //! The part exists in every role, because some of its knowledge outlasts a term.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use r2p2::wire::Mark;
@@ -68,10 +69,16 @@ struct InTerm {
     heard_group: bool,
     /// Last index of an Append for catching up that has arrived since the last acknowledgement.
     arrived: LogIndex,
-    /// The gaps that the next batch reports.
-    gaps: Vec<Reject>,
+    /// Whether the next batch reports the gaps that have become overdue.
+    new_gaps_due: bool,
+    /// Whether the next batch reports the first [`GAPS_MAX`] gaps, new or not.
+    all_gaps_due: bool,
     /// Index up to which the pending Appends were searched for missing bodies.
     searched: LogIndex,
+    /// Last index of each searched Append, and the number of bytes of the bodies that it refers to.
+    searched_lens: VecDeque<(LogIndex, usize)>,
+    /// Sum of these numbers.
+    searched_len: usize,
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
     /// The last AggCommit of this term that this node could not verify. It is kept for another
@@ -127,7 +134,8 @@ impl Follower {
     /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.
     pub(super) fn drop_pending(&mut self) {
         self.pending.clear();
-        self.term.searched = 0;
+        (self.term.searched, self.term.searched_len) = (0, 0);
+        self.term.searched_lens.clear();
     }
 
     /// Counts an Append of the leader of `term`, and returns whether a leader can have sent it. No
@@ -145,11 +153,9 @@ impl Follower {
     }
 
     /// Notes that an Append of the leader has arrived. The next acknowledgement names it if it
-    /// serves to catch up: no shared Append has only committed entries, or bodies of requests.
+    /// serves to catch up.
     pub(super) fn note_arrival(&mut self, append: &Append, raft: &Consensus, execution: &Execution) {
-        let Some(first) = append.entries.0.first() else { return };
-        let brings_body = first.body.is_some() && first.entry.is_request() && self.config.mode.is_spread();
-        if (append.commit >= append.last() || brings_body) && !self.is_full(raft, execution) {
+        if append.is_reported(self.config.mode.is_spread()) && !self.is_full(raft, execution) {
             (self.term.arrived, self.term.ack_due) = (self.term.arrived.max(append.last()), true);
         }
     }
@@ -161,7 +167,7 @@ impl Follower {
     /// that Raft rejects it, and drops the others.
     pub(super) fn take_overdue(&mut self, now: Instant, raft: &Consensus) -> Option<Append> {
         if raft.verified() > 0 {
-            self.term.gaps.extend(self.pending.take_new_gaps(now, raft.term(), end_of(raft.log())));
+            self.term.new_gaps_due = true;
             return None;
         }
         let append = self.pending.take_overdue(now, raft.term(), raft.log().last())?;
@@ -180,20 +186,34 @@ impl Follower {
 
     /// Notes the missing bodies of the pending Appends that follow the log without a gap. Fetching
     /// them for one Append after the other would take a round trip for each.
+    ///
+    /// Fetched bodies bypass the limits of the unordered set. So the search ends when the Appends
+    /// refer to a quarter of its bytes, and goes on when the log has taken some of them.
     fn search_pending(&mut self, now: Instant, raft: &Consensus, bodies: &mut Bodies, out: &mut Outbox) {
         let mut searched = self.term.searched.max(raft.log().last());
+        let (term, limits) = (&mut self.term, &self.config.limits);
+        while let Some(&(_, len)) = term.searched_lens.front().filter(|(last, _)| *last <= raft.log().last()) {
+            term.searched_lens.pop_front();
+            term.searched_len -= len;
+        }
         while let Some(append) = self.pending.following(searched).filter(|_| !mutated!(FetchesOneAppend)) {
-            if bodies.missing() + append.entries.0.len() > self.config.limits.fetch.wanted_max {
+            if bodies.missing() + append.entries.0.len() > limits.fetch.wanted_max
+                || term.searched_len >= limits.unordered.bytes_max / 4
+            {
                 break;
             }
+            let mut len = 0;
             for (item, index) in append.entries.0.iter().zip(append.prev + 1..) {
                 let head = &item.entry.request;
                 let is_needed = index > searched && item.body.is_none() && item.entry.needs_body();
+                len += if is_needed { head.body_len as usize } else { 0 };
                 if is_needed && !bodies.has(&head.identity, raft.log()) {
                     bodies.note_missing(now, Missing::of_entry(head, index), out);
                 }
             }
             searched = append.last();
+            term.searched_lens.push_back((searched, len));
+            term.searched_len += len;
         }
         self.term.searched = searched;
     }
@@ -372,9 +392,7 @@ impl Follower {
         let raft = replica.raft();
         self.note_lag(now, heartbeat.last, raft);
         // The report of a gap may have been lost, or its repair.
-        if !self.pending.is_empty() && raft.verified() > 0 {
-            self.term.gaps = self.pending.gaps(now, raft.term(), end_of(raft.log())).take(GAPS_MAX).collect();
-        }
+        self.term.all_gaps_due |= raft.verified() > 0;
     }
 
     /// Handles a commit notice. Only that of the present leader in the present term counts.
@@ -509,7 +527,7 @@ impl Follower {
         let term = &mut self.term;
         (term.ack_due, term.heartbeat_ack_due, term.heard_group) = (false, false, false);
         (term.unreported, term.unreported_since) = (0, None);
-        term.gaps.clear();
+        (term.new_gaps_due, term.all_gaps_due) = (false, false);
     }
 
     /// Sends the acknowledgement that is due to the leader: one for all datagrams since the last.
@@ -526,7 +544,8 @@ impl Follower {
     ) {
         let raft = replica.raft();
         let is_report_due = self.report_at().is_some_and(|at| now >= at);
-        if !self.term.ack_due && !is_report_due && self.term.gaps.is_empty() {
+        let gaps = self.take_gaps(now, raft);
+        if !self.term.ack_due && !is_report_due && gaps.is_empty() {
             return;
         }
         let Some(leader) = raft.other_leader() else {
@@ -545,11 +564,31 @@ impl Follower {
         if !self.acknowledge_folded(&ack, raft, peers, out) || ack.heartbeat || ack.arrived > 0 {
             out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
         }
-        for gap in std::mem::take(&mut self.term.gaps) {
+        for gap in gaps {
             let ack = AppendAck { heartbeat: false, of_copy: false, reject: Some(gap), ..ack };
             out.counters_mut().acks_sent += 1;
             out.send(leader.node(), raft.term(), &Message::AppendAck(ack));
         }
+    }
+
+    /// Returns the gaps whose report is due. They are found only now, because later Appends of the
+    /// same batch may have filled them, and the leader would take those for lost.
+    fn take_gaps(&mut self, now: Instant, raft: &Consensus) -> Vec<Reject> {
+        let are_new_due = std::mem::take(&mut self.term.new_gaps_due);
+        let are_all_due = std::mem::take(&mut self.term.all_gaps_due);
+        let mut gaps = Vec::new();
+        if self.pending.is_empty() {
+            return gaps;
+        }
+        let (term, end) = (raft.term(), end_of(raft.log()));
+        if are_all_due {
+            gaps.extend(self.pending.gaps(now, term, end).take(GAPS_MAX));
+        }
+        if are_new_due {
+            let listed = gaps.last().map_or(0, |gap| gap.index);
+            gaps.extend(self.pending.take_new_gaps(now, term, end).into_iter().filter(|gap| gap.index > listed));
+        }
+        gaps
     }
 
     /// Makes an acknowledgement of the current state, which then counts as reported.
@@ -808,6 +847,38 @@ mod tests {
         assert_eq!(take(&mut parts, &mut follower, append(1, blanks(1))), 0);
         let overdue = [0, 1].map(|millis| follower.take_overdue(at(millis), parts.replica.raft()));
         assert_eq!(overdue, [None, Some(append(1, Vec::new()))]);
+    }
+
+    #[test]
+    fn a_reported_gap_leaves_out_the_appends_of_the_same_batch() {
+        for is_heartbeat in [false, true] {
+            let (mut parts, mut follower) = following(|_| {});
+            take(&mut parts, &mut follower, append(0, blanks(1)));
+            take(&mut parts, &mut follower, append(9, blanks(1)));
+            if is_heartbeat {
+                let heartbeat = Heartbeat { is_copy: false, last: 10, commit: 0, time: START };
+                follower.handle_heartbeat(at(1), &heartbeat, &mut parts.replica);
+            } else {
+                follower.take_overdue(at(1), parts.replica.raft());
+            }
+            take(&mut parts, &mut follower, append(1, blanks(4)));
+            assert_eq!(follower.take_gaps(at(1), parts.replica.raft()), [Reject { index: 9, hint: 5, hint_term: 1 }]);
+        }
+    }
+
+    #[test]
+    fn bodies_are_fetched_ahead_only_up_to_a_quarter_of_the_unordered_set() {
+        let (mut parts, mut follower) = following(|config| config.limits.unordered.bytes_max = 4 * 10);
+        for seq in 1..=9 {
+            take(&mut parts, &mut follower, append(seq - 1, vec![entry(seq, 2)]));
+        }
+        assert_eq!(parts.bodies.missing(), 3, "the first body, and two more of 5 bytes");
+        (1..=2).for_each(|seq| parts.insert_request(seq));
+        for _ in 0..3 {
+            let ready = follower.take_ready(parts.replica.raft()).unwrap();
+            take(&mut parts, &mut follower, ready);
+        }
+        assert_eq!((parts.replica.raft().log().last(), follower.term.searched), (2, 4));
     }
 
     #[test]

@@ -36,7 +36,7 @@ pub struct ChunkWindow {
     turns: u64,
     /// The number behind the highest one that was asked for.
     fresh: u64,
-    /// Turn and round trip of the latest chunk that was asked for once and has arrived.
+    /// Turn of the latest chunk that has arrived, and the latest round trip that is certain.
     latest: (u64, Duration),
     /// Number of recent arrivals that have not excused a loss.
     arrivals: usize,
@@ -116,10 +116,24 @@ impl ChunkWindow {
         self.order.remove(&asked.turn);
         self.arrivals = (self.arrivals + 1).min(TOLERANT_BELOW);
         let round_trip = (!asked.is_repeated).then(|| now.since(asked.at));
-        let queue = round_trip.map_or(Queueing::Begun, |time| Queueing::observe(&mut self.path, now, time));
+        // A repeated chunk may answer the earlier question. It counts unless it is faster than the
+        // path, because after a timeout a whole window of chunks is repeated.
+        let elapsed = now.since(asked.at);
+        let counts = !asked.is_repeated || self.path.base().is_some_and(|base| elapsed >= base);
+        let queue = if counts { Queueing::observe(&mut self.path, now, elapsed) } else { Queueing::Begun };
         self.flow.arrived(now, asked.at, CHUNK_LEN, queue);
-        self.latest = self.latest.max(round_trip.map_or(self.latest, |round_trip| (asked.turn, round_trip)));
+        if counts && asked.turn > self.latest.0 {
+            self.latest = (asked.turn, round_trip.unwrap_or(self.latest.1));
+        }
         round_trip
+    }
+
+    /// Ends the flight of a chunk that an earlier source has sent. It says nothing about this path.
+    pub fn forget(&mut self, number: u64) {
+        if let Some(asked) = self.asked.remove(&number) {
+            self.order.remove(&asked.turn);
+            self.flow.forget(CHUNK_LEN);
+        }
     }
 
     /// Takes the chunks for lost that later ones have overtaken by far. Returns their numbers.
@@ -136,8 +150,7 @@ impl ChunkWindow {
     /// Starts again with another source, which has another path. Returns the numbers of the chunks
     /// that were in flight.
     pub fn change_source(&mut self, chunks_max: usize) -> Vec<u64> {
-        let fresh = self.fresh;
-        std::mem::replace(self, Self { fresh, ..Self::new(chunks_max) }).asked.into_keys().collect()
+        std::mem::replace(self, Self::new(chunks_max)).asked.into_keys().collect()
     }
 
     fn take_lost(&mut self, now: Instant, is_lost: impl Fn(&Asked) -> bool) -> Vec<u64> {
@@ -187,5 +200,31 @@ mod tests {
         assert_eq!([51, 52].map(|millis| window.take_overtaken(at(millis))), [vec![], vec![0]]);
         window.ask(at(52), 0);
         assert_eq!((window.arrived(at(53), 0), window.take_all(at(99))), (None, vec![2]));
+    }
+
+    #[test]
+    fn repeated_chunks_grow_the_window_and_reveal_losses_after_a_timeout_or_a_change_of_source() {
+        for changes_source in [false, true] {
+            let mut window = ChunkWindow::new(1024);
+            (0..2).for_each(|number| window.ask(at(0), number));
+            window.arrived(at(40), 0);
+            window.note_asked_earlier(1000);
+            let lost = if changes_source { window.change_source(1024) } else { window.take_all(at(200)) };
+            assert_eq!(lost, [1]);
+            let room = window.room();
+            (1..=room as u64).for_each(|number| window.ask(at(200), number));
+            (2..=room as u64).for_each(|number| _ = window.arrived(at(240), number));
+            assert_eq!(window.take_overtaken(at(252)), [1]);
+            assert!(window.room() > room, "{changes_source}");
+        }
+    }
+
+    #[test]
+    fn a_chunk_of_an_earlier_source_measures_nothing() {
+        let mut window = ChunkWindow::new(50);
+        let room = window.room();
+        window.ask(at(0), 0);
+        window.forget(0);
+        assert_eq!((window.arrived(at(1), 0), window.room(), window.take_all(at(9))), (None, room, vec![]));
     }
 }

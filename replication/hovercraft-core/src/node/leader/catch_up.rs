@@ -51,6 +51,8 @@ struct Sent {
     at: Instant,
     /// Whether the entries were sent before, so that a report may be about the earlier copy.
     is_repeated: bool,
+    /// Whether the follower reports the arrival. It cannot tell some Appends from shared ones.
+    is_reported: bool,
 }
 
 impl CatchUp {
@@ -99,10 +101,11 @@ impl CatchUp {
         self.flying.front().map(|sent| sent.prev)
     }
 
-    /// Notes that an Append is in flight. It must follow the one before.
-    pub(super) fn sent(&mut self, now: Instant, append: &Append) {
+    /// Notes that an Append is in flight. It must follow the one before. `is_reported` says that
+    /// the follower will report its arrival.
+    pub(super) fn sent(&mut self, now: Instant, append: &Append, is_reported: bool) {
         let (prev, last, len) = (append.prev, append.last(), append.encoded_len());
-        self.flying.push_back(Sent { prev, last, len, at: now, is_repeated: prev < self.highest });
+        self.flying.push_back(Sent { prev, last, len, at: now, is_repeated: prev < self.highest, is_reported });
         self.highest = self.highest.max(last);
         self.unacknowledged.push_back((last, len));
         self.unacknowledged_len += len;
@@ -132,6 +135,16 @@ impl CatchUp {
             (self.arrived_sent, self.round_trip) = (sent.at, Some(now.since(sent.at)));
         }
         count > 0
+    }
+
+    /// Notes that the follower has an Append that begins behind `index`. If such an Append is in
+    /// flight and its arrival is not reported otherwise, it has overtaken all earlier ones. Their
+    /// flight ends, so that their gaps can be repaired.
+    pub(super) fn note_gap(&mut self, index: LogIndex) {
+        let found = self.flying.binary_search_by_key(&index, |sent| sent.prev).ok();
+        let Some(at) = found.filter(|at| !self.flying[*at].is_reported) else { return };
+        self.arrived_sent = self.flying[at].at;
+        self.flow.forget(self.flying.drain(..at).map(|sent| sent.len).sum());
     }
 
     /// Returns whether to repair the gap that ends at `last`. The follower reports a gap again and
@@ -179,7 +192,7 @@ mod tests {
     fn sending() -> (CatchUp, usize) {
         let mut catch_up = CatchUp::new();
         let appends = [0, 10, 20].map(|prev| append(prev, blanks(10)));
-        appends.iter().for_each(|append| catch_up.sent(START, append));
+        appends.iter().for_each(|append| catch_up.sent(START, append, true));
         (catch_up, appends[0].encoded_len())
     }
 
@@ -190,6 +203,13 @@ mod tests {
         assert!(catch_up.acknowledged(at(1), 0, 20));
         assert_eq!((catch_up.flying_after(), catch_up.room(usize::MAX)), (Some(20), catch_up.window() - len));
         assert_eq!([3 * len, 3 * len + 1].map(|held_max| catch_up.room(held_max)), [0, 1]);
+    }
+
+    #[test]
+    fn a_gap_before_an_append_whose_arrival_would_be_reported_is_about_a_shared_one() {
+        let (mut catch_up, _) = sending();
+        catch_up.note_gap(10);
+        assert_eq!(catch_up.flying_after(), Some(0));
     }
 
     #[test]

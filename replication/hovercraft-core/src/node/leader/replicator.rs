@@ -237,7 +237,10 @@ impl Replicator {
     ) -> Option<AppendAck> {
         let (me, elected, fresh) = (self.config.me.node(), self.elected, self.config.timing.fresh);
         let follower = self.follower_mut(from)?;
-        if now.since(follower.heard.unwrap_or(elected)) > fresh || follower.present_since > now {
+        // On a narrow link one long Append delays the heartbeats, and so their answers.
+        let is_receiving = !follower.in_step && follower.catch_up.flying_after().is_some();
+        let silence_max = if is_receiving { fresh.max(follower.catch_up.timeout()) } else { fresh };
+        if now.since(follower.heard.unwrap_or(elected)) > silence_max || follower.present_since > now {
             follower.present_since = now;
             // The window was made for a path that may have changed.
             if !follower.in_step {
@@ -415,9 +418,11 @@ impl Replicator {
         let in_step_max = self.config.limits.in_step_entries_max;
         self.send_probes(raft, out);
         for follower in &mut self.followers {
-            if follower.in_step && (!follower.is_fresh(now, fresh) || last - follower.matched > in_step_max) {
+            if follower.in_step && !follower.is_fresh(now, fresh) {
                 follower.fall_out_of_step();
             }
+            // A follower that only lags has lost nothing, so it catches up behind what it was sent.
+            follower.in_step &= last - follower.matched <= in_step_max;
         }
         let from = std::mem::replace(&mut self.next, last + 1);
         let in_step: Vec<NodeId> =
@@ -555,7 +560,7 @@ impl Replicator {
                 follower.was_sent(now, end);
             }
             for append in appends {
-                follower.catch_up.sent(now, &append);
+                follower.catch_up.sent(now, &append, append.is_reported(self.config.mode.is_spread()));
                 send_append_to(follower.member.node(), append, raft, out);
             }
         }
@@ -568,6 +573,7 @@ impl Replicator {
         let (follower, log) = (&mut self.followers[at], raft.log());
         let hint = if log.term_at(gap.hint) == Some(gap.hint_term) { gap.hint } else { 0 };
         let prev = hint.max(follower.matched);
+        follower.catch_up.note_gap(gap.index);
         // A follower that catches up receives the shared Appends too. It takes the entries before
         // them for a gap, although they are in flight or not sent yet.
         let end = gap.index.min(follower.catch_up.flying_after().unwrap_or(follower.sent));
@@ -927,11 +933,13 @@ impl Progress {
         }
         self.wait = self.round_trip.timed_out(self.wait);
         self.repeat_at = Some(now + self.wait);
-        let Some(prev) = self.catch_up.timed_out(now).filter(|_| !self.in_step) else { return flow::INITIAL };
+        let is_catching_up = !self.in_step && self.catch_up.is_under_way();
         // The window sends the Appends in flight again. Of those that have arrived, one is enough to
         // make the follower ask for missing bodies again.
-        self.sent = prev.max(self.matched);
-        1
+        if let Some(prev) = self.catch_up.timed_out(now).filter(|_| !self.in_step) {
+            self.sent = prev.max(self.matched);
+        }
+        if is_catching_up { 1 } else { flow::INITIAL }
     }
 
     /// Notes that the follower has acknowledged the entries up to `matched`, and has received an
@@ -959,6 +967,7 @@ impl Progress {
 mod tests {
     use super::*;
     use crate::node::fixture::*;
+    use crate::node::leader::Leader;
 
     /// Receiver, previous index and last index of each message, which must be an Append.
     fn appends(sent: Vec<(To, Message)>) -> Vec<(To, LogIndex, LogIndex)> {
@@ -991,6 +1000,57 @@ mod tests {
                 leader.repeat_unacknowledged(now, parts.replica.raft(), &mut parts.out);
                 assert_eq!(appends(parts.sent()), expected);
             }
+        }
+    }
+
+    /// A leader that has just sent `count` uncommitted entries to member 3, which is not in step.
+    /// Also returns these Appends.
+    fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
+        let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 10);
+        leader.replicator.note_exit(member(2));
+        parts.extend(blanks(count));
+        let sent = appends(parts.replicate(START, &mut leader));
+        (parts, leader, sent)
+    }
+
+    /// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that follow.
+    fn answer(parts: &mut Parts, leader: &mut Leader, now: Instant, ack: AppendAck) -> Vec<(To, LogIndex, LogIndex)> {
+        let (ack, raft) = (AppendAck { matched: 1, ..ack }, parts.replica.raft());
+        leader.replicator.note_ack(now, now, member(3), &ack, raft);
+        leader.replicator.follow_up_on_ack(now, member(3), &ack, raft, &mut parts.out);
+        appends(parts.replicate(now, leader))
+    }
+
+    #[test]
+    fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
+        for (millis, is_repeated) in [(250, false), (251, true)] {
+            let (mut parts, mut leader, sent) = catching_up(100);
+            let again = answer(&mut parts, &mut leader, at(millis), AppendAck::default());
+            assert_eq!(again, if is_repeated { sent } else { Vec::new() });
+        }
+    }
+
+    #[test]
+    fn a_gap_among_uncommitted_entries_in_flight_is_repaired_at_once() {
+        let (mut parts, mut leader, sent) = catching_up(100);
+        let reject = Some(Reject { index: sent[1].1, hint: 1, hint_term: 1 });
+        assert_eq!(answer(&mut parts, &mut leader, at(2), AppendAck { reject, ..AppendAck::default() }), sent[..1]);
+    }
+
+    #[test]
+    fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
+        let (mut parts, mut leader, sent) = catching_up(100);
+        answer(&mut parts, &mut leader, at(1), AppendAck { arrived: 101, ..AppendAck::default() });
+        leader.repeat_unacknowledged(leader.replicator.next_repeat().unwrap(), parts.replica.raft(), &mut parts.out);
+        assert_eq!(appends(parts.sent()), sent[..1]);
+    }
+
+    #[test]
+    fn a_follower_that_leaves_the_shared_append_for_its_lag_gets_no_entry_twice() {
+        let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 4);
+        for expected in [vec![(To::Group, 1, 4)], vec![(To::Member(2), 4, 7), (To::Member(3), 4, 7)]] {
+            parts.extend(blanks(3));
+            assert_eq!(appends(parts.replicate(START, &mut leader)), expected);
         }
     }
 

@@ -153,9 +153,9 @@ impl Transfer {
             out.counters_mut().snapshot_chunks_ignored_damaged += 1;
             return;
         }
-        let is_new = receiver.chunks.is_none();
+        let (is_new, is_of_source) = (receiver.chunks.is_none(), receiver.source() == Some(from));
         if is_new {
-            if info.index < receiver.min.max(useful_from) || receiver.source() != Some(from) || !is_readable {
+            if info.index < receiver.min.max(useful_from) || !is_of_source || !is_readable {
                 out.counters_mut().snapshot_chunks_ignored_unexpected += 1;
                 return;
             }
@@ -176,6 +176,9 @@ impl Transfer {
         }
         out.counters_mut().snapshot_chunks_received += 1;
         chunks.writing.insert(number);
+        if !is_of_source {
+            chunks.window.forget(number);
+        }
         let round_trip = chunks.window.arrived(now, number);
         let overtaken = chunks.window.take_overtaken(now);
         out.counters_mut().snapshot_chunks_timed_out += chunks.ask_again(overtaken);
