@@ -304,5 +304,8 @@ fn full_links_cause_no_election_and_few_copies() {
     let counters = (1..=3).filter_map(|id| experiment.world().node(id)).map(|node| *node.counters());
     let copies: u64 = counters.map(|counters| counters.multicast_copies_sent).sum();
     assert!(copies <= 120, "{copies} copies are more than one of each heartbeat for each follower");
+    let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
+    let (sent, received) = packets.iter().fold((0, 0), |sum, packets| (sum.0 + packets.sent, sum.1 + packets.received));
+    assert!(sent * 4 < received, "the nodes have sent {sent} datagrams and received {received}");
     assert_eq!(experiment.elections(), 0);
 }
