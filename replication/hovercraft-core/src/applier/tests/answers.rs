@@ -35,6 +35,7 @@ fn a_write_runs_everywhere_and_is_answered_once() {
         assert_eq!((answer.from, answer.body.as_slice()), (replier, &b"xx"[..usize::from(replier)]));
         let expected = Extensions {
             session: Some(Session { client: session, seq: u64::from(replier), first_unacked: 1 }),
+            timing: Some(r2p2::wire::Timing::of_response(Instant::ZERO, r2p2::wire::Mark::NONE)),
             entry_index: Some(group.index),
             epoch: Some(1),
             ..Extensions::default()
@@ -123,7 +124,7 @@ fn reply_length_at_the_limit_and_one_past_it() {
     let answer = only(packets);
     assert_eq!(answer.extensions.status, Some(ReplyStatus::ServiceError));
     assert_eq!(answer.body, b"executed, but the reply is longer than the limit of 100 bytes");
-    assert_eq!(only(group.answer_again(2, &write.0.request).1).raw, answer.raw);
+    assert_eq!(only(group.answer_again(2, &write.0.request).1).contents(), answer.contents());
     let (_, packets) = group.apply(group.request(1, Some((session, 3, 1)), "read long 101"));
     assert_eq!(only(packets).extensions.status, Some(ReplyStatus::ServiceError));
     let (_, packets) = group.apply(group.request(1, None, "long 101"));

@@ -99,6 +99,13 @@ struct Received {
     raw: Vec<u8>,
 }
 
+impl Received {
+    /// Everything but the timing, which an answer from the cache does not have.
+    fn contents(&self) -> (MessageType, u16, Extensions, &[u8]) {
+        (self.kind, self.rid, Extensions { timing: None, ..self.extensions }, &self.body)
+    }
+}
+
 const TICK: Duration = Duration::from_millis(1);
 
 const PACKET_MAX: usize = 400;

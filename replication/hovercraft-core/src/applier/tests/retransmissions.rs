@@ -16,7 +16,7 @@ fn every_node_answers_a_duplicate_with_the_first_reply() {
     // These retransmissions have no log entry.
     for node in [1, 2] {
         let (effect, packets) = group.answer_again(node, &write.0.request);
-        assert_eq!((effect, &only(packets).raw), (Effect::AnsweredAgain, &first.raw));
+        assert_eq!((effect, only(packets).contents()), (Effect::AnsweredAgain, first.contents()));
     }
     assert_eq!(group.nodes[0].service().downcast::<Text>().text, "xy");
 }
