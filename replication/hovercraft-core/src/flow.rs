@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use r2p2::congestion::{InFlight, PathDelay, TARGET_DELAY, Window, WindowLimits};
+use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Instant, RttEstimator};
 
 /// Maximum number of bytes in flight in one flow: 1 Gbit/s with a round trip of 67 ms.
@@ -46,9 +46,7 @@ impl Queueing {
     /// Records a round trip of a path, and returns its meaning.
     pub(crate) fn observe(path: &mut PathDelay, now: Instant, round_trip: Duration) -> Self {
         let excess = path.observe(now, round_trip);
-        let has_waited =
-            round_trip > TARGET_DELAY && path.base().is_some_and(|base| round_trip > base + base / 8 + TARGET_DELAY);
-        excess.map_or(if has_waited { Self::Begun } else { Self::None }, Self::Standing)
+        excess.map_or(if path.has_waited() { Self::Begun } else { Self::None }, Self::Standing)
     }
 
     /// Adapts a window to a message that has arrived.

@@ -573,7 +573,7 @@ impl Node {
     /// Takes a read that this node answers without an entry, and marks it by this node's queue.
     fn take_direct_read(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) {
         let has_passed = self.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
-        let mark = self.execution.backlog_mut().mark(now, arrival.queued, has_passed);
+        let mark = self.execution.backlog_mut().mark(now, head.key, arrival.queued, has_passed);
         self.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
         self.reads.take((arrival.began, mark), head, body, self.execution.applied(), &mut self.out);
     }

@@ -32,6 +32,8 @@ const OVERHEAD: usize = 150;
 const PACING_MAX: Duration = Duration::from_millis(20);
 /// Time after a signal for which its queue is taken to exist.
 const MEMORY: Duration = Duration::from_secs(1);
+/// Excess that a client with a small window takes for jitter.
+const JITTER: Duration = Duration::from_millis(8);
 /// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
 const PATHS_MAX: usize = 16;
 
@@ -84,12 +86,21 @@ pub(super) struct Sample {
     pub(super) was_repeated: bool,
 }
 
+/// The path to one node. Each has its own base, because repliers may be at several sites.
+#[derive(Debug)]
+struct Path {
+    node: Address,
+    delay: PathDelay,
+    /// Whether a round trip has confirmed the base. At first it is that of the nearest other node.
+    is_measured: bool,
+}
+
 /// The windows of a client, and the signals that it has received.
 #[derive(Debug)]
 pub(super) struct Congestion {
     nodes: Window,
     network: Window,
-    paths: Vec<(Address, PathDelay)>,
+    paths: Vec<Path>,
     operations: usize,
     /// Bytes in flight, by [`Length`].
     bytes: [usize; 2],
@@ -97,8 +108,13 @@ pub(super) struct Congestion {
     resume: [Instant; 2],
     /// Smoothed length of the replies in bytes.
     reply_len: usize,
-    /// Latest round trip, from the last packet of a request on.
+    /// Latest round trip of a request that was sent once, from its last packet on.
+    measured: Duration,
+    /// The round trip for pauses: `measured`, or the time of an operation that was given up since
+    /// the last answer.
     round_trip: Duration,
+    /// Time of the latest timeout.
+    lost: Option<Instant>,
     /// Latest queue in the network, and when it was seen.
     link_queue: Option<(Instant, Mark)>,
     /// Latest time of a mark, a DROP or a queue in the network.
@@ -118,7 +134,9 @@ impl Congestion {
             bytes: [0; 2],
             resume: [Instant::ZERO; 2],
             reply_len: 0,
+            measured: Duration::ZERO,
             round_trip: Duration::ZERO,
+            lost: None,
             link_queue: None,
             overloaded: None,
             gave_up: None,
@@ -175,8 +193,9 @@ impl Congestion {
     pub(super) fn answered(&mut self, now: Instant, claim: Option<Claim>, sample: Sample, rng: &mut impl Rng) {
         let Sample { from, sent, arrived, timing, len, was_repeated } = sample;
         let in_nodes = timing.and_then(|timing| timing.mark.excess()).filter(|_| !mutated!(MarksIgnored));
+        let bytes = claim.map_or(0, |claim| claim.bytes);
         let in_network = timing
-            .and_then(|timing| self.path(from).observe(now, arrived.since(sent).saturating_sub(timing.duration())))
+            .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes))
             .filter(|_| !mutated!(NetworkDelayIgnored));
         let is_link_full = in_network.is_some() && !was_repeated;
         if is_link_full {
@@ -190,8 +209,9 @@ impl Congestion {
         }
         let Some(claim) = claim else { return };
         if !was_repeated {
-            self.round_trip = arrived.since(sent + claim.paced);
+            self.measured = arrived.since(sent + claim.paced);
         }
+        self.round_trip = self.measured;
         self.reply_len = (7 * self.reply_len + len) / 8;
         self.network.acknowledged(now, self.in_network(claim, sent), in_network);
         self.pause(now, claim, rng);
@@ -218,13 +238,15 @@ impl Congestion {
     /// Records the first timeout of an operation. `is_silent`: no operation was answered since
     /// `sent`, so more than one datagram may be missing.
     pub(super) fn timed_out(&mut self, now: Instant, claim: Claim, sent: Instant, is_silent: bool) {
+        self.lost = Some(now);
         self.network.lost(now, self.in_network(claim, sent));
         if is_silent {
             self.nodes.lost(now, self.in_nodes(sent));
         }
     }
 
-    /// Records a further timeout of an operation, whose latest copy is from `sent`.
+    /// Records the second timeout of an operation, whose latest copy is from `sent`. Later ones do
+    /// not count, because an election would otherwise end in a long pause.
     ///
     /// Random loss seldom hits the same packet of a long request twice, but a full queue does. It
     /// may let so few requests through that no answer shows it.
@@ -303,16 +325,33 @@ impl Congestion {
         InFlight { sent: sent + claim.paced, cost: claim.bytes, total: self.bytes[0] + self.bytes[1] }
     }
 
-    /// Returns the path to a node. Each has its own base, because repliers may be at several sites.
-    fn path(&mut self, node: Address) -> &mut PathDelay {
-        let at = self.paths.iter().position(|(known, _)| *known == node).unwrap_or_else(|| {
-            if self.paths.len() == PATHS_MAX {
-                self.paths.remove(0);
-            }
-            let base = self.paths.iter().filter_map(|(_, path)| path.base()).min();
-            self.paths.push((node, PathDelay::like(base)));
-            self.paths.len() - 1
-        });
-        &mut self.paths[at].1
+    /// Records the network's share of a round trip to `node`, and returns the excess of a queue that
+    /// should slow a request of this size down.
+    fn observe(&mut self, now: Instant, node: Address, delay: Duration, bytes: usize) -> Option<Duration> {
+        let at = self.paths.iter().position(|path| path.node == node).unwrap_or_else(|| self.add_path(node));
+        let path = &mut self.paths[at];
+        let excess = path.delay.observe(now, delay);
+        path.is_measured |= !path.delay.has_waited();
+        let (excess, base) = (excess?, path.delay.base()?);
+        let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
+        // A replier at another site shows a delay that the others do not.
+        if !path.is_measured && !self.paths.iter().any(|other| other.is_measured && other.delay.has_waited()) {
+            return None;
+        }
+        // Jitter looks like the queue of other clients. Without loss, only a long queue makes a slow
+        // client slower still. [A lone client on a radio link sends a fiftieth of what it could.]
+        let is_slow = self.network.size() <= PACKET.max(bytes / 4) && !has_lost;
+        excess.checked_sub(base / 2 + if is_slow { JITTER } else { Duration::ZERO })
+    }
+
+    /// Adds the path to a node, and returns its position.
+    #[cold]
+    fn add_path(&mut self, node: Address) -> usize {
+        if self.paths.len() == PATHS_MAX {
+            self.paths.remove(0);
+        }
+        let base = self.paths.iter().filter_map(|path| path.delay.base()).min();
+        self.paths.push(Path { node, delay: PathDelay::like(base), is_measured: false });
+        self.paths.len() - 1
     }
 }

@@ -816,8 +816,10 @@ impl Client {
                 (Some(claim), sent) if operation.timeouts() == 0 => {
                     self.congestion.timed_out(now, claim, sent, self.heard <= sent)
                 }
-                (Some(claim), _) => self.congestion.timed_out_again(now, claim, now - operation.wait()),
-                (None, _) => {}
+                (Some(claim), _) if operation.timeouts() == 1 => {
+                    self.congestion.timed_out_again(now, claim, now - operation.wait())
+                }
+                _ => {}
             }
             operation.timed_out(&mut self.rtt);
             self.routing.timed_out(now, operation);

@@ -348,6 +348,7 @@ impl Operation {
     /// Records a NOT LEADER reply. Returns the node that was wrongly taken for the leader, or `None`
     /// if the reply changes nothing, because the group has the operation or a retry is scheduled.
     pub(super) const fn missed_leader(&mut self) -> Option<Address> {
+        self.answer_began = None;
         let (Path::Sticky(node), false) = (self.path, self.is_backing_off) else { return None };
         (self.is_backing_off, self.to_group) = (true, true);
         Some(node)

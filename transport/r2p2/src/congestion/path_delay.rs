@@ -61,6 +61,11 @@ impl PathDelay {
         None
     }
 
+    /// Returns whether the latest round trip was above the target, for a burst or a standing queue.
+    pub const fn has_waited(&self) -> bool {
+        self.queue.since().is_some()
+    }
+
     /// Returns the round trip of the empty path, or `None` before the first sample.
     pub const fn base(&self) -> Option<Duration> {
         self.base

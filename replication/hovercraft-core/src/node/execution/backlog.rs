@@ -4,7 +4,7 @@
 //! the applier has. The last wait lies in the future when the request is marked, so the wait of the
 //! oldest unanswered request stands in for it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use r2p2::Instant;
@@ -18,6 +18,9 @@ use crate::id::LogIndex;
 /// worker. Fewer are no queue, however long each of them takes.
 const BUSY: u64 = 8;
 
+/// Number of requests in a standing queue after which the counts of their keys are halved.
+const SHARES_OVER: u32 = 512;
+
 /// The work that the applier has not finished, and whether the node has a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
@@ -29,6 +32,8 @@ pub(crate) struct Backlog {
     before: u64,
     busy: u64,
     queue: StandingQueue,
+    /// Number of the latest requests that have met the queue, by client key and in all.
+    shares: (BTreeMap<u32, u32>, u32),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +48,14 @@ struct Round {
 impl Backlog {
     pub(super) fn new(config: &NodeConfig) -> Self {
         let busy = BUSY + 2 * config.workers as u64;
-        Self { rounds: VecDeque::new(), requests: 0, before: 0, busy, queue: StandingQueue::default() }
+        Self {
+            rounds: VecDeque::new(),
+            requests: 0,
+            before: 0,
+            busy,
+            queue: StandingQueue::default(),
+            shares: Default::default(),
+        }
     }
 
     /// Counts requests that the applier was given, and has to execute.
@@ -77,14 +89,31 @@ impl Backlog {
         self.rounds.front().filter(is_queue).map_or(Duration::ZERO, |round| now.since(round.at))
     }
 
-    /// Returns the mark of a request that has been `queued` in this node until now.
+    /// Returns the mark of a request of the client `key` that has been `queued` in this node until now.
     ///
     /// `has_passed`: the request may have passed others that wait longer, so that a short wait does
     /// not show that the queue has drained.
     #[inline]
-    pub(crate) fn mark(&mut self, now: Instant, queued: Instant, has_passed: bool) -> Mark {
+    pub(crate) fn mark(&mut self, now: Instant, key: u32, queued: Instant, has_passed: bool) -> Mark {
         let wait = now.since(queued) + self.wait(now);
-        if has_passed && wait <= TARGET_DELAY { Mark::NONE } else { Mark::of(self.queue.observe(now, wait)) }
+        if has_passed && wait <= TARGET_DELAY {
+            return Mark::NONE;
+        }
+        Mark::of(self.queue.observe(now, wait).filter(|_| self.has_its_share(key)))
+    }
+
+    /// Counts a request in the standing queue, and returns whether its key has had at least half of
+    /// an equal share. [One key ignores its marks, and the others slow down until they send nothing.]
+    fn has_its_share(&mut self, key: u32) -> bool {
+        let (counts, total) = &mut self.shares;
+        if *total >= SHARES_OVER {
+            counts.values_mut().for_each(|count| *count /= 2);
+            counts.retain(|_, count| *count > 0);
+            *total = counts.values().sum();
+        }
+        *total += 1;
+        let count = *counts.entry(key).and_modify(|count| *count += 1).or_insert(1);
+        2 * count * counts.len() as u32 >= *total
     }
 
     /// Number of the rounds, of which each has an entry of its own with the applier.
@@ -113,9 +142,20 @@ mod tests {
     }
 
     #[test]
+    fn a_key_with_less_than_half_of_its_share_is_not_marked() {
+        for (period, marked) in [(10, 0), (3, 1000)] {
+            let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+            backlog.queue.observe(START, Duration::MAX);
+            let mut is_marked = |key| backlog.mark(at(100), key, START, false) != Mark::NONE;
+            let rounds = (0..1000).filter(|_| (1..period).all(|_| is_marked(1)) && is_marked(2));
+            assert_eq!(rounds.count(), marked);
+        }
+    }
+
+    #[test]
     fn a_request_that_has_passed_the_queue_is_not_marked_and_does_not_end_the_marks() {
         let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
-        let mut is_marked = |now, wait, has_passed| backlog.mark(at(now), at(now - wait), has_passed) != Mark::NONE;
+        let mut is_marked = |now, wait, has_passed| backlog.mark(at(now), 0, at(now - wait), has_passed) != Mark::NONE;
         assert!(!is_marked(10, 5, false) && is_marked(30, 5, false));
         assert!(!is_marked(31, 0, true) && is_marked(32, 5, true));
         assert!(!is_marked(33, 0, false) && !is_marked(34, 5, false));

@@ -323,7 +323,7 @@ impl Execution {
     ) {
         self.dispatched += 1;
         if entry.is_request() {
-            entry.mark = self.backlog.mark(now, arrival.queued, false);
+            entry.mark = self.backlog.mark(now, entry.request.key, arrival.queued, false);
             out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
             self.backlog.add(1);
             self.backlog.end_round(now, Some(self.dispatched));

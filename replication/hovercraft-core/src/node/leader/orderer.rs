@@ -165,7 +165,7 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
-            entry.mark = backlog.mark(now, waiting.arrival.queued, !self.pending.is_in_order());
+            entry.mark = backlog.mark(now, waiting.head.key, waiting.arrival.queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }

@@ -122,6 +122,55 @@ fn time_in_the_servers_and_distance_do_not_slow_a_client_down() {
 }
 
 #[test]
+fn jitter_does_not_slow_a_lone_client_down_much() {
+    for (least, most, len, factor) in [(1, 9, 1200, 1.5), (20, 40, 1200, 1.1), (20, 40, LONG, 1.2), (1, 9, LONG, 5.0)] {
+        let mut world = World::new(ClientConfig { retransmit_min: ms(200), ..config() });
+        world.client.sessions.open(SESSION, world.now);
+        let (mut rng, mut needed) = (SmallRng::seed_from_u64(1), Duration::ZERO);
+        for _ in 0..500 {
+            let network = rng.random_range(ms(least)..ms(most));
+            world.round_trip(len, network, None);
+            needed += ms(4) + network;
+        }
+        let slowdown = world.now.since(Instant::ZERO).div_duration_f64(needed);
+        assert!(slowdown <= factor, "{len} bytes, {least} to {most} ms: {slowdown}");
+    }
+}
+
+#[test]
+fn a_distant_replier_is_no_queue() {
+    let mut world = World::open(ClientConfig { retransmit_min: ms(200), ..config() });
+    world.round_trip(LONG, Duration::ZERO, None);
+    for _ in 0..20 {
+        world.submit_of(LONG);
+        let packets = world.sent();
+        assert_eq!(packets.len(), 21, "all packets leave at once");
+        world.pass(ms(30));
+        world.answer_timed(&packets[0], NODES[1], Duration::ZERO, None);
+    }
+}
+
+#[test]
+fn an_outage_leaves_no_long_pause() {
+    for (len, given_up) in [(LONG, 0), (1, 2)] {
+        let mut world = World::open(config());
+        for _ in 0..given_up {
+            world.submit_of(len);
+            world.run_to(world.now + config().give_up);
+            world.only_done();
+        }
+        world.submit_of(len);
+        let request = world.next_sent();
+        world.run_to(world.now + ms(3000));
+        world.answer(&request, NODES[0], b"");
+        world.submit_of(len);
+        let answered = world.now;
+        world.next_sent();
+        assert!(world.now.since(answered) <= ms(10), "{:?}", world.now.since(answered));
+    }
+}
+
+#[test]
 fn time_in_the_socket_of_the_client_is_no_queue_in_the_network() {
     let mut world = World::open(config());
     for turn in 0..20 {
