@@ -228,6 +228,7 @@ impl Workload {
     /// # Errors
     /// The client has reached its limits.
     pub(super) fn probe(&mut self, world: &mut World, number: usize, kind: Kind) -> Result<bool, SubmitError> {
+        world.await_pause(number);
         let client = &mut self.clients[number];
         let is_unsafe = kind == Kind::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
         if is_unsafe && !client.state.has_session {

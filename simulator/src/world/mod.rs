@@ -908,6 +908,19 @@ impl World {
         self.clients[client].take_completions()
     }
 
+    /// Runs until a client has ended the pause with which it has reacted to an overload or an outage.
+    ///
+    /// # Panics
+    /// If the pause is longer than 2 s.
+    pub fn await_pause(&mut self, client: usize) {
+        let left = self.client(client).core().paused_until().since(self.local_now(Party::Client(client)));
+        assert!(left <= Duration::from_secs(2), "client {client} pauses for {left:?}");
+        if !left.is_zero() {
+            // The clock of the client may be slow.
+            self.run_for(left + left / 4);
+        }
+    }
+
     /// Returns whether any client has completions that were not taken yet.
     pub fn has_completions(&self) -> bool {
         !self.completed.is_empty()

@@ -347,6 +347,7 @@ fn sweep(seed: u64, durable: bool) {
     assert!(drained, "{summary}: operations still pending; {world:?}");
     assert!(world.hosts_stopped().is_empty(), "{summary}: {:?}", world.hosts_stopped());
     let before = load.outcomes.get("ok").copied().unwrap_or(0);
+    world.await_pause(0);
     let now = world.now();
     load.submit(&mut world, 0);
     let done = world.run_until(Duration::from_secs(5), |world| {

@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn a_response_has_the_same_later_packets_with_and_without_a_timing() {
         let later = |timing| {
-            let session = Some(crate::wire::Session { client: 1, seq: 2, first_unacked: 2 });
+            let session = Some(Session { client: 1, seq: 2, first_unacked: 2 });
             let extensions = Extensions { session, timing, ..Extensions::default() };
             let head = MessageHead { kind: MessageType::Response, policy: Policy::Fixed, rid: 7, extensions };
             let (body, mut packets) = (Vec::from_iter(0..=255), Vec::new());

@@ -17,6 +17,8 @@ use r2p2::Instant;
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::wire::{Receipt, Session};
 
+use crate::flow::Queueing;
+
 /// Limits of the window, in bytes. A loss costs the window one message, and a round trip adds one
 /// unit. So at a loss of 5 % it still has 20 units.
 const WINDOW: WindowLimits = WindowLimits { unit: 8 << 10, initial: 16 << 10, min: 8 << 10, max: 4 << 20 };
@@ -189,12 +191,12 @@ impl Repair {
     /// Ends the flights that `receipt` shows to be received or lost, and adjusts the window.
     fn end_flights(&mut self, now: Instant, receipt: &Receipt) {
         let age = u64::from((self.round as u16).wrapping_sub(receipt.label) & LABEL_BITS);
-        let mut queue = None;
+        let mut queue = Queueing::None;
         if receipt.label != 0 && age < self.round - self.arrived {
             self.arrived = self.round - age;
             let first = self.flights.get(self.flights.partition_point(|flight| flight.round < self.arrived));
             let sent = first.filter(|flight| flight.round == self.arrived).map(|flight| flight.sent);
-            queue = sent.and_then(|sent| self.path.observe(now, now.since(sent)));
+            queue = sent.map_or(queue, |sent| Queueing::observe(&mut self.path, now, now.since(sent)));
         }
         let (total, mut arriving) = (self.bytes, Vec::new());
         while let Some(&flight) = self.flights.front().filter(|flight| flight.round <= self.arrived) {
@@ -206,7 +208,7 @@ impl Repair {
                     continue;
                 }
                 true => self.window.lost(now, message),
-                false if flight.number <= receipt.newest => self.window.acknowledged(now, message, queue),
+                false if flight.number <= receipt.newest => queue.adapt(&mut self.window, now, message),
                 // The receipt is cut before this message. A later one names it if it is missing.
                 false => {}
             }

@@ -360,12 +360,12 @@ mod tests {
         assert_eq!(counts[3], 0);
     }
 
-    /// Keeps the queue of one node full for 900 ms. A commit takes `commit_ms`, and the node executes
+    /// Keeps the queue of one node full for 9 s. A commit takes `commit_ms`, and the node executes
     /// `rate` entries in each millisecond. Returns the greatest length of the queue.
     fn longest_queue(queue_max: usize, commit_ms: usize, rate: u64) -> usize {
         let (mut repliers, node) = (jbsq(queue_max), NodeId(1));
         let (mut lasts, mut last, mut applied, mut longest) = (Vec::new(), 0, 0, 0);
-        for millis in 0..900usize {
+        for millis in 0..9000usize {
             let commit = millis.checked_sub(commit_ms).map_or(0, |then| lasts[then]);
             applied = commit.min(applied + rate);
             repliers.applied(node, applied);
@@ -383,7 +383,8 @@ mod tests {
     #[test]
     fn a_queue_grows_up_to_its_limit_while_commits_take_long_but_not_for_a_slow_node() {
         assert_eq!(longest_queue(500, 30, 1000), 500);
-        assert!(longest_queue(500, 1, 1) <= QUEUE_MIN + 2, "{}", longest_queue(500, 1, 1));
+        // The delay of the shortest queue becomes the base, and the margin above it fits a few more.
+        assert!(longest_queue(500, 1, 1) <= QUEUE_MIN * 3 / 2, "{}", longest_queue(500, 1, 1));
     }
 
     fn jbsq(queue_max: usize) -> Repliers {

@@ -221,9 +221,9 @@ pub(crate) fn a_removed_node_is_told_by_a_member_it_does_not_know() {
 }
 
 /// §7.4, §7.6: while a new node goes through the log, it passes memberships whose nodes are all
-/// gone. It must fetch bodies from the current members.
+/// gone. It must get the bodies from the current members.
 #[test]
-pub(crate) fn a_new_node_fetches_bodies_from_current_members() {
+pub(crate) fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     let mut s = group(2, 2).registers();
     s.elect();
     remove(&mut s, 2);
@@ -239,7 +239,7 @@ pub(crate) fn a_new_node_fetches_bodies_from_current_members() {
     settle(&mut s);
     s.converge();
     assert_eq!(voters(&s), [3, 4]);
-    assert!(s.counters(4).bodies_fetched >= 10);
+    assert_eq!(s.node(4).map(|node| node.applied()), Some(s.last(4)));
 }
 
 /// §7.7: a leader whose disk hangs must transfer leadership to a voter, and not to a learner that

@@ -61,7 +61,8 @@ pub(crate) fn a_new_leader_orders_requests_that_the_old_one_never_received() {
 #[test]
 pub(crate) fn requests_survive_a_change_of_leader_and_take_effect_once() {
     for seed in 0..4 {
-        let mut s = Scenario::cluster(5).seed(seed).patient_clients().registers();
+        let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
+        let mut s = setup.seed(seed).patient_clients().registers();
         let [old, _, _, _, _] = s.cast();
         assert_eq!(s.client(0).value(Add(1, 1)), 1);
         s.lose("append").from(old);

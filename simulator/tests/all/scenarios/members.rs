@@ -134,6 +134,7 @@ pub(crate) fn a_leader_that_forgot_a_removal_can_complete_it() {
         s.start(leader);
         forgotten += u32::from(s.node(leader).expect("the node runs").membership().of_node(NodeId(leaves)).is_some());
         assert_eq!(s.client(0).value(Add(1, 1)), 2);
+        s.until("the removal is complete", |world| world.members_settled());
         assert_eq!(voters(&s), [leader]);
     }
     // The entry may also have reached the disk although it was not synced. So not every seed loses

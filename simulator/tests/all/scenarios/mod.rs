@@ -94,7 +94,7 @@
 //! - §7.4, 7.6, a new node catches up from the log and becomes a voter:
 //!   `members::a_learner_catches_up_from_the_log_and_becomes_a_voter`
 //! - §7.4, 7.6, the log that a new node reads names only nodes that are gone:
-//!   `changes::a_new_node_fetches_bodies_from_current_members`
+//!   `changes::a_new_node_gets_the_bodies_although_their_nodes_are_gone`
 //! - §7.5, a node votes twice in one term:
 //!   `leaders::a_restarted_in_memory_node_does_not_vote_again`, `a_vote_survives_a_crash` in
 //!   `durability.rs`

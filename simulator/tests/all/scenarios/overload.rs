@@ -17,8 +17,8 @@ const MS: Duration = Duration::from_millis(1);
 ///
 /// 1. The group executes 10 000 requests. Their copies for one follower are late, so it fetches the
 ///    bodies.
-/// 2. The copies arrive while that follower is paused. When it reads them, its log has forgotten
-///    the requests.
+/// 2. The copies arrive while that follower is paused for more than 20 ms. When it reads them, its
+///    log has forgotten the requests.
 /// 3. It must send no hints for them. Otherwise the leader would order them again, and take itself
 ///    for deaf.
 #[test]
@@ -37,7 +37,7 @@ pub(crate) fn a_resumed_follower_sends_no_hints_for_old_requests() {
     s.stop(&late);
     s.pause(paused);
     s.release(&late);
-    s.run_for(10 * MS);
+    s.run_for(21 * MS);
     s.resume(paused);
     s.run_for(500 * MS);
     assert_eq!(s.leader(), Some(leader));

@@ -82,7 +82,7 @@ pub(super) struct Sample {
     /// Length of the reply in bytes.
     pub(super) len: usize,
     /// Whether the request was sent more than once. If its first copy was lost, the round trip is
-    /// too long, which is a reason to slow down but no evidence of a queue.
+    /// too long, which is a reason to slow down but does not excuse a missing answer.
     pub(super) was_repeated: bool,
 }
 
@@ -117,7 +117,7 @@ pub(super) struct Congestion {
     lost: Option<Instant>,
     /// Latest queue in the network, and when it was seen.
     link_queue: Option<(Instant, Mark)>,
-    /// Latest time of a mark, a DROP or a queue in the network.
+    /// Latest time of a mark, a DROP, or a queue in the network that a single copy has met.
     overloaded: Option<Instant>,
     /// Latest time at which an operation in flight was given up.
     gave_up: Option<Instant>,
@@ -197,11 +197,10 @@ impl Congestion {
         let in_network = timing
             .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes))
             .filter(|_| !mutated!(NetworkDelayIgnored));
-        let is_link_full = in_network.is_some() && !was_repeated;
-        if is_link_full {
+        if in_network.is_some() {
             self.link_queue = Some((now, Mark::of(in_network)));
         }
-        if in_nodes.is_some() || is_link_full {
+        if in_nodes.is_some() || in_network.is_some() && !was_repeated {
             self.overloaded = Some(now);
         }
         if claim.is_some() || in_nodes.is_some() {

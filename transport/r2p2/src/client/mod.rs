@@ -481,6 +481,12 @@ impl Client {
         self.congestion.window()
     }
 
+    /// Returns the time until which the client pauses because of an overload, and holds operations.
+    /// That is at most 1.5 s after the end of its last operation.
+    pub fn paused_until(&self) -> Instant {
+        self.congestion.resume(Length::Short).max(self.congestion.resume(Length::Long))
+    }
+
     /// Returns the id of the open session, or `None` without one.
     pub const fn session(&self) -> Option<u64> {
         self.sessions.id()
@@ -735,7 +741,7 @@ impl Client {
 
     /// Sends the probes that are due, after a request has gone to the group.
     fn send_due_probes(&mut self, now: Instant) {
-        if self.congestion.link_queue(now) != Mark::NONE {
+        if self.congestion.sees_overload(now) {
             self.paths.excuse_probe();
         }
         let due = self.paths.take_due_probes(now, &self.config);
