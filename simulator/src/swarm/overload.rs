@@ -232,7 +232,10 @@ impl Overload {
 
     /// Returns the bound for the 90th percentile of the latency.
     fn latency_max(&self, setup: &Setup) -> Duration {
-        TARGET_DELAY * 20 + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20
+        // Slow clients take 8 ms on a link for jitter. A request, its entry and the acknowledgement
+        // each pass that queue.
+        let targets = if matches!(self.bottleneck, Bottleneck::Link { .. }) { 20 + 3 * 4 } else { 20 };
+        TARGET_DELAY * targets + setup.idle_latency(setup.len) * 2 + self.operation_time() * 20
     }
 
     /// Checks goodput, latency and shares of the flow that overloads the cluster, and that the

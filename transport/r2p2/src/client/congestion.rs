@@ -156,6 +156,11 @@ impl Congestion {
             && self.network.admits(now, self.bytes[length as usize], self.cost(len))
     }
 
+    /// Returns whether more operations are in flight than the window for the nodes now permits.
+    pub(super) const fn is_overfull(&self) -> bool {
+        self.operations * OPERATION > self.nodes.size()
+    }
+
     /// Returns the end of the pause for requests of this length.
     pub(super) const fn resume(&self, length: Length) -> Instant {
         self.resume[length as usize]

@@ -67,6 +67,8 @@ crate::counters! {
     redirected,
     /// Copies not sent because `transmits_max` packets were waiting for the caller.
     retransmissions_skipped,
+    /// Copies not sent, because the operation probably still waited in a queue.
+    retransmissions_deferred,
     /// Packets sent.
     packets_sent,
     /// Packets received, valid or not.

@@ -63,6 +63,9 @@ use routing::Routing;
 use session::{Current, Sessions};
 use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 
+/// Time for which a client that pauses assumes an overload after its last sign.
+const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
+
 /// Client endpoint without I/O.
 ///
 /// # Contract
@@ -91,7 +94,7 @@ use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
 ///
 /// The client holds operations while the servers or the network have a standing queue (protocol.md
 /// §9). Short ones then pass long ones. An operation that was held for half of `give_up` ends as
-/// [`NotExecuted::Overloaded`]. Session updates, admin requests and retransmissions are never held.
+/// [`NotExecuted::Overloaded`]. Session updates and admin requests are never held.
 ///
 /// # Messages of the service
 ///
@@ -133,6 +136,8 @@ pub struct Client {
     turns: Turns,
     /// Whether congestion control has ended the last attempt to send the held operations.
     is_held_back: bool,
+    /// The answered operation that was sent last: the time of its latest copy, and its ticket.
+    newest_answered: Option<(Instant, Ticket)>,
     /// Requests whose first packets the caller has not asked for yet.
     fresh: Vec<Ticket>,
     routing: Routing,
@@ -185,6 +190,7 @@ impl Client {
             congestion: Congestion::new(&config),
             turns: Turns::default(),
             is_held_back: false,
+            newest_answered: None,
             fresh: Vec::new(),
             routing: Routing::new(&config.nodes, seed as usize),
             paths: Paths::new(&config),
@@ -632,7 +638,9 @@ impl Client {
             Current::Closed => {}
             Current::Open(client) => {
                 let Some(session) = self.sessions.get(client) else { return false };
-                if !session.is_idle(now, &self.config) {
+                // Under overload, keep-alives take effect long before they are answered.
+                let is_kept = || self.is_updating() && self.congestion.saw_overload(now - OVERLOAD_LASTS);
+                if !session.is_idle(now, &self.config) || is_kept() {
                     return session.has_room(self.config.seq_window);
                 }
                 self.counters.sessions_idle += 1;
@@ -726,10 +734,11 @@ impl Client {
         let paced = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
         if !paced.is_zero() {
             self.counters.copies_paced += 1;
-            self.output.pace(now, ticket, earlier, paced);
+            self.output.pace(now, ticket, &to, earlier, paced);
         }
         self.counters.retransmissions += u64::from(operation.attempts() > 0);
         operation.sent(to.path, to.to_each);
+        operation.set_last_sent(now);
         let spacing = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.spacing(claim));
         let (wait, is_to_group) =
             (operation.wait() + spacing.min(self.config.retransmit_max).min(left / 4), to.target == Target::Group);
@@ -817,6 +826,15 @@ impl Client {
             return self.shed(now, ticket);
         }
         if !operation.is_backing_off() {
+            // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in
+            // a long queue is repeated seven times, and keep-alives expire behind the copies.]
+            let is_overtaken = self.newest_answered > Some((operation.last_sent(), ticket));
+            let session = self.sessions.extension(operation.role(), &self.config);
+            let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
+            if operation.claim().is_some() && self.congestion.is_overfull() && !is_overtaken && !is_oldest {
+                self.counters.retransmissions_deferred += 1;
+                return self.wake_after(now, ticket, self.rtt.timeout());
+            }
             self.counters.timeouts += 1;
             match (operation.claim(), operation.left()) {
                 (Some(claim), sent) if operation.timeouts() == 0 => {
@@ -841,7 +859,7 @@ impl Client {
         let Some(operation) = self.operations.find(ticket) else { return };
         let (since, deadline) = (operation.submitted() - self.config.give_up, operation.deadline());
         let reason = match self.is_held_back && !mutated!(OldOperationsSent) {
-            true if self.congestion.saw_overload(since.min(now - PAUSE_MAX * 2)) => NotExecuted::Overloaded,
+            true if self.congestion.saw_overload(since.min(now - OVERLOAD_LASTS)) => NotExecuted::Overloaded,
             true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
             _ => return self.operations.arm(ticket, deadline),
         };
@@ -944,6 +962,7 @@ impl Client {
             self.counters.answers_marked += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
             let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };
             self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
+            self.newest_answered = self.newest_answered.max(Some((operation.last_sent(), ticket)));
         }
         if !role.is_admin() {
             (self.heard, self.refusal) = (now, None);

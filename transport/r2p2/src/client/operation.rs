@@ -105,6 +105,8 @@ pub(super) struct Operation {
     first_sent: Instant,
     /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
     left: Instant,
+    /// Time at which the latest copy was sent.
+    last_sent: Instant,
     /// Time at which the first packet of an answer has arrived.
     answer_began: Option<Instant>,
     /// The room in the congestion windows, if the operation needs any.
@@ -134,6 +136,7 @@ impl Operation {
             digest: None,
             first_sent: now,
             left: now,
+            last_sent: now,
             answer_began: None,
             claim: None,
             attempts: 0,
@@ -202,6 +205,15 @@ impl Operation {
 
     pub(super) const fn set_left(&mut self, now: Instant) {
         self.left = now;
+    }
+
+    /// Returns the time at which the latest copy was sent.
+    pub(super) const fn last_sent(&self) -> Instant {
+        self.last_sent
+    }
+
+    pub(super) const fn set_last_sent(&mut self, now: Instant) {
+        self.last_sent = now;
     }
 
     /// Records the arrival of a packet of an answer, and returns the arrival of the first one.

@@ -57,12 +57,14 @@ impl Output {
     }
 
     /// Spreads the packets behind the first `skipped` evenly over the time from `now` to
-    /// `now + over`. They are a copy of the request `ticket`.
-    pub(super) fn pace(&mut self, now: Instant, ticket: Ticket, skipped: usize, over: Duration) {
-        let packets = self.transmits.drain(skipped..);
-        let gaps = packets.len().saturating_sub(1).max(1) as u32;
-        self.paced
-            .extend(packets.enumerate().map(|(at, packet)| ((now + over * at as u32 / gaps, ticket, at), packet)));
+    /// `now + over`. They are a copy of the request `ticket`, and each has gone `to` all destinations.
+    pub(super) fn pace(&mut self, now: Instant, ticket: Ticket, to: &Destinations<'_>, skipped: usize, over: Duration) {
+        let (packets, each) =
+            (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));
+        let gaps = (packets.len() / each).saturating_sub(1).max(1) as u32;
+        self.paced.extend(
+            packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, ticket, at), packet)),
+        );
     }
 
     /// Returns the time at which the next paced packet is due.

@@ -62,6 +62,8 @@ pub struct Server {
     /// Id of the cluster that this server belongs to; 0 while it is not known.
     cluster: u64,
     misdirected: Option<Misdirected>,
+    /// Client and rid of the latest request of which a part has come by unicast.
+    unicast_part: Option<(Address, u16)>,
     /// Latest time that the caller passed in.
     now: Instant,
     events: VecDeque<ServerEvent>,
@@ -112,7 +114,7 @@ pub struct IncomingRequest {
     /// source.
     pub from: Address,
     /// Address that received the request. For several packets that of the packet which completed
-    /// it.
+    /// it, unless a request with a session has just had one by unicast.
     pub via: Via,
     /// Time of its earliest packet.
     pub began: Instant,
@@ -152,6 +154,7 @@ impl Server {
             acknowledging: true,
             cluster: 0,
             misdirected: None,
+            unicast_part: None,
             now: Instant::ZERO,
             events: VecDeque::new(),
             events_bytes: 0,
@@ -324,8 +327,15 @@ impl Server {
                 return;
             }
         }
+        let is_part = !(header.first && header.last);
+        if is_part && via == Via::Unicast {
+            self.unicast_part = Some((from, header.rid));
+        }
         match self.reassembler.advance(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
+                // A client sends each packet to the group first, so that copy completes the request.
+                let has_unicast = is_part && self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
+                let via = if has_unicast && message.extensions.session.is_some() { Via::Unicast } else { via };
                 self.acknowledged.complete((from, header.rid));
                 if self.push_event(ServerEvent::Request(IncomingRequest { from, via, began, message })) {
                     self.counters.requests_received += 1;

@@ -183,8 +183,10 @@ impl Orderer {
     ) -> Option<NodeId> {
         let me = self.config.me.node();
         let has_room = at.last - at.applied < self.config.limits.window_entries_max as u64;
-        let can_reply = |node| if node == me { has_room } else { replicator.can_reply(now, node, at.last) };
-        let replier = if self.config.mode.is_spread() { self.repliers.choose(me, writer, can_reply)? } else { me };
+        let is_spread = self.config.mode.is_spread();
+        let can_reply =
+            |node| if node == me { has_room } else { is_spread && replicator.can_reply(now, node, at.last) };
+        let replier = self.repliers.choose(me, writer, can_reply)?;
         self.repliers.announce(replier, at.last + 1);
         Some(replier)
     }

@@ -96,9 +96,23 @@ fn silence_alone_sheds_nothing_and_causes_no_pause() {
     (0..40).for_each(|_| _ = world.submit("a"));
     let flight = world.sent();
     world.run_to(world.now + ms(8000));
-    assert_eq!((world.done().len(), world.client.window()), (0, 16.0));
+    assert!(world.done().is_empty() && (16.0..32.0).contains(&world.client.window()));
     flight.iter().for_each(|request| world.answer(request, NODES[0], b""));
     assert_eq!(world.sent().iter().filter(|sent| sent.session().seq > 32 && sent.target == Target::Group).count(), 8);
+}
+
+#[test]
+fn beyond_its_window_a_client_repeats_only_the_oldest_and_overtaken_operations() {
+    let mut world = World::open(config());
+    (0..32).for_each(|_| _ = world.submit("a"));
+    let flight = world.sent();
+    world.pass(ms(1));
+    world.answer_timed(&flight[3], NODES[0], ms(1), Some(3));
+    let mut repeated = std::collections::BTreeSet::new();
+    while world.now < Instant::ZERO + ms(100) {
+        repeated.insert(world.next_sent().session().seq);
+    }
+    assert_eq!(Vec::from_iter(repeated), [1, 2, 3]);
 }
 
 #[test]
