@@ -31,6 +31,16 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A leader with a queue in its socket fetched hinted requests, and took itself for deaf.
+    870301732297,
+    // Long requests expired in the leader's queue, behind short ones that had passed them.
+    259356065842,
+    // A client dropped its session, whose keep-alives waited in a full link.
+    863637619118,
+    // Copies of waiting operations filled the leader's socket, and keep-alives expired behind them.
+    18442244396386711514,
+    // With a deaf leader, no follower answered a long request again.
+    889577611888,
     // The operator waited to take a node back to the old program, which a group with a dead member
     // cannot afford. So it never replaced that member.
     636942137856,

@@ -123,6 +123,18 @@ impl<T> FairQueue<T> {
         self.front.get(at)
     }
 
+    /// Removes the items for which `keep` returns `false`.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.front.retain(&mut keep);
+        self.behind.retain(|_, lanes| {
+            lanes.short.retain(&mut keep);
+            lanes.long.retain(|(_, item)| keep(item));
+            !lanes.is_empty()
+        });
+        self.turns.retain(|key| self.behind.contains_key(key));
+        self.behind_len = self.behind.values().map(|lanes| lanes.short.len() + lanes.long.len()).sum();
+    }
+
     #[inline]
     pub(crate) fn pop(&mut self) -> Option<T> {
         self.get(0)?;
@@ -142,6 +154,14 @@ mod tests {
             assert_eq!((queue.len(), queue.get(1)), (7, Some(&20)));
             assert_eq!(std::iter::from_fn(|| queue.pop()).collect::<Vec<_>>(), [10, 20, 30, 11, 21, 12, 13]);
         }
+    }
+
+    #[test]
+    fn a_key_whose_items_are_removed_loses_its_turn() {
+        let mut queue = FairQueue::default();
+        [10, 11, 20, 30, 31].into_iter().for_each(|item| queue.push_sized(item / 10, item as usize * 50, item));
+        queue.retain(|item| ![10, 20, 31].contains(item));
+        assert_eq!((queue.len(), [queue.pop(), queue.pop(), queue.pop()]), (2, [Some(11), Some(30), None]));
     }
 
     #[test]

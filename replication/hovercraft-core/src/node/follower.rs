@@ -662,6 +662,11 @@ impl Follower {
         self.behind = Some(now);
     }
 
+    /// Whether requests have lately waited long in this node's socket, or its log was far behind.
+    pub(super) fn was_just_behind(&self, now: Instant) -> bool {
+        self.behind.is_some_and(|at| now < at + self.config.timing.hint_after)
+    }
+
     /// Notes if this log is far behind the leader's, which reaches at least to `theirs`.
     fn note_lag(&mut self, now: Instant, theirs: LogIndex, raft: &Consensus) {
         if theirs > raft.log().last() + HINT_LAG_MAX {

@@ -684,6 +684,8 @@ impl Node {
             (Message::Deaf(count), _) => self.election.note_deaf_leader(now, count),
             (Message::Fetch(fetch), _) => self.bodies.handle_fetch(from, &fetch, raft, out),
             (Message::Bodies(bodies), _) => self.handle_bodies(now, from, bodies),
+            // The requests are probably in the socket. Fetched ones would pass them, without a mark.
+            (Message::Hint(_), Some(_)) if self.follower.was_just_behind(now) => out.counters_mut().hints_ignored += 1,
             (Message::Hint(hint), Some(leader)) => {
                 leader.handle_hint(now, from, &hint, raft, &mut self.bodies, out);
                 self.fetch_bodies(now);

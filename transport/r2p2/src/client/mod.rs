@@ -162,6 +162,8 @@ pub struct Client {
     /// Start of the current silence. This is the time of the latest answer, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
     heard: Instant,
+    /// Time of the latest answer to a request of a session.
+    answered: Instant,
     counters: ClientCounters,
 }
 
@@ -206,6 +208,7 @@ impl Client {
             objection: Bytes::new(),
             is_changing_key: false,
             heard: Instant::ZERO,
+            answered: Instant::ZERO,
             counters: ClientCounters::default(),
             config,
         }
@@ -639,7 +642,9 @@ impl Client {
             Current::Open(client) => {
                 let Some(session) = self.sessions.get(client) else { return false };
                 // Under overload, keep-alives take effect long before they are answered.
-                let is_kept = || self.is_updating() && self.congestion.saw_overload(now - OVERLOAD_LASTS);
+                let is_heard = || self.config.session_expiry.is_some_and(|expiry| now <= self.answered + expiry);
+                let is_kept =
+                    || self.is_updating() && (is_heard() || self.congestion.saw_overload(now - OVERLOAD_LASTS));
                 if !session.is_idle(now, &self.config) || is_kept() {
                     return session.has_room(self.config.seq_window);
                 }
@@ -965,7 +970,7 @@ impl Client {
             self.newest_answered = self.newest_answered.max(Some((operation.last_sent(), ticket)));
         }
         if !role.is_admin() {
-            (self.heard, self.refusal) = (now, None);
+            (self.heard, self.answered, self.refusal) = (now, now, None);
             self.updates.heard();
             self.routing.answered(now, from, operation.kind(), &self.config);
             self.paths.heard(from);

@@ -49,6 +49,17 @@ fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
     assert_eq!(world.0.next_timeout(), None);
 }
 
+#[test]
+fn a_long_request_counts_as_unicast_although_its_copy_for_the_group_completes_it() {
+    let (mut world, (_, packets)) = (World::default(), without_handshake(7, numbered(4000)));
+    world.receive(Via::Unicast, &packets[0]);
+    let vias = [(); 2].map(|()| {
+        packets.iter().for_each(|packet| world.receive(Via::Group, packet));
+        world.request().via
+    });
+    assert_eq!(vias, [Via::Unicast, Via::Group]);
+}
+
 /// A second ACK aborts a client of the C implementation.
 #[test]
 fn a_copy_of_the_first_packet_is_not_acknowledged_again() {

@@ -118,13 +118,20 @@ impl Orderer {
                 } else if now.since(at) >= age_max {
                     out.counters_mut().requests_refused_waited_too_long += 1;
                 } else {
-                    return;
+                    break;
                 }
                 bodies.discard(&identity);
                 intake.refuse(&head, out);
             }
             self.pending.pop();
             self.by_hint.remove(&identity);
+        }
+        // Requests that were passed can expire behind the front, without bound while ordering stalls.
+        let unordered = bodies.unordered();
+        if self.pending.len() > unordered.len() {
+            self.pending
+                .retain(|(identity, stay)| unordered.get(identity).is_some_and(|waiting| waiting.stay == *stay));
+            self.by_hint.retain(|identity| unordered.contains(identity));
         }
     }
 

@@ -154,6 +154,8 @@ r2p2::counters! {
     hints_sent,
     /// Hints received as leader.
     hints_received,
+    /// Hints that the leader has ignored, because requests were waiting in its own socket.
+    hints_ignored,
     /// Batches given to the driver to be persisted.
     batches_persisted,
     /// Votes and requests for votes dropped because too many waited for the disk.
