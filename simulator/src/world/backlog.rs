@@ -156,7 +156,7 @@ mod tests {
         assert_eq!(backlog.take_exits(), [(member(2), 7)]);
         assert!(matches!(backlog.pop(), Some((_, Instant::ZERO))));
         push(&mut backlog);
-        assert!(matches!(backlog.pop(), Some(_)));
+        assert!(backlog.pop().is_some());
     }
 
     #[test]

@@ -233,6 +233,7 @@ impl Fetcher {
     }
 
     /// Stops fetching all bodies.
+    #[expect(clippy::disallowed_methods, reason = "a sum does not depend on the order")]
     pub fn clear(&mut self) {
         self.flow.forget(self.wanted.values().map(Wanted::len_in_flight).sum());
         self.wanted.clear();
