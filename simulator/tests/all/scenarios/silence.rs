@@ -281,7 +281,7 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
 pub(crate) fn followers_add_no_hints_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
     let counters = experiment.world().node(leader).expect("the leader runs").counters();
-    assert!(counters.requests_marked > 100 && counters.hints_received <= 6, "{counters:?}");
+    assert!(counters.requests_marked > 100 && counters.hints_received + counters.hints_ignored <= 6, "{counters:?}");
     assert_eq!(experiment.elections(), 0);
 }
 

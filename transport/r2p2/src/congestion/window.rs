@@ -127,7 +127,8 @@ impl Window {
     /// Records that a message got no acknowledgement in time.
     pub fn lost(&mut self, now: Instant, message: InFlight) {
         if mutated!(TimeoutsPause) {
-            return self.refused(now, InFlight { sent: Instant::FAR_FUTURE, ..message });
+            (self.size, self.shrunk) = (self.min, Some(now));
+            return;
         }
         let cost = message.cost as f64;
         let begun = self.loss.filter(|(at, _)| message.sent < *at);
