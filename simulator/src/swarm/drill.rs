@@ -189,6 +189,8 @@ impl Drill<'_> {
                 return Ok(());
             }
             match self.outcome(world, client, ANSWERED_WITHIN) {
+                // After a setback only a retransmission is answered, and that needs a session.
+                None if self.losing.is_none() && client < self.options.without_sessions() => return Ok(()),
                 None => return Err(format!("{} and got no answer within {ANSWERED_WITHIN:?}", what())),
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_))) => {
                     return Ok(());
