@@ -6,7 +6,11 @@ use std::hash::Hasher as _;
 use siphasher::sip128::SipHasher13;
 
 /// Keyed hash over an operation's name and its body. On the wire: 16 bytes in network order.
+///
+/// It is aligned to 8 bytes. The 16 of `u128` would pad every header, log entry and table that has
+/// a digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[repr(C, packed(8))]
 pub struct Digest(pub u128);
 
 /// Key of [`digest`]. All clients and nodes of a group must use the same key.
@@ -53,7 +57,7 @@ impl Default for DigestKey {
 
 impl fmt::Debug for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
+        write!(f, "{:032x}", { self.0 })
     }
 }
 

@@ -43,10 +43,9 @@ impl fmt::Display for ApplyPanic {
         }
         write!(
             f,
-            "the service panicked on entry {index}, request {:032x} of client {client}: {message}. The request begins \
+            "the service panicked on entry {index}, request {identity} of client {client}: {message}. The request begins \
              with \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator \
              skips the entry with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
-            identity.0,
             body_start.escape_ascii()
         )
     }

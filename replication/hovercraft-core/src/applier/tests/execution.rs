@@ -20,7 +20,7 @@ fn a_panic_in_apply_names_index_and_request() {
     assert_eq!(&*failure.message, "asked for: panic \"now\"\n");
     assert_eq!(group.nodes[0].applied(), index - 1);
     let text = failure.to_string();
-    let identity = format!("{:032x}", entry.request.identity.0);
+    let identity = entry.request.identity.to_string();
     for part in [&format!("on entry {index}, request {identity} of client 127.0.0.1:4000"), "skip", r#"\"now\"\n"#] {
         assert!(text.contains(part), "{part} in {text}");
     }
