@@ -1,8 +1,11 @@
 //! Assignment of rids to operations.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use super::outcome::Ticket;
+
+/// Number of different rids.
+const RIDS: usize = 1 << 16;
 
 /// The rids in flight, and a counter that cycles through all 65 536 rids.
 ///
@@ -12,12 +15,14 @@ use super::outcome::Ticket;
 pub(super) struct Rids {
     next: u16,
     issued: u64,
-    in_flight: BTreeMap<u16, Ticket>,
+    /// The owners of the rids before `next`, from the oldest rid in flight on. A free rid has none.
+    recent: VecDeque<Option<Ticket>>,
+    in_flight: usize,
 }
 
 impl Rids {
     pub(super) const fn new(first: u16) -> Self {
-        Self { next: first, issued: 0, in_flight: BTreeMap::new() }
+        Self { next: first, issued: 0, recent: VecDeque::new(), in_flight: 0 }
     }
 
     /// Assigns the next free rid to `ticket`. Returns `None` if all rids are in flight.
@@ -25,42 +30,71 @@ impl Rids {
     /// The counter passes each long-lived rid once per cycle. At most half of all rids are in
     /// flight (`outstanding_max`), so an allocation checks fewer than two rids on average.
     pub(super) fn allocate(&mut self, ticket: Ticket) -> Option<u16> {
-        let rid = self.skip()?;
-        self.in_flight.insert(rid, ticket);
+        let rid = self.take(Some(ticket))?;
+        self.in_flight += 1;
         Some(rid)
     }
 
     /// Takes the next free rid for a request that belongs to no operation.
     pub(super) fn skip(&mut self) -> Option<u16> {
-        if self.in_flight.len() > usize::from(u16::MAX) {
-            return None;
-        }
-        while self.in_flight.contains_key(&self.next) {
-            self.step();
-        }
-        let rid = self.next;
-        self.step();
-        Some(rid)
+        let rid = self.take(None);
+        self.trim();
+        rid
     }
 
     pub(super) fn release(&mut self, rid: u16) {
-        self.in_flight.remove(&rid);
+        let owner = self.place(rid).and_then(|at| self.recent[at].take());
+        self.in_flight -= usize::from(owner.is_some());
+        self.trim();
     }
 
     /// Returns the number of rids in flight.
-    pub(super) fn len(&self) -> usize {
-        self.in_flight.len()
+    pub(super) const fn len(&self) -> usize {
+        self.in_flight
     }
 
     /// Returns the operation for which `rid` is in flight.
     pub(super) fn find(&self, rid: u16) -> Option<Ticket> {
-        self.in_flight.get(&rid).copied()
+        self.recent[self.place(rid)?]
     }
 
     /// Returns whether `rid` was ever assigned, in flight or not.
     pub(super) fn was_issued(&self, rid: u16) -> bool {
-        let age = u64::from(self.next.wrapping_sub(1).wrapping_sub(rid));
-        age < self.issued
+        u64::from(self.age(rid)) < self.issued
+    }
+
+    /// Gives the next free rid to `owner`.
+    fn take(&mut self, owner: Option<Ticket>) -> Option<u16> {
+        if self.in_flight == RIDS {
+            return None;
+        }
+        // The counter has come round to the oldest rid in flight, and passes it.
+        while self.recent.len() == RIDS {
+            self.recent.rotate_left(1);
+            self.step();
+            self.trim();
+        }
+        let rid = self.next;
+        self.recent.push_back(owner);
+        self.step();
+        Some(rid)
+    }
+
+    /// Forgets the free rids before the oldest one in flight.
+    fn trim(&mut self) {
+        while self.recent.front() == Some(&None) {
+            self.recent.pop_front();
+        }
+    }
+
+    /// Returns the number of rids that the counter has passed after `rid`.
+    const fn age(&self, rid: u16) -> u16 {
+        self.next.wrapping_sub(1).wrapping_sub(rid)
+    }
+
+    /// Returns the position of `rid` in `recent`.
+    fn place(&self, rid: u16) -> Option<usize> {
+        self.recent.len().checked_sub(usize::from(self.age(rid)) + 1)
     }
 
     fn step(&mut self) {
