@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use crate::wire::{Extensions, FIRST_BODY_LEN, Header, Mark, MessageType, Policy, SEAL_GROWTH, Timing};
+use crate::wire::{Extensions, FIRST_BODY_LEN, Header, MessageType, Policy, SEAL_GROWTH};
 
 /// A complete message.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -101,6 +101,8 @@ pub fn write_later_packets(
 /// Division of a message into packets.
 struct Cut<'a> {
     head: &'a MessageHead,
+    /// Length of the header of the first packet.
+    header_len: usize,
     first: &'a [u8],
     later: &'a [u8],
     /// Body bytes in each later packet except the last.
@@ -110,23 +112,25 @@ struct Cut<'a> {
 }
 
 impl<'a> Cut<'a> {
+    #[inline]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();
         // The packets of a client with a key are sealed later, which must not make them too long.
         let packet_max = packet_max.saturating_sub(if head.extensions.key.is_some() { SEAL_GROWTH } else { 0 });
         // Packets of two copies of a response may complete one message, so all copies are cut alike.
         // [The copy from the cache has no timing, and its packets put other bytes at the same places.]
-        let mut longest = head.extensions;
-        if head.kind == MessageType::Response && longest.session.is_some() {
-            longest.timing = Some(Timing { micros: 0, mark: Mark::NONE });
-        }
-        let Some(first_max) = packet_max.checked_sub(longest.header_len()) else {
+        let (extensions, header_len) = (&head.extensions, head.extensions.header_len());
+        let lacks_timing =
+            head.kind == MessageType::Response && extensions.session.is_some() && extensions.timing.is_none();
+        let Some(first_max) =
+            packet_max.checked_sub(header_len + if lacks_timing { Extensions::TIMING_LEN } else { 0 })
+        else {
             return Err(TooLong { len, limit: 0 });
         };
-        let later_len = packet_max - head.extensions.of_later_packets().header_len();
         if len <= first_max {
-            return Ok(Self { head, first: body, later: &[], later_len, packets: 1 });
+            return Ok(Self { head, header_len, first: body, later: &[], later_len: 0, packets: 1 });
         }
+        let later_len = packet_max - extensions.of_later_packets().header_len();
         let waits = head.kind == MessageType::Request && !head.extensions.no_handshake;
         let first_len = if waits { first_max.min(FIRST_BODY_LEN) } else { first_max };
         let later_packets_max = if head.kind.is_control() { 0 } else { usize::from(u16::MAX) - 1 };
@@ -138,7 +142,7 @@ impl<'a> Cut<'a> {
         // The body is within the limit, so `later_len` is not 0 and the quotient is at most
         // `later_packets_max`.
         let packets = 1 + later.len().div_ceil(later_len) as u16;
-        Ok(Self { head, first, later, later_len, packets })
+        Ok(Self { head, header_len, first, later, later_len, packets })
     }
 
     fn write_first(&self, emit: &mut dyn FnMut(Bytes)) {
@@ -151,10 +155,11 @@ impl<'a> Cut<'a> {
             order: self.packets,
             extensions: self.head.extensions,
         };
-        let header_len = header.header_len();
-        let mut packet = vec![0; header_len + self.first.len()];
+        // Not `vec![0; len]`: glibc's `calloc` bypasses the cache of the thread.
+        let mut packet = Vec::with_capacity(self.header_len + self.first.len());
+        packet.resize(self.header_len, 0);
         header.emit(&mut packet);
-        packet[header_len..].copy_from_slice(self.first);
+        packet.extend_from_slice(self.first);
         emit(packet.into());
     }
 
@@ -189,7 +194,7 @@ impl<'a> Cut<'a> {
 mod tests {
     use super::*;
     use crate::Digest;
-    use crate::wire::{HEADER_LEN, PAYLOAD_MAX, Packet, Session};
+    use crate::wire::{HEADER_LEN, Mark, PAYLOAD_MAX, Packet, Session, Timing};
 
     const C_PACKET_MAX: usize = HEADER_LEN + PAYLOAD_MAX;
 

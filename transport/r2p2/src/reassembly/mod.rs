@@ -11,10 +11,12 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::Shares;
 use crate::message::{Message, MessageHead};
 use crate::short;
-use crate::wire::{DigestKey, Header, Packet, digest};
+use crate::wire::{DigestKey, Extensions, Header, Packet, digest};
 use crate::{Address, Instant};
 
 pub use counters::ReassemblyCounters;
@@ -102,6 +104,7 @@ impl Reassembler {
 
     /// Like [`accept`](Self::accept), for a packet that the caller has parsed. `from` may differ
     /// from the packet's source, for instance for forwarded requests.
+    #[inline]
     pub fn accept_parsed(
         &mut self,
         now: Instant,
@@ -163,6 +166,7 @@ impl Reassembler {
 
 /// Assembly of packets.
 impl Reassembler {
+    #[inline]
     pub(crate) fn advance(
         &mut self,
         now: Instant,
@@ -171,8 +175,15 @@ impl Reassembler {
         body: &[u8],
     ) -> Result<Progress, Reject> {
         if header.first && header.last {
-            return self.pass_through(header, body).map(|message| Progress::Complete(message, now));
+            let body = self.pass_through(header, body)?;
+            let Header { kind, policy, rid, extensions, .. } = *header;
+            return Ok(Progress::Complete(Message { kind, policy, rid, extensions, body }, now));
         }
+        self.assemble(now, from, header, body)
+    }
+
+    /// Adds one of several packets to its message.
+    fn assemble(&mut self, now: Instant, from: Address, header: &Header, body: &[u8]) -> Result<Progress, Reject> {
         let piece = Piece { header, body };
         let key = Key::new(from, header);
         let serial = match self.by_key.get(&key) {
@@ -192,19 +203,18 @@ impl Reassembler {
         }
     }
 
-    fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Message, Reject> {
+    /// Checks a message of one packet, and returns a copy of its body.
+    fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
             return Err(Reject::MessageTooLong { len: body.len(), limit: self.limits.len_max(header) });
         }
-        let Header { kind, policy, rid, extensions, .. } = *header;
-        let head = MessageHead { kind, policy, rid, extensions };
-        self.check_digest(&head, body)?;
-        Ok(Message { kind, policy, rid, extensions, body: short::copy(body) })
+        self.check_digest(&header.extensions, body)?;
+        Ok(short::copy(body))
     }
 
-    fn check_digest(&self, head: &MessageHead, body: &[u8]) -> Result<(), Reject> {
-        let Some(stated) = head.extensions.digest else { return Ok(()) };
-        let session = head.extensions.session.map(|session| (session.client, session.seq));
+    fn check_digest(&self, extensions: &Extensions, body: &[u8]) -> Result<(), Reject> {
+        let Some(stated) = extensions.digest else { return Ok(()) };
+        let session = extensions.session.map(|session| (session.client, session.seq));
         if digest(&self.digest_key, session, body) == stated { Ok(()) } else { Err(Reject::DigestMismatch) }
     }
 
@@ -287,7 +297,7 @@ impl Reassembler {
             return Ok(if piece.header.first { Progress::Started } else { Progress::Partial });
         };
         self.remove(serial);
-        self.check_digest(&head, &body)?;
+        self.check_digest(&head.extensions, &body)?;
         let MessageHead { kind, policy, rid, extensions } = head;
         Ok(Progress::Complete(Message { kind, policy, rid, extensions, body: body.into() }, started))
     }

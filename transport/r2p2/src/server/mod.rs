@@ -207,10 +207,10 @@ impl Server {
     }
 
     /// Returns the oldest event.
+    #[inline]
     pub fn poll_event(&mut self) -> Option<ServerEvent> {
-        let event = self.events.pop_front()?;
-        self.events_bytes -= event.bytes();
-        Some(event)
+        self.events_bytes -= self.events.front()?.bytes();
+        self.events.pop_front()
     }
 
     /// Returns the oldest request that was refused for its length. The caller decides whether this
@@ -404,6 +404,7 @@ impl Server {
     }
 
     /// Queues an event and returns whether there was room for it.
+    #[inline]
     fn push_event(&mut self, event: ServerEvent) -> bool {
         let bytes = self.events_bytes.saturating_add(event.bytes());
         let full = self.events.len() >= self.config.events_max

@@ -202,8 +202,6 @@ const PADDING: u8 = 0;
 const PREFIX_LEN: usize = 2;
 /// Length of the extension *session*.
 const SESSION_END: usize = PREFIX_LEN + SESSION_LEN;
-const SESSION_LEN_BYTE: u8 = SESSION_LEN as u8;
-const CLUSTER_LEN_BYTE: u8 = CLUSTER_LEN as u8;
 const SESSION_LEN: usize = 24;
 const ENTRY_INDEX_LEN: usize = 8;
 const STATUS_LEN: usize = 1;
@@ -212,10 +210,8 @@ const FORWARDED_LEN: usize = Address::LEN + 1;
 const EPOCH_LEN: usize = 8;
 const CLUSTER_LEN: usize = 8;
 const TIMING_LEN: usize = 5;
-const TIMING_LEN_BYTE: u8 = TIMING_LEN as u8;
 /// Length of the extension *key* in a packet that is not sealed.
 pub const KEY_LEN: usize = 5;
-const KEY_LEN_BYTE: u8 = KEY_LEN as u8;
 /// Length of the extension *key* in a sealed packet. Its first [`KEY_LEN`] bytes are the same.
 pub const SEALED_KEY_LEN: usize = 52;
 /// Length of the authentication tag at the end of a sealed packet.
@@ -228,6 +224,8 @@ pub(crate) const SEAL_GROWTH: usize = SEALED_KEY_LEN - KEY_LEN + SEAL_TAG_LEN;
 impl Extensions {
     /// Bytes that the extension *forwarded* takes in a header.
     pub(crate) const FORWARDED_LEN: usize = PREFIX_LEN + FORWARDED_LEN;
+    /// Bytes that the extension *timing* takes in a header.
+    pub(crate) const TIMING_LEN: usize = PREFIX_LEN + TIMING_LEN;
 
     /// Returns the extensions of an ACK or a DROP for the request that has these extensions. They
     /// name that request, so that a recorded packet does not count for another one with its rid
@@ -289,33 +287,26 @@ impl Extensions {
         }
     }
 
+    /// Parses the extensions. Those of a usual request or response need no loop, because they have
+    /// the order in which [`emit`](Self::emit) writes them.
+    #[inline]
     pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
+        let mut rest = raw.rest;
+        let usual = Self {
+            session: take(&mut rest, SESSION).map(session_of),
+            timing: take(&mut rest, TIMING).map(timing_of),
+            entry_index: take(&mut rest, ENTRY_INDEX).map(u64::from_be_bytes),
+            epoch: take(&mut rest, EPOCH).map(u64::from_be_bytes),
+            cluster: take(&mut rest, CLUSTER).map(u64::from_be_bytes),
+            key: take(&mut rest, KEY).and_then(key_of),
+            ..Self::default()
+        };
+        if rest.is_empty() { Ok(usual) } else { Self::parse_any(raw) }
+    }
+
+    /// Parses any extensions in any order.
+    fn parse_any(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
-        // Fast path: most requests have the session, the timing, the cluster and the key, and no
-        // other extension.
-        if let Some((&[SESSION, SESSION_LEN_BYTE, ref session @ ..], rest)) =
-            raw.rest.split_first_chunk::<SESSION_END>()
-        {
-            let (timing, rest) = match rest.split_first_chunk::<{ PREFIX_LEN + TIMING_LEN }>() {
-                Some((&[TIMING, TIMING_LEN_BYTE, ref timing @ ..], rest)) => (Some(timing_of(*timing)), rest),
-                _ => (None, rest),
-            };
-            let (cluster, rest) = match rest.split_first_chunk::<{ PREFIX_LEN + CLUSTER_LEN }>() {
-                Some((&[CLUSTER, CLUSTER_LEN_BYTE, ref cluster @ ..], rest)) => (Some(cluster), rest),
-                _ => (None, rest),
-            };
-            let (key, rest) = match rest.split_first_chunk::<{ PREFIX_LEN + KEY_LEN }>() {
-                Some((&[KEY, KEY_LEN_BYTE, ref key @ ..], rest)) => (Some(key), rest),
-                _ => (None, rest),
-            };
-            if rest.is_empty() {
-                extensions.set(SESSION, session)?;
-                extensions.timing = timing;
-                cluster.map_or(Ok(()), |cluster| extensions.set(CLUSTER, cluster))?;
-                key.map_or(Ok(()), |key| extensions.set(KEY, key))?;
-                return Ok(extensions);
-            }
-        }
         let mut seen = 0u16;
         for extension in raw {
             let RawExtension { kind, value } = extension?;
@@ -335,11 +326,7 @@ impl Extensions {
         // The length is at most 255, because it is one byte on the wire.
         let bad = ParseError::BadExtension { kind, len: value.len() as u8 };
         match kind {
-            SESSION => {
-                let value: &[u8; SESSION_LEN] = value.try_into().map_err(|_| bad)?;
-                let [client, seq, first_unacked] = [0, 8, 16].map(|at| u64_at(value, at));
-                self.session = Some(Session { client, seq, first_unacked });
-            }
+            SESSION => self.session = Some(session_of(value.try_into().map_err(|_| bad)?)),
             TIMING => self.timing = Some(timing_of(value.try_into().map_err(|_| bad)?)),
             ENTRY_INDEX => self.entry_index = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             STATUS => {
@@ -357,13 +344,11 @@ impl Extensions {
             EPOCH => self.epoch = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             CLUSTER => self.cluster = Some(u64::from_be_bytes(value.try_into().map_err(|_| bad)?)),
             KEY => {
-                let (&[a, b, c, d, rights], rest) = value.split_first_chunk().ok_or(bad)?;
-                let number = u32::from_be_bytes([a, b, c, d]);
+                let (key, rest) = value.split_first_chunk().ok_or(bad)?;
                 if !rest.is_empty() && value.len() != SEALED_KEY_LEN {
                     return Err(bad);
                 }
-                // Messages of nodes and network roles are sealed too, without the key of a client.
-                self.key = (number != 0).then_some(ClientKey { number, rights });
+                self.key = key_of(*key);
             }
             _ => {}
         }
@@ -427,6 +412,26 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (prefix, value) = extension.split_at_mut(PREFIX_LEN);
     prefix.copy_from_slice(&[kind, len as u8]);
     value
+}
+
+/// Splits an extension off the front of `rest` and returns its value, if the extension has the type
+/// `kind` and the length `LEN`.
+#[inline]
+fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
+    let (value, after) = rest.strip_prefix(&[kind, LEN as u8])?.split_first_chunk()?;
+    *rest = after;
+    Some(*value)
+}
+
+#[inline]
+fn session_of(value: [u8; SESSION_LEN]) -> Session {
+    Session { client: u64_at(&value, 0), seq: u64_at(&value, 8), first_unacked: u64_at(&value, 16) }
+}
+
+/// Decodes a key. Messages of nodes and network roles are sealed too, without the key of a client.
+fn key_of([a, b, c, d, rights]: [u8; KEY_LEN]) -> Option<ClientKey> {
+    let number = u32::from_be_bytes([a, b, c, d]);
+    (number != 0).then_some(ClientKey { number, rights })
 }
 
 const fn timing_of([a, b, c, d, mark]: [u8; TIMING_LEN]) -> Timing {

@@ -69,6 +69,7 @@ impl Header {
     /// # Errors
     ///
     /// [`ParseError`] if an extension is malformed, unknown in its value, or repeated.
+    #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
         Ok(Self {
             kind: packet.kind(),
