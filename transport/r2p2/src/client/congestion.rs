@@ -98,6 +98,8 @@ struct Path {
 /// The windows of a client, and the signals that it has received.
 #[derive(Debug)]
 pub(super) struct Congestion {
+    /// Without congestion control every request is admitted, and none gets a claim.
+    is_enabled: bool,
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
@@ -127,6 +129,7 @@ impl Congestion {
     pub(super) fn new(config: &ClientConfig) -> Self {
         let window = |unit: usize, max| Window::new(WindowLimits { unit, initial: INITIAL * unit, min: 1, max });
         Self {
+            is_enabled: config.congestion_control,
             nodes: window(OPERATION, config.outstanding_max * OPERATION),
             network: window(PACKET, usize::MAX),
             paths: Vec::new(),
@@ -143,6 +146,11 @@ impl Congestion {
         }
     }
 
+    /// Returns whether the client uses congestion control.
+    pub(super) const fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
     /// Returns the window for the nodes, in operations.
     pub(super) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
@@ -151,9 +159,10 @@ impl Congestion {
     /// Returns whether a request with a body of `len` bytes may be sent now.
     #[inline]
     pub(super) fn admits(&mut self, now: Instant, length: Length, len: usize) -> bool {
-        now >= self.resume[length as usize]
-            && self.nodes.admits(now, self.operations * OPERATION, OPERATION)
-            && self.network.admits(now, self.bytes[length as usize], self.cost(len))
+        !self.is_enabled
+            || now >= self.resume[length as usize]
+                && self.nodes.admits(now, self.operations * OPERATION, OPERATION)
+                && self.network.admits(now, self.bytes[length as usize], self.cost(len))
     }
 
     /// Returns whether more operations are in flight than the window for the nodes now permits.
@@ -168,12 +177,15 @@ impl Congestion {
 
     /// Gives room to a request that is sent now, and whose client waits for `left`.
     #[inline]
-    pub(super) fn claim(&mut self, length: Length, len: usize, left: Duration) -> Claim {
+    pub(super) fn claim(&mut self, length: Length, len: usize, left: Duration) -> Option<Claim> {
+        if !self.is_enabled {
+            return None;
+        }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO };
         claim.paced = self.pacing(claim, left);
         self.operations += 1;
         self.bytes[length as usize] += claim.bytes;
-        claim
+        Some(claim)
     }
 
     /// Returns the time that a copy adds to the retransmission timeout, so that the copies of a long

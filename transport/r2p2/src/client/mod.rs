@@ -252,7 +252,7 @@ impl Client {
         let is_old = since < now && now >= operation.half_time();
         let is_next = !is_old && self.operations.held() == 0 && self.prepare_to_send(now);
         if is_next {
-            self.is_held_back = !self.has_room(now, length, len);
+            self.is_held_back = !self.congestion.admits(now, length, len);
         }
         self.counters.submitted += 1;
         let ticket = self.operations.insert(operation);
@@ -413,9 +413,12 @@ impl Client {
     /// since it `arrived`. The client would otherwise take that wait for a queue in the network.
     pub fn handle_waiting_datagram(&mut self, now: Instant, arrived: Instant, from: Address, packet: &[u8]) {
         self.counters.packets_received += 1;
-        let parsed = Packet::new_checked(packet).and_then(|packet| Ok((Header::parse(&packet)?, packet.payload())));
-        let (header, payload) = match parsed {
-            Ok(parsed) => parsed,
+        let packet = match Packet::new_checked(packet) {
+            Ok(packet) => packet,
+            Err(error) => return self.counters.rejected.count(&error.into()),
+        };
+        let (header, payload) = match Header::parse(&packet) {
+            Ok(header) => (header, packet.payload()),
             Err(error) => return self.counters.rejected.count(&error.into()),
         };
         match header.kind {
@@ -656,12 +659,6 @@ impl Client {
         false
     }
 
-    /// Returns whether the congestion windows have room for a request of `len` bytes.
-    #[inline]
-    fn has_room(&mut self, now: Instant, length: Length, len: usize) -> bool {
-        !self.config.congestion_control || self.congestion.admits(now, length, len)
-    }
-
     /// Sends held operations while the limits permit.
     fn send_held(&mut self, now: Instant) {
         self.is_held_back = false;
@@ -677,8 +674,9 @@ impl Client {
     /// Returns the next held operation for which the windows have room. That is the oldest one,
     /// unless a short one may pass a long one.
     fn next_held(&mut self, now: Instant) -> Option<Ticket> {
-        let [short, long] = [Length::Short, Length::Long]
-            .map(|length| self.operations.oldest_held_of(length).filter(|(_, len)| self.has_room(now, length, *len)));
+        let [short, long] = [Length::Short, Length::Long].map(|length| {
+            self.operations.oldest_held_of(length).filter(|(_, len)| self.congestion.admits(now, length, *len))
+        });
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
             // Older short ones count too. [A long one is the oldest only just before it is shed, and
@@ -700,9 +698,7 @@ impl Client {
             nonce: self.config.nonce_seed.map(|_| self.nonces.take()),
             handshake: false,
         });
-        if self.config.congestion_control
-            && let Some(operation) = self.operations.find_mut(ticket)
-        {
+        if let Some(operation) = self.operations.find_mut(ticket) {
             let (len, left) = (operation.len(), operation.deadline().since(now));
             operation.set_claim(self.congestion.claim(Length::of(len, &self.config), len, left));
         }
@@ -962,7 +958,7 @@ impl Client {
         if let Some(round_trip) = operation.round_trip(now) {
             self.rtt.sample(round_trip);
         }
-        if operation.claim().is_some() || self.config.congestion_control && matches!(role, Role::Open { .. }) {
+        if operation.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
             let (timing, len, was_repeated) = (answer.extensions.timing, answer.body.len(), operation.attempts() > 1);
             self.counters.answers_marked += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
             let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };

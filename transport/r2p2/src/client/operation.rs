@@ -194,8 +194,8 @@ impl Operation {
         self.claim
     }
 
-    pub(super) const fn set_claim(&mut self, claim: Claim) {
-        self.claim = Some(claim);
+    pub(super) const fn set_claim(&mut self, claim: Option<Claim>) {
+        self.claim = claim;
     }
 
     /// Returns the time at which the caller has taken the first packet.
