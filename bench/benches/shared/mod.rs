@@ -112,7 +112,7 @@ fn unordered() -> Box<dyn FnMut()> {
     let mut insert = move |set: &mut UnorderedSet| {
         number += 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c834;
         let head = RequestHead { identity: Digest(number), body_len: 24, ..RequestHead::NONE };
-        set.insert(Instant::ZERO, Arrival::at(Instant::ZERO), head, body.clone()).expect("the set has room");
+        set.insert(Instant::ZERO, Arrival::at(Instant::ZERO), &head, body.clone()).expect("the set has room");
         head.identity
     };
     for _ in 0..1000 {

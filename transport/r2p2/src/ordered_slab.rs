@@ -46,35 +46,51 @@ impl<T> OrderedSlab<T> {
     }
 
     /// Adds a value at the end.
+    #[inline]
     pub fn push_back(&mut self, value: T) -> Handle {
-        let at = if self.free == NONE {
-            let at = u32::try_from(self.slots.len())
-                .ok()
-                .filter(|&at| at != NONE)
-                .expect("the owner of the list limits its length to less than 2^32");
-            self.slots.push(Slot { value: Some(value), before: NONE, after: NONE });
-            at
-        } else {
-            let at = self.free;
-            let slot = &mut self.slots[at as usize];
-            self.free = slot.after;
-            slot.value = Some(value);
-            at
-        };
+        let at = self.take_slot();
         self.link_back(at);
-        self.len += 1;
+        self.slots[at as usize].value = Some(value);
         Handle(at)
     }
 
+    /// Adds a value at the beginning.
+    pub fn push_front(&mut self, value: T) -> Handle {
+        let (at, after) = (self.take_slot(), self.front);
+        self.slots[at as usize] = Slot { value: Some(value), before: NONE, after };
+        match self.slots.get_mut(after as usize) {
+            Some(slot) => slot.before = at,
+            None => self.back = at,
+        }
+        self.front = at;
+        Handle(at)
+    }
+
+    /// Returns the position of an empty slot, which counts as used from now on.
+    #[inline]
+    fn take_slot(&mut self) -> u32 {
+        if self.free == NONE {
+            self.free = u32::try_from(self.slots.len())
+                .ok()
+                .filter(|&at| at != NONE)
+                .expect("the owner of the list limits its length to less than 2^32");
+            self.slots.push(Slot { value: None, before: NONE, after: NONE });
+        }
+        let at = self.free;
+        self.free = self.slots[at as usize].after;
+        self.len += 1;
+        at
+    }
+
     /// Removes and returns a value. Its handle may identify another value later.
+    #[inline]
     pub fn remove(&mut self, handle: Handle) -> T {
         self.unlink(handle.0);
         let slot = &mut self.slots[handle.0 as usize];
-        let value = slot.value.take().expect(DANGLING);
         slot.after = self.free;
         self.free = handle.0;
         self.len -= 1;
-        value
+        slot.value.take().expect(DANGLING)
     }
 
     /// Makes a value the last one.
@@ -165,7 +181,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_vec(steps in prop::collection::vec((0..3, any::<prop::sample::Index>()), 0..200)) {
+        fn behaves_like_a_vec(steps in prop::collection::vec((0..5, any::<prop::sample::Index>()), 0..200)) {
             let mut slab = OrderedSlab::default();
             let mut model: Vec<(Handle, usize)> = Vec::new();
             for (value, (kind, which)) in steps.into_iter().enumerate() {
@@ -179,6 +195,7 @@ mod tests {
                         slab.move_to_back(moved.0);
                         model.push(moved);
                     }
+                    3 => model.insert(0, (slab.push_front(value), value)),
                     _ => model.push((slab.push_back(value), value)),
                 }
                 prop_assert_eq!(slab.len(), model.len());

@@ -37,6 +37,11 @@ impl Writer {
         Self(Vec::with_capacity(len))
     }
 
+    /// Makes space for `len` more bytes.
+    pub fn reserve(&mut self, len: usize) {
+        self.0.reserve(len);
+    }
+
     /// Writes one byte.
     pub fn u8(&mut self, value: u8) {
         self.0.push(value);

@@ -134,8 +134,8 @@ impl Applier {
             return Ok(self.count(Effect::Halted));
         }
         Ok(match work {
-            Work::Apply(committed) => {
-                return self.apply(&committed, self.answering.translation(committed.index), None, send);
+            Work::Apply(ref committed) => {
+                return self.apply(committed, self.answering.translation(committed.index), None, send);
             }
             Work::Query { ref request, ref body, .. } => {
                 self.answering.set_timing(work.timing());
@@ -233,8 +233,8 @@ impl Applier {
         started: Option<Started>,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
-        let Committed { index, entry, ref body, replayed, .. } = *committed;
-        let entry = &Entry { replier: if replayed { NodeId::NONE } else { entry.replier }, ..entry };
+        let Committed { index, ref entry, ref body, replayed, .. } = *committed;
+        let entry = if replayed { &Entry { replier: NodeId::NONE, ..*entry } } else { entry };
         let is_replier = entry.replier == self.me;
         if is_replier {
             self.answering.set_timing(committed.timing());

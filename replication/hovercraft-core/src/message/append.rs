@@ -71,6 +71,7 @@ impl Append {
             entries_term: self.entries_term,
             count: self.entries.0.len() as u32,
         };
+        to.reserve(self.encoded_len());
         head.emit(to);
         for item in &self.entries.0 {
             to.bytes(&item.entry.to_bytes());
@@ -93,7 +94,7 @@ impl Append {
         }
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
-            let entry = Entry::parse(from.slice(ENTRY_LEN)?).ok_or(MessageError::BadValue("entry"))?;
+            let Some(entry) = Entry::parse(from.slice(ENTRY_LEN)?) else { return Err(MessageError::BadValue("entry")) };
             let body =
                 if from.bool()? { Some(message.slice_ref(from.slice(entry.request.body_len as usize)?)) } else { None };
             if !body.as_ref().map_or(!entry.brings_body(), |body| entry.fits_body(body)) {

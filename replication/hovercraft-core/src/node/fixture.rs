@@ -133,7 +133,7 @@ impl Parts {
     pub(super) fn insert_request(&mut self, seq: u64) {
         let (head, body) = request(seq);
         self.bodies
-            .insert(START, crate::requests::unordered::Arrival::at(START), head, body)
+            .insert(START, crate::requests::unordered::Arrival::at(START), &head, body)
             .expect("the unordered set has room");
     }
 

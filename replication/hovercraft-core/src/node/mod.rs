@@ -522,10 +522,10 @@ impl Node {
         let (mut is_for_log, copies) = (false, self.out.counters().requests_duplicate);
         while let Some(incoming) = self.intake.poll(self.replica.raft(), &self.bodies, &mut self.out) {
             match incoming {
-                Incoming::Request { arrival, head, body, .. } if self.is_unreplicated() => {
-                    self.execute_alone(now, arrival, &head, body)
+                Incoming::Request { arrival, ref head, body, .. } if self.is_unreplicated() => {
+                    self.execute_alone(now, arrival, head, body)
                 }
-                Incoming::Request { via, arrival, head, body } => {
+                Incoming::Request { via, arrival, ref head, body } => {
                     is_for_log = true;
                     self.handle_request(now, via, arrival, head, body);
                 }
@@ -550,20 +550,20 @@ impl Node {
 
     /// Handles a request for the log. A follower answers a retransmission to itself alone, if it
     /// has applied the request.
-    fn handle_request(&mut self, now: Instant, via: Via, arrival: Arrival, head: RequestHead, body: Bytes) {
+    fn handle_request(&mut self, now: Instant, via: Via, arrival: Arrival, head: &RequestHead, body: Bytes) {
         let (raft, applied) = (self.replica.raft(), self.execution.applied());
         if mutated!(LeaderReadsLocally)
             && raft.is_leader()
             && head.session.is_some()
-            && self.intake.is_read(&head, &body)
+            && self.intake.is_read(head, &body)
         {
-            self.out.apply(Work::Query { request: head, body, received: now, mark: Mark::NONE });
+            self.out.apply(Work::Query { request: *head, body, received: now, mark: Mark::NONE });
         } else if via == Via::Unicast
-            && let Some(index) = Intake::applied_as_follower(&head, raft, applied)
+            && let Some(index) = Intake::applied_as_follower(head, raft, applied)
         {
             self.out.counters_mut().requests_duplicate += 1;
-            if self.intake.answer_again(&head, index, raft, &mut self.out) {
-                self.take_direct_read(now, arrival, head, body);
+            if self.intake.answer_again(head, index, raft, &mut self.out) {
+                self.take_direct_read(now, arrival, *head, body);
             }
         } else {
             self.take_request(now, arrival, head, body);
@@ -579,7 +579,7 @@ impl Node {
     }
 
     /// Takes a request into the unordered set, unless it is a copy of one that this node knows.
-    fn take_request(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) {
+    fn take_request(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) {
         let queued = self.intake.take(
             now,
             (arrival, head, body),
@@ -777,9 +777,9 @@ impl Node {
         let is_known = self.bodies.has(&head.identity, self.replica.raft().log());
         match self.leader {
             None if !is_known => self.bodies.insert_needed(now, head, body),
-            Some(_) if is_known => self.take_request(now, Arrival::at(now), head, body),
+            Some(_) if is_known => self.take_request(now, Arrival::at(now), &head, body),
             Some(_) if !self.bodies.was_ordered(now, &head) => {
-                let request = (Arrival::at(now), head, body);
+                let request = (Arrival::at(now), &head, body);
                 let queued = self.intake.insert(now, request, self.replica.raft(), &mut self.bodies, &mut self.out);
                 self.enqueue(now, queued, true);
             }
@@ -869,7 +869,7 @@ impl Node {
         while let Some((head, body)) =
             self.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut self.out))
         {
-            self.take_request(now, Arrival::at(now), head, body);
+            self.take_request(now, Arrival::at(now), &head, body);
         }
         if let Some(change) = self.changes(now).founding_settings(&self.time) {
             _ = self.carry_out(now, change);

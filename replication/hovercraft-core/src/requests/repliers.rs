@@ -161,18 +161,21 @@ impl Repliers {
         writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let room =
-            |queue: &&mut Queue| (queue.owed.len() < queue.bound || mutated!(QueueUnbounded)) && eligible(queue.node);
+        let room = |queue: &Queue| (queue.owed.len() < queue.bound || mutated!(QueueUnbounded)) && eligible(queue.node);
         let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
         let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
         let picked = match self.choice {
-            ReplierChoice::Jbsq => self.queues.iter_mut().filter(room).min_by_key(|queue| {
-                let another = run.is_some_and(|run| run.node != queue.node);
-                let leader_first = idle && queue.node != leader;
-                (another, queue.owed.len(), leader_first, queue.last_chosen)
-            }),
+            ReplierChoice::Jbsq => {
+                match run.and_then(|run| self.queues.iter().position(|queue| queue.node == run.node && room(queue))) {
+                    Some(at) => self.queues.get_mut(at),
+                    None => self.queues.iter_mut().filter(|queue| room(queue)).min_by_key(|queue| {
+                        let leader_first = idle && queue.node != leader;
+                        (queue.owed.len(), leader_first, queue.last_chosen)
+                    }),
+                }
+            }
             ReplierChoice::Random => {
-                let mut able: Vec<&mut Queue> = self.queues.iter_mut().filter(room).collect();
+                let mut able: Vec<&mut Queue> = self.queues.iter_mut().filter(|queue| room(queue)).collect();
                 if able.is_empty() {
                     None
                 } else {

@@ -1,11 +1,10 @@
 //! The unordered set: requests that a node has received and that have no log entry yet (protocol.md
 //! §1). It is bounded in count, bytes and age.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::{Digest, Instant, Shares};
+use r2p2::{Digest, Handle, Instant, OrderedSlab, Shares};
 
 use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::id::Term;
@@ -90,10 +89,9 @@ impl Waiting {
 #[derive(Debug)]
 pub struct UnorderedSet {
     limits: UnorderedLimits,
-    waiting: DigestMap<Waiting>,
-    /// Stay and identity of each request, oldest first. It may contain stays that have ended. They
-    /// are skipped, and removed when they are the majority.
-    arrivals: VecDeque<(u64, Digest)>,
+    /// The requests, oldest first.
+    waiting: OrderedSlab<Waiting>,
+    by_identity: DigestMap<Handle>,
     counts: Shares,
     bytes: Shares,
     stays: u64,
@@ -108,8 +106,8 @@ impl UnorderedSet {
     pub fn new(limits: UnorderedLimits) -> Self {
         Self {
             limits,
-            waiting: digest_map(),
-            arrivals: VecDeque::new(),
+            waiting: OrderedSlab::default(),
+            by_identity: digest_map(),
             counts: Shares::default(),
             bytes: Shares::default(),
             stays: 0,
@@ -121,28 +119,14 @@ impl UnorderedSet {
     /// # Errors
     /// [`Full`] if a limit or the share of the client's key would be exceeded. The set is then
     /// unchanged.
-    pub fn insert(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) -> Result<u64, Full> {
+    pub fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Result<u64, Full> {
         if !self.counts.admits(head.key, 1, self.limits.count_max)
             || !self.bytes.admits(head.key, body.len(), self.limits.bytes_max)
         {
             return Err(Full);
         }
-        self.stays += 1;
-        self.counts.add(head.key, 1);
-        self.bytes.add(head.key, body.len());
-        self.arrivals.push_back((self.stays, head.identity));
-        let waiting = Waiting {
-            head,
-            body,
-            at: now,
-            arrival,
-            stay: self.stays,
-            is_ordered: false,
-            is_repeated: false,
-            sent: 0,
-            sent_in: 0,
-        };
-        let replaced = self.waiting.insert(head.identity, waiting);
+        let waiting = self.begin_stay(now, arrival, head, body);
+        let replaced = self.by_identity.insert(head.identity, self.waiting.push_back(waiting));
         debug_assert!(replaced.is_none(), "the caller has checked that the request is not in the set");
         Ok(self.stays)
     }
@@ -153,37 +137,35 @@ impl UnorderedSet {
     /// It is older than most others in the set. The limits do not apply: the window bounds how many
     /// such requests there can be.
     pub fn put_back(&mut self, at: Instant, head: RequestHead, body: Bytes) {
-        if let Some(stay) = self.add(at, head, body, false) {
-            self.arrivals.push_front((stay, head.identity));
+        if !self.contains(&head.identity) {
+            let waiting = self.begin_stay(at, Arrival::at(at), &head, body);
+            self.by_identity.insert(head.identity, self.waiting.push_front(waiting));
         }
     }
 
     /// Adds a request whose log entry waits for the body. The limits do not apply: the reorder
     /// buffer bounds how many such requests there can be.
     pub fn insert_needed(&mut self, now: Instant, head: RequestHead, body: Bytes) {
-        if let Some(stay) = self.add(now, head, body, true) {
-            self.arrivals.push_back((stay, head.identity));
+        if !self.contains(&head.identity) {
+            let waiting = Waiting { is_ordered: true, ..self.begin_stay(now, Arrival::at(now), &head, body) };
+            self.by_identity.insert(head.identity, self.waiting.push_back(waiting));
         }
     }
 
-    fn add(&mut self, at: Instant, head: RequestHead, body: Bytes, is_ordered: bool) -> Option<u64> {
-        if self.waiting.contains_key(&head.identity) {
-            return None;
-        }
+    /// Counts a request that enters the set, and numbers its stay.
+    #[inline]
+    fn begin_stay(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
         self.stays += 1;
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
-        let arrival = Arrival::at(at);
-        let waiting =
-            Waiting { head, body, at, arrival, stay: self.stays, is_ordered, is_repeated: false, sent: 0, sent_in: 0 };
-        self.waiting.insert(head.identity, waiting);
-        Some(self.stays)
+        let stay = self.stays;
+        Waiting { head: *head, body, at, arrival, stay, is_ordered: false, is_repeated: false, sent: 0, sent_in: 0 }
     }
 
     /// Notes a later copy of a request in the set. Its client may have given up other operations
     /// since the first copy.
     pub fn note_copy(&mut self, copy: &RequestHead) {
-        let Some(Waiting { head, sent, is_repeated, .. }) = self.waiting.get_mut(&copy.identity) else { return };
+        let Some(Waiting { head, sent, is_repeated, .. }) = self.get_mut(&copy.identity) else { return };
         // The client still has no answer, so the leader must learn of this copy too.
         (*sent, *is_repeated) = (0, true);
         // The client may have moved.
@@ -195,36 +177,33 @@ impl UnorderedSet {
 
     /// Notes that this node has sent the body of a request to the leader of `term`.
     pub fn note_sent(&mut self, identity: &Digest, term: Term) {
-        let Some(waiting) = self.waiting.get_mut(identity) else { return };
+        let Some(waiting) = self.get_mut(identity) else { return };
         waiting.sent = if waiting.sent_in == term { waiting.sent.saturating_add(1) } else { 1 };
         waiting.sent_in = term;
     }
 
     /// Whether the request is in the set.
     pub fn contains(&self, identity: &Digest) -> bool {
-        self.waiting.contains_key(identity)
+        self.by_identity.contains_key(identity)
     }
 
     /// The request, if it is in the set.
     pub fn get(&self, identity: &Digest) -> Option<&Waiting> {
-        self.waiting.get(identity)
+        self.by_identity.get(identity).map(|handle| self.waiting.get(*handle))
+    }
+
+    fn get_mut(&mut self, identity: &Digest) -> Option<&mut Waiting> {
+        self.by_identity.get(identity).map(|handle| self.waiting.get_mut(*handle))
     }
 
     /// Removes and returns the request, because it has a log entry now.
+    #[inline]
     pub fn take(&mut self, identity: &Digest) -> Option<Waiting> {
-        let waiting = self.waiting.remove(identity)?;
-        self.counts.remove(waiting.head.key, 1);
-        self.bytes.remove(waiting.head.key, waiting.body.len());
-        // Requests leave roughly in the order of their arrival, so the first stay is usually the
-        // one that ended.
-        if self.arrivals.front().is_some_and(|(stay, _)| *stay == waiting.stay) {
-            self.arrivals.pop_front();
-        }
-        // If there are as many stays as requests, none of them has ended.
-        if self.arrivals.len() > self.waiting.len() {
-            self.sweep();
-        }
-        Some(waiting)
+        let handle = self.by_identity.remove(identity)?;
+        let Waiting { head, body, .. } = self.waiting.get(handle);
+        self.counts.remove(head.key, 1);
+        self.bytes.remove(head.key, body.len());
+        Some(self.waiting.remove(handle))
     }
 
     /// Removes requests older than the limit. Returns how many.
@@ -248,21 +227,13 @@ impl UnorderedSet {
     }
 
     /// The oldest request.
-    pub fn oldest(&mut self) -> Option<&Waiting> {
-        while let Some((stay, identity)) = self.arrivals.front().copied() {
-            if self.waiting.get(&identity).is_some_and(|waiting| waiting.stay == stay) {
-                return self.waiting.get(&identity);
-            }
-            self.arrivals.pop_front();
-        }
-        None
+    pub fn oldest(&self) -> Option<&Waiting> {
+        self.in_arrival_order().next()
     }
 
     /// All requests, oldest first.
     pub fn in_arrival_order(&self) -> impl Iterator<Item = &Waiting> {
-        self.arrivals
-            .iter()
-            .filter_map(|(stay, identity)| self.waiting.get(identity).filter(|waiting| waiting.stay == *stay))
+        self.waiting.iter()
     }
 
     /// Number of requests in the set.
@@ -279,20 +250,6 @@ impl UnorderedSet {
     pub fn bytes(&self) -> usize {
         self.bytes.total()
     }
-
-    fn sweep(&mut self) {
-        while self.arrivals.front().is_some_and(|(stay, identity)| !is_current(&self.waiting, *stay, identity)) {
-            self.arrivals.pop_front();
-        }
-        if self.arrivals.len() > 2 * self.waiting.len() + 64 {
-            let waiting = &self.waiting;
-            self.arrivals.retain(|(stay, identity)| is_current(waiting, *stay, identity));
-        }
-    }
-}
-
-fn is_current(waiting: &DigestMap<Waiting>, stay: u64, identity: &Digest) -> bool {
-    waiting.get(identity).is_some_and(|waiting| waiting.stay == stay)
 }
 
 #[cfg(test)]
@@ -332,7 +289,7 @@ mod tests {
     fn a_request_that_was_given_up_leaves_early() {
         let (mut set, deadline) = (UnorderedSet::new(UnorderedLimits::default()), Instant::from_nanos(7));
         let arrival = Arrival { deadline, ..Arrival::at(Instant::ZERO) };
-        set.insert(Instant::ZERO, arrival, RequestHead::NONE, Bytes::new()).unwrap();
+        set.insert(Instant::ZERO, arrival, &RequestHead::NONE, Bytes::new()).unwrap();
         assert_eq!([deadline, deadline + GIVEN_UP_KEPT].map(|now| set.expire(now)), [0, 1]);
     }
 
@@ -351,21 +308,9 @@ mod tests {
         assert_eq!(order(&set), [1, 3, 4, 5, 2]);
     }
 
-    #[test]
-    fn ended_stays_are_removed_although_an_old_request_remains() {
-        let mut set = UnorderedSet::new(UnorderedLimits::default());
-        insert(&mut set, 1, 0).unwrap();
-        for id in 2..10_000 {
-            insert(&mut set, id, 0).unwrap();
-            set.take(&Digest(id));
-        }
-        assert!(set.arrivals.len() < 200, "{}", set.arrivals.len());
-        assert_eq!(order(&set), [1]);
-    }
-
     fn insert(set: &mut UnorderedSet, id: u128, at: u64) -> Result<(), Full> {
         let head = RequestHead { identity: Digest(id), body_len: 4, ..RequestHead::NONE };
-        set.insert(Instant::from_nanos(at), Arrival::at(Instant::from_nanos(at)), head, Bytes::from_static(b"body"))
+        set.insert(Instant::from_nanos(at), Arrival::at(Instant::from_nanos(at)), &head, Bytes::from_static(b"body"))
             .map(|_| ())
     }
 

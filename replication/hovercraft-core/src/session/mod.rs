@@ -407,13 +407,17 @@ impl SessionTable {
     /// Caches a reply, which must be the newest of all. Returns its hash.
     fn keep_reply(&mut self, handle: Handle, write: Written, body: &[u8]) -> u64 {
         let (session, seq) = (self.sessions.get_mut(handle), write.seq);
+        let (reply, hash) = self.cache.push(write, session.owner, body);
         // A session's operations are mostly ordered by seq, so the place is nearly always the last
         // one.
-        let is_last = session.replies.back().is_none_or(|&(last, _)| last < seq);
-        let place = if is_last { Err(session.replies.len()) } else { session.place_of_reply(seq) };
-        let Err(place) = place else { panic!("({}, {seq}) has been recorded before", session.client) };
-        let (reply, hash) = self.cache.push(write, session.owner, body);
-        session.replies.insert(place, (seq, reply));
+        if session.replies.back().is_none_or(|&(last, _)| last < seq) {
+            session.replies.push_back((seq, reply));
+        } else {
+            let Err(place) = session.place_of_reply(seq) else {
+                panic!("({}, {seq}) has been recorded before", session.client)
+            };
+            session.replies.insert(place, (seq, reply));
+        }
         hash
     }
 

@@ -23,7 +23,7 @@ use crate::log::{Log, LogRecord};
 use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
 use crate::requests::fetcher::{Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
-use crate::requests::unordered::{Arrival, UnorderedSet};
+use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
 /// The bodies that a node has outside its log, and those that it misses.
 pub(super) struct Bodies {
@@ -123,7 +123,7 @@ impl Bodies {
     }
 
     /// Adds a request to the unordered set. Returns `None` if the set is full.
-    pub(super) fn insert(&mut self, now: Instant, arrival: Arrival, head: RequestHead, body: Bytes) -> Option<Queued> {
+    pub(super) fn insert(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Option<Queued> {
         let len = body.len();
         let stay = self.unordered.insert(now, arrival, head, body).ok()?;
         Some(Queued { key: head.key, identity: head.identity, stay, len })
@@ -209,15 +209,16 @@ impl Bodies {
         if let Some(own) = own.as_ref().filter(|own| !own.body.is_empty()) {
             self.unordered.insert_needed(now, own.head, own.body.clone());
         }
-        if let Some(waiting) = own.as_ref().or(waiting.as_ref())
-            && entry.replier == self.config.me.node()
-            && waiting.head.client != entry.request.client
+        let client = |waiting: &Waiting| waiting.head.client;
+        if entry.replier == self.config.me.node()
+            && let Some(seen) = own.as_ref().map(client).or(waiting.as_ref().map(client))
+            && seen != entry.request.client
             && !mutated!(AnswerAtLoggedAddress)
         {
-            self.return_paths.insert(log.last() + 1, &entry.request, waiting.head.client);
+            self.return_paths.insert(log.last() + 1, &entry.request, seen);
         }
-        let waiting =
-            waiting.or(own.filter(|_| !entry.needs_body())).map(|waiting| (waiting.body, waiting.arrival.began));
+        let kept = |waiting: Waiting| (waiting.body, waiting.arrival.began);
+        let waiting = waiting.map(kept).or(own.map(kept).filter(|_| !entry.needs_body()));
         // If a read is ordered again, or two leaders have ordered the same write, the log already
         // has the body.
         let body = waiting.or_else(|| body_in_log(&identity, log).map(|body| (body, now)));
@@ -427,7 +428,7 @@ mod tests {
         let mut parts = Parts::following(|config| config.limits.unordered.count_max = 1);
         parts.insert_request(1);
         let (head, body) = request(2);
-        assert_eq!(parts.bodies.insert(START, Arrival::at(START), head, body.clone()), None);
+        assert_eq!(parts.bodies.insert(START, Arrival::at(START), &head, body.clone()), None);
         parts.bodies.insert_needed(START, head, body);
         assert_eq!((parts.bodies.unordered().len(), parts.bodies.check()), (2, Ok(())));
     }

@@ -273,8 +273,6 @@ impl Execution {
             let log = raft.log();
             let record = log.get(index).expect("the log keeps entries until they are applied");
             let replayed = index <= self.restored && !mutated!(ReplaysAnswered);
-            let (entry, body) = (record.entry, record.body.clone());
-            let committed = Committed { index, entry, body, received: record.at, replayed };
             if record.entry.kind == EntryKind::Settings
                 && !(self.can_change_at(index, log, out) && self.agrees_with_skips(index, log, out))
             {
@@ -289,6 +287,8 @@ impl Execution {
                     return; // The decision to skip this entry is not committed yet.
                 }
             }
+            let body = record.body.clone();
+            let committed = Committed { index, entry: record.entry, body, received: record.at, replayed };
             #[cfg(feature = "mutations")]
             let committed = mutate_dispatch(committed, applicable, self.config.me, raft);
             self.dispatched = index;

@@ -310,22 +310,22 @@ impl Intake {
     pub(super) fn take(
         &mut self,
         now: Instant,
-        (arrival, head, body): (Arrival, RequestHead, Bytes),
+        (arrival, head, body): (Arrival, &RequestHead, Bytes),
         raft: &Consensus,
         applied: LogIndex,
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) -> Option<Queued> {
-        let must_order = match bodies.recognise(now, &head, raft, out) {
+        let must_order = match bodies.recognise(now, head, raft, out) {
             Known::No => true,
             Known::Copy => false,
-            Known::Logged(index) => raft.is_leader() && index <= applied && self.answer_again(&head, index, raft, out),
+            Known::Logged(index) => raft.is_leader() && index <= applied && self.answer_again(head, index, raft, out),
         };
         if !must_order {
             return None;
         }
         if head.opens_session() {
-            bodies.note_opening(head);
+            bodies.note_opening(*head);
         }
         out.counters_mut().requests_received += 1;
         self.insert(now, (arrival, head, body), raft, bodies, out)
@@ -335,7 +335,7 @@ impl Intake {
     pub(super) fn insert(
         &mut self,
         now: Instant,
-        (arrival, head, body): (Arrival, RequestHead, Bytes),
+        (arrival, head, body): (Arrival, &RequestHead, Bytes),
         raft: &Consensus,
         bodies: &mut Bodies,
         out: &mut Outbox,
@@ -344,7 +344,7 @@ impl Intake {
         if queued.is_none() {
             out.counters_mut().requests_refused_full += 1;
             if raft.is_leader() {
-                self.refuse(&head, out);
+                self.refuse(head, out);
             }
         }
         queued
@@ -531,7 +531,7 @@ mod tests {
             assert_eq!(
                 parts.intake.insert(
                     START,
-                    (Arrival::at(START), head, body.clone()),
+                    (Arrival::at(START), &head, body.clone()),
                     raft,
                     &mut parts.bodies,
                     &mut parts.out
@@ -547,7 +547,7 @@ mod tests {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, answers) in [(1, 0), (2, 1)] {
-            let copy = (Arrival::at(START), request(1).0, request(1).1);
+            let copy = (Arrival::at(START), &request(1).0, request(1).1);
             assert_eq!(
                 parts.intake.take(START, copy, parts.replica.raft(), applied, &mut parts.bodies, &mut parts.out),
                 None

@@ -736,6 +736,7 @@ impl Replicator {
                 }
                 let mut append = append_after(index - 1, raft);
                 append.entries_term = record.term;
+                append.entries.0.reserve((budget / item_len).min((range.end() - index + 1) as usize));
                 appends.push(append);
                 (len, total) = (0, total + APPEND_LEN);
             }

@@ -147,6 +147,7 @@ impl Outbox {
     }
 
     /// Gives work to the applier.
+    #[inline]
     pub(crate) fn apply(&mut self, work: Work) {
         let is_answer =
             || matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Probe { .. } | Work::Repair { .. });
