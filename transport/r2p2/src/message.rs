@@ -44,6 +44,12 @@ pub struct TooLong {
 }
 
 impl Message {
+    /// Returns the message whose first packet has `header`.
+    #[inline]
+    pub(crate) const fn of(header: &Header, body: Bytes) -> Self {
+        Self { kind: header.kind, policy: header.policy, rid: header.rid, extensions: header.extensions, body }
+    }
+
     /// Returns all fields except the body.
     pub const fn head(&self) -> MessageHead {
         MessageHead { kind: self.kind, policy: self.policy, rid: self.rid, extensions: self.extensions }

@@ -417,15 +417,16 @@ impl Client {
             Ok(packet) => packet,
             Err(error) => return self.counters.rejected.count(&error.into()),
         };
-        let (header, payload) = match Header::parse(&packet) {
-            Ok(header) => (header, packet.payload()),
+        let parsed = Header::parse(&packet);
+        let (header, payload) = match parsed {
+            Ok(ref header) => (header, packet.payload()),
             Err(error) => return self.counters.rejected.count(&error.into()),
         };
         match header.kind {
-            MessageType::Response => self.handle_response(now, arrived, from, &header, payload),
-            MessageType::Drop => self.handle_drop(now, &header),
-            MessageType::Ack => self.handle_ack(from, &header),
-            MessageType::Event => self.handle_event(now, from, &header, payload),
+            MessageType::Response => self.handle_response(now, arrived, from, header, payload),
+            MessageType::Drop => self.handle_drop(now, header),
+            MessageType::Ack => self.handle_ack(from, header),
+            MessageType::Event => self.handle_event(now, from, header, payload),
             MessageType::Request
             | MessageType::Feedback
             | MessageType::RaftRequest

@@ -58,7 +58,7 @@ pub struct Reassembler {
 
 type Serial = u64;
 
-/// Effect of a packet.
+/// Effect of one of several packets of a message.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the large variant is the usual one, and a box would allocate for it")]
 pub(crate) enum Progress {
@@ -112,7 +112,10 @@ impl Reassembler {
         header: &Header,
         payload: &[u8],
     ) -> Result<Option<Message>, Reject> {
-        match self.advance(now, from, header, payload)? {
+        if header.first && header.last {
+            return Ok(Some(Message::of(header, self.pass_through(header, payload)?)));
+        }
+        match self.assemble(now, from, header, payload)? {
             Progress::Complete(message, _) => Ok(Some(message)),
             Progress::Started | Progress::Partial | Progress::Copy => Ok(None),
         }
@@ -166,24 +169,14 @@ impl Reassembler {
 
 /// Assembly of packets.
 impl Reassembler {
-    #[inline]
-    pub(crate) fn advance(
+    /// Adds one of several packets to its message.
+    pub(crate) fn assemble(
         &mut self,
         now: Instant,
         from: Address,
         header: &Header,
         body: &[u8],
     ) -> Result<Progress, Reject> {
-        if header.first && header.last {
-            let body = self.pass_through(header, body)?;
-            let Header { kind, policy, rid, extensions, .. } = *header;
-            return Ok(Progress::Complete(Message { kind, policy, rid, extensions, body }, now));
-        }
-        self.assemble(now, from, header, body)
-    }
-
-    /// Adds one of several packets to its message.
-    fn assemble(&mut self, now: Instant, from: Address, header: &Header, body: &[u8]) -> Result<Progress, Reject> {
         let piece = Piece { header, body };
         let key = Key::new(from, header);
         let serial = match self.by_key.get(&key) {
@@ -204,7 +197,7 @@ impl Reassembler {
     }
 
     /// Checks a message of one packet, and returns a copy of its body.
-    fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
+    pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
         if body.len() > self.limits.message_max && body.len() > self.limits.len_max(header) {
             return Err(Reject::MessageTooLong { len: body.len(), limit: self.limits.len_max(header) });
         }

@@ -176,12 +176,13 @@ impl Server {
             Ok(packet) => packet,
             Err(error) => return self.reject(error.into()),
         };
-        let header = match Header::parse(&packet) {
-            Ok(header) => header,
+        let parsed = Header::parse(&packet);
+        let header = match parsed {
+            Ok(ref header) => header,
             Err(error) => return self.reject(error.into()),
         };
         match header.kind {
-            MessageType::Request => self.handle_request(via, from, &header, packet.payload()),
+            MessageType::Request => self.handle_request(via, from, header, packet.payload()),
             MessageType::Feedback => self.handle_feedback(from, packet.payload()),
             MessageType::Response
             | MessageType::Ack
@@ -327,41 +328,57 @@ impl Server {
                 return;
             }
         }
-        let is_part = !(header.first && header.last);
-        if is_part && via == Via::Unicast {
+        if header.first && header.last {
+            return match self.reassembler.pass_through(header, body) {
+                Ok(body) => {
+                    self.deliver(IncomingRequest { from, via, began: self.now, message: Message::of(header, body) })
+                }
+                Err(reject) => self.refuse(via, from, header, reject),
+            };
+        }
+        if via == Via::Unicast {
             self.unicast_part = Some((from, header.rid));
         }
-        match self.reassembler.advance(self.now, from, header, body) {
+        match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
                 // A client sends each packet to the group first, so that copy completes the request.
-                let has_unicast = is_part && self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
+                let has_unicast = self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
                 let via = if has_unicast && message.extensions.session.is_some() { Via::Unicast } else { via };
-                self.acknowledged.complete((from, header.rid));
-                if self.push_event(ServerEvent::Request(IncomingRequest { from, via, began, message })) {
-                    self.counters.requests_received += 1;
-                }
+                self.deliver(IncomingRequest { from, via, began, message });
             }
             Ok(Progress::Started | Progress::Copy) if header.wants_ack() => self.shake_hands(via, from, header),
             Ok(Progress::Started | Progress::Copy | Progress::Partial) => {}
-            Err(reject) => {
-                self.reject(reject);
-                // Only the receiver of such a copy may be able to answer, whichever copy it has
-                // refused first.
-                let asks_again = via == Via::Unicast && header.first && header.extensions.session.is_some();
-                let limit = match reject {
-                    Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => Some(limit),
-                    Reject::RestOfTooLong if asks_again => Some(self.reassembler.limits().message_max),
-                    _ => None,
-                };
-                if let Some(limit) = limit {
-                    self.counters.requests_refused_too_long += 1;
-                    if self.too_long.len() < TOO_LONG_MAX {
-                        let Header { kind, policy, rid, extensions, .. } = *header;
-                        let head = MessageHead { kind, policy, rid, extensions };
-                        self.too_long.push_back(TooLongRequest { from, via, head, limit });
-                    }
-                }
-            }
+            Err(reject) => self.refuse(via, from, header, reject),
+        }
+    }
+
+    /// Queues a complete request for the caller. It is inlined, because each call would copy the
+    /// request.
+    #[inline(always)]
+    fn deliver(&mut self, request: IncomingRequest) {
+        self.acknowledged.complete((request.from, request.message.rid));
+        if self.admit_event(request.message.body.len()) {
+            self.counters.requests_received += 1;
+            self.events.push_back(ServerEvent::Request(request));
+        }
+    }
+
+    /// Counts a rejected packet of a request, and reports the request if it is too long.
+    fn refuse(&mut self, via: Via, from: Address, header: &Header, reject: Reject) {
+        self.reject(reject);
+        // Only the receiver of such a copy may be able to answer, whichever copy it has refused
+        // first.
+        let asks_again = via == Via::Unicast && header.first && header.extensions.session.is_some();
+        let limit = match reject {
+            Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => limit,
+            Reject::RestOfTooLong if asks_again => self.reassembler.limits().message_max,
+            _ => return,
+        };
+        self.counters.requests_refused_too_long += 1;
+        if self.too_long.len() < TOO_LONG_MAX {
+            let Header { kind, policy, rid, extensions, .. } = *header;
+            let head = MessageHead { kind, policy, rid, extensions };
+            self.too_long.push_back(TooLongRequest { from, via, head, limit });
         }
     }
 
@@ -385,7 +402,8 @@ impl Server {
         match via {
             Via::Unicast => self.acknowledge(from, rid, &extensions),
             Via::Group => {
-                if self.push_event(ServerEvent::Handshake { from, rid, extensions }) {
+                if self.admit_event(0) {
+                    self.events.push_back(ServerEvent::Handshake { from, rid, extensions });
                     self.counters.handshakes_received += 1;
                 }
             }
@@ -395,7 +413,8 @@ impl Server {
     fn handle_feedback(&mut self, from: Address, payload: &[u8]) {
         match Feedback::parse(payload) {
             Ok(feedback) => {
-                if self.push_event(ServerEvent::Feedback { from, feedback }) {
+                if self.admit_event(0) {
+                    self.events.push_back(ServerEvent::Feedback { from, feedback });
                     self.counters.feedback_received += 1;
                 }
             }
@@ -403,10 +422,10 @@ impl Server {
         }
     }
 
-    /// Queues an event and returns whether there was room for it.
-    #[inline]
-    fn push_event(&mut self, event: ServerEvent) -> bool {
-        let bytes = self.events_bytes.saturating_add(event.bytes());
+    /// Takes room for an event with a body of `len` bytes, which the caller then queues. Returns
+    /// `false` if there is none.
+    fn admit_event(&mut self, len: usize) -> bool {
+        let bytes = self.events_bytes.saturating_add(len);
         let full = self.events.len() >= self.config.events_max
             || bytes > self.config.events_bytes_max && !self.events.is_empty();
         if full {
@@ -414,7 +433,6 @@ impl Server {
             return false;
         }
         self.events_bytes = bytes;
-        self.events.push_back(event);
         true
     }
 

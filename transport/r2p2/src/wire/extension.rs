@@ -287,10 +287,10 @@ impl Extensions {
         }
     }
 
-    /// Parses the extensions. Those of a usual request or response need no loop, because they have
-    /// the order in which [`emit`](Self::emit) writes them.
+    /// Parses the extensions of a usual request or response without a loop: they have the order in
+    /// which [`emit`](Self::emit) writes them. Returns `None` for any others.
     #[inline]
-    pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
+    pub(super) fn parse_usual(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
         let usual = Self {
             session: take(&mut rest, SESSION).map(session_of),
@@ -301,11 +301,11 @@ impl Extensions {
             key: take(&mut rest, KEY).and_then(key_of),
             ..Self::default()
         };
-        if rest.is_empty() { Ok(usual) } else { Self::parse_any(raw) }
+        rest.is_empty().then_some(usual)
     }
 
     /// Parses any extensions in any order.
-    fn parse_any(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
+    pub(super) fn parse(raw: RawExtensions<'_>) -> Result<Self, ParseError> {
         let mut extensions = Self::default();
         let mut seen = 0u16;
         for extension in raw {
@@ -445,6 +445,7 @@ pub(super) const fn timing_offset(header: &[u8]) -> Option<usize> {
     if has_timing { Some(AT + PREFIX_LEN) } else { None }
 }
 
+#[inline]
 fn u64_at(value: &[u8; SESSION_LEN], at: usize) -> u64 {
     let mut bytes = [0; 8];
     bytes.copy_from_slice(&value[at..at + 8]);

@@ -69,17 +69,21 @@ impl Header {
     /// # Errors
     ///
     /// [`ParseError`] if an extension is malformed, unknown in its value, or repeated.
-    #[inline]
     pub fn parse<T: AsRef<[u8]>>(packet: &Packet<T>) -> Result<Self, ParseError> {
-        Ok(Self {
+        let with = |extensions| Self {
             kind: packet.kind(),
             policy: packet.policy(),
             first: packet.is_first(),
             last: packet.is_last(),
             rid: packet.rid(),
             order: packet.order(),
-            extensions: Extensions::parse(packet.raw_extensions())?,
-        })
+            extensions,
+        };
+        let raw = packet.raw_extensions();
+        match Extensions::parse_usual(raw.clone()) {
+            Some(extensions) => Ok(with(extensions)),
+            None => Extensions::parse(raw).map(with),
+        }
     }
 
     /// Returns the number of bytes that [`emit`](Self::emit) writes.
