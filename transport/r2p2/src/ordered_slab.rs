@@ -46,7 +46,7 @@ impl<T> OrderedSlab<T> {
     }
 
     /// Adds a value at the end.
-    #[inline]
+    #[inline(always)]
     pub fn push_back(&mut self, value: T) -> Handle {
         let at = self.take_slot();
         self.link_back(at);

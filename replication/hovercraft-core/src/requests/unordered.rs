@@ -153,7 +153,7 @@ impl UnorderedSet {
     }
 
     /// Counts a request that enters the set, and numbers its stay.
-    #[inline]
+    #[inline(always)]
     fn begin_stay(&mut self, at: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) -> Waiting {
         self.stays += 1;
         self.counts.add(head.key, 1);
@@ -188,6 +188,7 @@ impl UnorderedSet {
     }
 
     /// The request, if it is in the set.
+    #[inline]
     pub fn get(&self, identity: &Digest) -> Option<&Waiting> {
         self.by_identity.get(identity).map(|handle| self.waiting.get(*handle))
     }
@@ -197,7 +198,7 @@ impl UnorderedSet {
     }
 
     /// Removes and returns the request, because it has a log entry now.
-    #[inline]
+    #[inline(always)]
     pub fn take(&mut self, identity: &Digest) -> Option<Waiting> {
         let handle = self.by_identity.remove(identity)?;
         let Waiting { head, body, .. } = self.waiting.get(handle);

@@ -54,7 +54,7 @@ impl ReplyCache {
     }
 
     /// Removes a reply, and returns the write to which it belongs.
-    #[inline]
+    #[inline(always)]
     pub(super) fn remove(&mut self, handle: Handle) -> Written {
         let cached = self.replies.remove(handle);
         self.bytes.remove(cached.owner, cost(&cached.body));
