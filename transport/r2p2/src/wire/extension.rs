@@ -287,15 +287,18 @@ impl Extensions {
         }
     }
 
-    /// Parses the extensions of a usual request or response without a loop: they have the order in
-    /// which [`emit`](Self::emit) writes them. Returns `None` for any others.
+    /// Parses the extensions of a usual request or response without a loop. They have the order of
+    /// [`emit`](Self::emit), except that a gateway puts *forwarded* first. `None` for any others.
     #[inline]
     pub(super) fn parse_usual(raw: RawExtensions<'_>) -> Option<Self> {
         let mut rest = raw.rest;
         let usual = Self {
+            forwarded: take(&mut rest, FORWARDED).map(forwarded_of),
             session: take(&mut rest, SESSION).map(session_of),
             timing: take(&mut rest, TIMING).map(timing_of),
             entry_index: take(&mut rest, ENTRY_INDEX).map(u64::from_be_bytes),
+            digest: take(&mut rest, DIGEST).map(u128::from_be_bytes).map(Digest),
+            no_handshake: take::<0>(&mut rest, NO_HANDSHAKE).is_some(),
             epoch: take(&mut rest, EPOCH).map(u64::from_be_bytes),
             cluster: take(&mut rest, CLUSTER).map(u64::from_be_bytes),
             key: take(&mut rest, KEY).and_then(key_of),
@@ -334,10 +337,7 @@ impl Extensions {
                 self.status = Some(ReplyStatus::from_wire(*status).ok_or(ParseError::UnknownStatus(*status))?);
             }
             DIGEST => self.digest = Some(Digest(u128::from_be_bytes(value.try_into().map_err(|_| bad)?))),
-            FORWARDED => {
-                let Some((&client, &[hop])) = value.split_first_chunk() else { return Err(bad) };
-                self.forwarded = Some(Forwarded { client: Address::from_bytes(client), hop });
-            }
+            FORWARDED => self.forwarded = Some(forwarded_of(value.try_into().map_err(|_| bad)?)),
             NO_HANDSHAKE | ADMIN if !value.is_empty() => return Err(bad),
             NO_HANDSHAKE => self.no_handshake = true,
             ADMIN => self.admin = true,
@@ -426,6 +426,11 @@ fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
 #[inline]
 fn session_of(value: [u8; SESSION_LEN]) -> Session {
     Session { client: u64_at(&value, 0), seq: u64_at(&value, 8), first_unacked: u64_at(&value, 16) }
+}
+
+#[inline]
+fn forwarded_of([client @ .., hop]: [u8; FORWARDED_LEN]) -> Forwarded {
+    Forwarded { client: Address::from_bytes(client), hop }
 }
 
 /// Decodes a key. Messages of nodes and network roles are sealed too, without the key of a client.
