@@ -76,6 +76,7 @@ impl Bench<'_> {
             warm_up: Duration::ZERO,
             duration: Duration::from_secs(3600),
             operations_max: Some(self.load.operations.records),
+            repeats_unsent: true,
             silence_max: Some(SILENCE_MAX),
             ..self.options(system, Pace::Closed { window: 8 })
         };

@@ -124,6 +124,9 @@ pub struct Options {
     pub duration: Duration,
     /// Number of operations after which the run stops early.
     pub operations_max: Option<u64>,
+    /// Whether an operation is submitted again if it has waited in its client for too long, and was
+    /// never sent. Only `silence_max` ends such a run if the system answers nothing.
+    pub repeats_unsent: bool,
     /// Time after which the run fails if operations end without any reply. `None` for runs that
     /// measure outages or overload.
     pub silence_max: Option<Duration>,
@@ -149,6 +152,7 @@ impl Options {
             warm_up: Duration::ZERO,
             duration,
             operations_max: None,
+            repeats_unsent: false,
             silence_max: None,
             seed: 0,
             cores: Vec::new(),
@@ -405,6 +409,25 @@ mod tests {
             Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
         let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
         assert!(matches!(ended, Err(GeneratorError::Silent { obstacle: Obstacle::NoNode, .. })), "{ended:?}");
+    }
+
+    /// The cluster is silent, so no session opens and no operation is sent.
+    #[test]
+    fn operations_that_were_never_sent_can_be_repeated_until_the_limit_of_silence() {
+        use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+
+        let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let mut config = ClusterConfig::local(1, &LocalPorts::default());
+        (config.insecure, config.fan_out) = (true, FanOut::Unicast);
+        config.nodes[0].requests = silent.local_addr().expect("a bound socket has an address").into();
+        let mut client = config.client_options();
+        client.give_up = Duration::from_millis(10);
+        let once =
+            options(Target::Cluster(Box::new(client)), Pace::Closed { window: 1 }, Duration::ZERO, LONG, Some(2));
+        let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
+        assert_eq!(load(once.clone()).expect("the load runs").measured.total.refused, 2);
+        let repeated = load(Options { repeats_unsent: true, silence_max: Some(Duration::from_millis(100)), ..once });
+        assert!(matches!(repeated, Err(GeneratorError::Silent { .. })), "{repeated:?}");
     }
 
     /// Options of three clients on two threads.

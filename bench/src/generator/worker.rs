@@ -55,7 +55,16 @@ struct LogicalClient {
     timeout: Instant,
     /// Whether the core may have new output.
     touched: bool,
-    waiting: AHashMap<Ticket, (InFlight, Option<(Kind, Bytes)>)>,
+    waiting: AHashMap<Ticket, Waiting>,
+}
+
+/// An operation that its client has not ended yet.
+struct Waiting {
+    operation: InFlight,
+    /// Request to send after the reply.
+    then: Option<(Kind, Bytes)>,
+    /// The submitted request, if it is to be repeated when it was never sent.
+    again: Option<(Kind, Bytes)>,
 }
 
 impl<'a> Worker<'a> {
@@ -174,12 +183,13 @@ impl<'a> Worker<'a> {
             {
                 budget -= 1;
                 let request = requests.draw();
+                let again = self.shared.options.repeats_unsent.then(|| (request.kind, request.body.clone()));
                 let client = &mut self.clients[due.client];
                 match client.core.submit(now, request.kind, request.body) {
                     Ok(ticket) => {
                         client.touched = true;
                         let operation = self.load.submitted(due, now).in_class(requests.class());
-                        client.waiting.insert(ticket, (operation, request.then));
+                        client.waiting.insert(ticket, Waiting { operation, then: request.then, again });
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
                     Err(error) => return Err(GeneratorError::Submit(error)),
@@ -221,7 +231,7 @@ impl<'a> Worker<'a> {
 
     fn done(&mut self, now: Instant, index: usize, completion: Completion, requests: &mut dyn Requests) {
         let client = &mut self.clients[index];
-        let Some((operation, then)) = client.waiting.remove(&completion.ticket) else { return };
+        let Some(Waiting { operation, then, again }) = client.waiting.remove(&completion.ticket) else { return };
         if let Some(from) = completion.from {
             *self.replies.entry(from).or_default() += 1;
             (self.replied, self.silent_since, self.silent) = (now, None, None);
@@ -232,10 +242,16 @@ impl<'a> Worker<'a> {
                 self.silent = Some(GeneratorError::Silent { silence, obstacle });
             }
         }
-        if let (Outcome::Ok(_), Some((kind, body))) = (&completion.outcome, then)
-            && let Ok(ticket) = client.core.submit(now, kind, body)
+        let (next, then) = match completion.outcome {
+            Outcome::Ok(_) => (then, None),
+            Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => (again, then),
+            _ => (None, None),
+        };
+        if let Some((kind, body)) = next
+            && let Ok(ticket) = client.core.submit(now, kind, body.clone())
         {
-            client.waiting.insert(ticket, (operation, None));
+            let again = self.shared.options.repeats_unsent.then_some((kind, body));
+            client.waiting.insert(ticket, Waiting { operation, then, again });
             return;
         }
         requests.ended(&Ended { sent: operation.sent(), at: now, outcome: &completion.outcome });
