@@ -48,6 +48,8 @@ pub(super) enum News {
     Refused { parts: Parts, reply: Vec<u8> },
     /// The parts had no effect, and are to be sent again.
     Repeat(Parts),
+    /// The service may not have learnt that these connections have ended or were reset.
+    LeavesLost(Vec<u64>),
     /// The parts may or may not have been executed. Their connections end with this error.
     Unknown { parts: Parts, error: String },
     /// Messages of the service are missing. The connections that await any end with this error.
@@ -59,8 +61,8 @@ pub(super) enum News {
 struct Sent {
     is_write: bool,
     parts: Parts,
-    /// Whether a part tells the service that a connection has ended.
-    has_leave: bool,
+    /// The connections whose part tells the service that they have ended or were reset.
+    leaves: Vec<u64>,
     load: Load,
     /// Estimated bytes of the replies.
     output_len: usize,
@@ -164,7 +166,7 @@ impl Link {
         self.stalled_since = None;
         // The session may outlive the outage, so the service still has to learn which connections
         // have ended.
-        for (ticket, _) in self.in_flight.iter().filter(|(_, sent)| !sent.has_leave) {
+        for (ticket, _) in self.in_flight.iter().filter(|(_, sent)| sent.leaves.is_empty()) {
             self.client.cancel(*ticket);
         }
         let mut parts = Parts::new();
@@ -236,7 +238,7 @@ impl Link {
                 sent.parts.reserve_exact(count);
             }
             sent.is_write = is_write;
-            sent.has_leave |= matches!(part.job, Job::Leave);
+            sent.leaves.extend(matches!(part.job, Job::Leave).then_some(part.connection));
             sent.load += load;
             sent.output_len += part.output_len;
             sent.parts.push((part.connection, load.commands));
@@ -281,7 +283,10 @@ impl Link {
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<News>> {
         let mut news = Vec::new();
         for completion in self.client.poll()? {
-            if let Some(sent) = self.complete(completion.ticket, &completion.outcome, now)? {
+            if let Some(mut sent) = self.complete(completion.ticket, &completion.outcome, now)? {
+                if !sent.leaves.is_empty() && is_transient(&completion.outcome) {
+                    news.push(News::LeavesLost(std::mem::take(&mut sent.leaves)));
+                }
                 news.push(self.conclude(sent, completion.outcome));
             }
         }
@@ -363,6 +368,11 @@ impl Link {
         self.in_flight.values().for_each(|sent| in_flight += sent.load);
         assert_eq!((waiting, in_flight), (self.group.waiting(), self.group.in_flight()));
     }
+}
+
+/// Whether a request has failed only because it has waited for too long.
+fn is_transient(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) | Outcome::Unknown)
 }
 
 fn load(part: &Part) -> Load {
@@ -472,6 +482,17 @@ mod tests {
         assert!(matches!(&news, Some(News::Refused { parts, .. }) if parts == &[(1, 1)]), "{news:?}");
         link.check();
         assert_eq!(link.without_messages(), [2].into());
+    }
+
+    #[test]
+    fn the_end_of_a_connection_that_the_client_has_not_sent_is_reported() {
+        let (mut link, _node) = link();
+        link.queue(part(1, "incr"));
+        link.leave(2);
+        link.flush(START).unwrap();
+        link.client.cancel(*link.in_flight.keys().next().unwrap());
+        let news = link.receive(START).unwrap();
+        assert!(matches!(&news[..], [News::LeavesLost(ids), News::Refused { .. }] if ids == &[2]), "{news:?}");
     }
 
     #[test]

@@ -245,6 +245,14 @@ impl FrontEnd {
                 parts.into_iter().for_each(|(id, replies)| self.complete(id, replies, &reply.repeat(replies)));
             }
             News::Repeat(parts) => parts.into_iter().for_each(|(id, _)| self.complete(id, 0, b"")),
+            // A connection that still exists has sent RESET, and gets an error for it.
+            News::LeavesLost(ids) => {
+                for id in ids {
+                    if !self.change(id, |_| {}) {
+                        self.links[link].leave(id);
+                    }
+                }
+            }
             News::Unknown { parts, error } => parts.into_iter().for_each(|(id, _)| self.abandon(id, &error)),
             // The clients of the closed connections connect and subscribe again.
             News::MessagesLost { error } => {
