@@ -335,6 +335,11 @@ impl Default for Limits {
 }
 
 impl NodeConfig {
+    /// Time after its entry for which a follower is expected to have the body of a request.
+    pub(crate) fn bodies_kept_for(&self) -> Duration {
+        self.limits.unordered.age_max.saturating_sub(self.timing.order_age_max)
+    }
+
     /// Whether the nodes share a secret. Only then do they distrust clients and the aggregator.
     pub fn has_keys(&self) -> bool {
         self.digest_key != DigestKey::default()

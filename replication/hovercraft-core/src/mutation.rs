@@ -430,6 +430,20 @@ mutations! {
         "Heartbeats and votes leave behind the other datagrams of their batch";
     OnlyAcknowledgementsHeard "only-acknowledgements-heard" "§7.7"
         "A leader stops its heartbeats although other packets of its followers arrive";
+    BacklogUnlimited "backlog-unlimited" "§9"
+        "A slow service gets as many requests in advance as a fast one";
+    LateRequestsExecuted "late-requests-executed" "§9"
+        "A node takes requests whose clients give up before the service reaches them";
+    WaitingReadRepeated "waiting-read-repeated" "§7.8"
+        "An unreplicated node executes each copy of a read that waits";
+    LaggingFollowerIgnored "lagging-follower-ignored" "§7.2"
+        "Clients leave no room for a follower that falls further behind";
+    StallsRoundedUp "stalls-rounded-up" "§7.3"
+        "A stall counts with all ticks that it contains, however short it was";
+    DeposedLeaderForgets "deposed-leader-forgets" "§7.3"
+        "A leader that was replaced during a stall is as impatient as before";
+    OldBodiesFetched "old-bodies-fetched" "§7.2"
+        "A follower that catches up fetches the bodies that the leader sends anyway";
     BusyTakenForStuck "busy-taken-for-stuck" "§7.7"
         "A leader hands over because an entry takes long on every node";
     OverloadTakenForDeafness "overload-taken-for-deafness" "§7.1"
@@ -745,6 +759,13 @@ impl Mutation {
                 | Self::AnyPacketLeads
                 | Self::HeartbeatsQueued
                 | Self::OnlyAcknowledgementsHeard
+                | Self::BacklogUnlimited
+                | Self::LateRequestsExecuted
+                | Self::WaitingReadRepeated
+                | Self::LaggingFollowerIgnored
+                | Self::StallsRoundedUp
+                | Self::DeposedLeaderForgets
+                | Self::OldBodiesFetched
                 | Self::BusyTakenForStuck
                 | Self::OverloadTakenForDeafness
                 | Self::HeartbeatCopiesLate

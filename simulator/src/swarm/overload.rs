@@ -125,14 +125,9 @@ impl Overload {
     fn setup(&self, options: &Options) -> Setup {
         let mut setup = Setup::new(options.seed, self.clients, Duration::ZERO);
         (setup.client_distance, setup.follower_distance) = (self.client_distance, self.follower_distance);
-        // A node without a log executes every copy of a read, and its queue has no bound.
         let has_log = options.mode != Mode::Unreplicated;
-        (setup.kind, setup.datagram_time) = (if has_log { self.kind } else { Kind::Write }, Duration::ZERO);
-        // In mode `raft` the first full link is that from the leader to its followers. Neither a mark
-        // nor a client's round trip shows that queue.
-        let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
-        let mode = if is_narrow && options.mode == Mode::Raft { Mode::Hovercraft } else { options.mode };
-        let world = &mut setup.world;
+        (setup.kind, setup.datagram_time) = (self.kind, Duration::ZERO);
+        let (mode, world) = (options.mode, &mut setup.world);
         (world.checks, world.collect, world.unicast) = (true, true, options.unicast);
         world.nodes = if has_log { options.nodes.min(3) } else { 1 };
         if world.nodes == 1 {

@@ -83,6 +83,16 @@ impl PendingAppends {
         has_room
     }
 
+    /// Drops the Appends that have waited since before `oldest`, and do not bring all their bodies.
+    pub fn drop_without_bodies(&mut self, oldest: Instant) {
+        let lacks_body =
+            |append: &Append| append.entries.0.iter().any(|item| item.body.is_none() && item.entry.needs_body());
+        let stale = self.held.iter().filter(|(_, (at, append))| *at < oldest && lacks_body(append));
+        for prev in stale.map(|(prev, _)| *prev).collect::<Vec<_>>() {
+            self.take(prev);
+        }
+    }
+
     fn is_overfull(&self) -> bool {
         let PendingAppendLimits { count_max, entries_max, bytes_max, .. } = self.limits;
         self.held.len() > count_max || self.entries > entries_max || self.bytes > bytes_max

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use r2p2::wire::Mark;
 use r2p2::{Digest, Instant};
@@ -41,6 +42,9 @@ const HINT_LAG_MAX: u64 = RequestIndex::SPAN as u64 / 2;
 
 /// Maximum number of gaps that a follower reports again after a heartbeat.
 const GAPS_MAX: usize = 16;
+
+/// Interval at which a follower looks for pending Appends that are too old.
+const SWEEP_EVERY: Duration = Duration::from_millis(100);
 
 /// State of a node as a follower.
 #[derive(Debug)]
@@ -79,6 +83,8 @@ struct InTerm {
     searched_lens: VecDeque<(LogIndex, usize)>,
     /// Sum of these numbers.
     searched_len: usize,
+    /// When to look for pending Appends that are too old.
+    sweep_at: Instant,
     /// Highest commit index that a notice of this term has announced.
     notice: LogIndex,
     /// The last AggCommit of this term that this node could not verify. It is kept for another
@@ -350,7 +356,14 @@ impl Follower {
     }
 
     /// Keeps an Append until an earlier one or a body arrives. If too many wait, it is dropped.
+    ///
+    /// The leader sends old entries again with their bodies. So old Appends without bodies leave,
+    /// or this node would fetch each of these bodies too.
     fn hold(&mut self, now: Instant, term: Term, append: Append, out: &mut Outbox) {
+        if now >= self.term.sweep_at && !mutated!(OldBodiesFetched) {
+            self.term.sweep_at = now + SWEEP_EVERY;
+            self.pending.drop_without_bodies(now - self.config.bodies_kept_for());
+        }
         out.counters_mut().appends_deferred += 1;
         if !self.pending.hold(now, term, append) {
             out.counters_mut().appends_dropped_full += 1;

@@ -10,6 +10,7 @@
 //!
 //! | evidence in a period | bottleneck |
 //! |---|---|
+//! | Most requests report a queue in the network, and most have no mark. | link |
 //! | The leader orders requests at once. They wait in its socket or for its service. | processor |
 //! | Requests wait for room among the entries in flight. | the resource for which those entries wait longest |
 //! | The nodes have no queue, and clients see one in the network. | link |
@@ -48,6 +49,8 @@ const SLOWED_PERCENT: u64 = 1;
 /// Minimum share of the requests that report a full link, in percent. One client behind a narrow
 /// link of its own does not overload a busy group.
 const FULL_LINK_PERCENT: u64 = 10;
+/// Share of the requests whose reports of a full link outweigh a lower share of marks, in percent.
+const MOST_PERCENT: u64 = 50;
 
 /// The waits of requests and entries on this node, and the bottlenecks of the last periods.
 #[derive(Debug)]
@@ -199,6 +202,7 @@ impl Load {
             count >= REQUESTS_MIN && count * 100 >= (counts.received - period.counts.received) * percent
         };
         let slowed = counts.slowed - period.counts.slowed;
+        let reports = counts.over_full_link - period.counts.over_full_link;
         // A group that executes nothing has failed, however many requests it refuses.
         let found = if at.pending.is_none() || at.applied == period.applied {
             None
@@ -206,11 +210,16 @@ impl Load {
             // A disk may be the longest stage although it keeps up, because it takes whole batches.
             let has_room = period.slowed_by_stalls * 2 < slowed;
             let waits_here = self.own.socket + service >= TARGET_DELAY / 4;
-            let bottleneck =
-                if has_room && waits_here { Bottleneck::Processor } else { self.longest_wait(commit, service, raft) };
+            // A full link releases requests in bursts, so a few of them wait in the node too.
+            let bottleneck = if is_frequent(reports, MOST_PERCENT) && !is_frequent(slowed, MOST_PERCENT) {
+                Bottleneck::Link
+            } else if has_room && waits_here {
+                Bottleneck::Processor
+            } else {
+                self.longest_wait(commit, service, raft)
+            };
             Some((bottleneck, WEIGHT_OF_MARKS))
         } else {
-            let reports = counts.over_full_link - period.counts.over_full_link;
             is_frequent(reports, FULL_LINK_PERCENT).then_some((Bottleneck::Link, WEIGHT_OF_REPORTS))
         };
         self.followers.clear();
@@ -332,6 +341,18 @@ mod tests {
         let reported = |count| verdicts(6, true, |_, counters| counters.requests_over_full_link += count);
         assert_eq!(reported(99), [None; 6]);
         assert_eq!(reported(100)[4..], [None, Some(Bottleneck::Link)]);
+    }
+
+    #[test]
+    fn reports_of_most_requests_outweigh_a_few_marks() {
+        let verdict = |(reports, marks)| {
+            verdicts(3, true, |_, counters| {
+                counters.requests_over_full_link += reports;
+                counters.requests_marked += marks;
+            })[2]
+        };
+        let expected = [Bottleneck::Link, Bottleneck::Processor, Bottleneck::Processor].map(Some);
+        assert_eq!([(500, 499), (499, 10), (1000, 500)].map(verdict), expected);
     }
 
     #[test]

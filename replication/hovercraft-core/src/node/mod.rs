@@ -326,6 +326,9 @@ impl Node {
             // leader may be waiting in its sockets.
             if now.since(self.next_tick) >= self.config.timing.tick {
                 self.election.note_missed_tick();
+                if self.leader.is_some() {
+                    self.election.note_stall_as_leader(now.since(self.next_tick));
+                }
             }
             self.next_tick = now + self.config.timing.tick;
             self.tick(now);
@@ -459,6 +462,7 @@ impl Node {
         self.reads.forget_questions();
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, before.0, leader.time(now));
+            self.election.note_stall_as_leader(now.since(self.next_tick));
         }
         if raft.is_leader() {
             self.follower.drop_pending();
@@ -575,7 +579,8 @@ impl Node {
         let has_passed = self.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
         let mark = self.execution.backlog_mut().mark(now, head.key, arrival.queued, has_passed);
         self.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
-        self.reads.take((arrival.began, mark), head, body, self.execution.applied(), &mut self.out);
+        let capacity = self.execution.backlog_mut().capacity(reads::WORK_MAX);
+        self.reads.take((arrival.began, mark), head, body, (self.execution.applied(), capacity), &mut self.out);
     }
 
     /// Takes a request into the unordered set, unless it is a copy of one that this node knows.
@@ -606,13 +611,19 @@ impl Node {
         }
     }
 
-    /// Executes a request in mode `unreplicated`, unless the applier has a whole window of them.
+    /// Executes a request in mode `unreplicated`, unless it is a copy of a waiting read, or the
+    /// applier has too much work.
     fn execute_alone(&mut self, now: Instant, arrival: Arrival, head: &RequestHead, body: Bytes) {
         if now >= arrival.deadline && !mutated!(GivenUpOrdered) {
             self.out.counters_mut().requests_refused_given_up += 1;
             return self.intake.forwarders_mut().finished(head);
         }
-        if self.execution.is_window_full() {
+        if self.execution.has_read(head) {
+            return self.out.counters_mut().requests_duplicate += 1;
+        }
+        if self.execution.is_window_full()
+            || now < arrival.deadline && !self.execution.is_in_time(now, arrival.deadline)
+        {
             self.out.counters_mut().requests_refused_full += 1;
             return self.intake.refuse(head, &mut self.out);
         }
@@ -897,6 +908,7 @@ impl Node {
         }
         self.check_time_of_day(now);
         let Some(leader) = &mut self.leader else { return };
+        leader.watch_catching_up(now, self.replica.raft());
         let successor = leader.watch_for_deafness(now, &mut self.election, self.replica.raft(), &mut self.out);
         self.hand_over(now, successor);
         let Some(leader) = &mut self.leader else { return };
@@ -1150,7 +1162,7 @@ impl Node {
         if index <= self.execution.applied() || !self.takes_input() {
             return;
         }
-        let answered = self.execution.handle_applied(index);
+        let answered = self.execution.handle_applied(now, index);
         if self.is_unreplicated() {
             return;
         }

@@ -37,6 +37,10 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 /// those that the applier has.
 const READS_MAX: usize = 1024;
 
+/// Maximum time that the applier needs for the direct reads of a node. It executes no entry
+/// meanwhile, so a longer time would look like a service that hangs.
+pub(super) const WORK_MAX: Duration = Duration::from_millis(100);
+
 /// The direct reads of a node, and on a leader the questions for places.
 #[derive(Debug)]
 pub(super) struct Reads {
@@ -127,21 +131,21 @@ impl Reads {
     }
 
     /// Takes a read that was sent to this node alone, and has arrived `at` that time. If too many
-    /// wait, it is counted and dropped.
+    /// wait, it is counted and dropped. The applier executes `capacity` reads in [`WORK_MAX`].
     pub(super) fn take(
         &mut self,
         (at, mark): (Instant, Mark),
         request: RequestHead,
         body: Bytes,
-        applied: LogIndex,
+        (applied, capacity): (LogIndex, usize),
         out: &mut Outbox,
     ) {
         self.executed(applied);
-        // Only a later entry frees the bytes of executed reads, and in an idle group only a read
+        // Only a later entry frees the room of executed reads, and in an idle group only a read
         // causes one.
-        let is_idle = self.is_idle(applied);
-        let bytes_max = if is_idle { usize::MAX } else { self.config.limits.window_bytes_max };
-        if self.add(Read { request, body, at, mark }, bytes_max) {
+        let busy_limits = (capacity.min(READS_MAX), self.config.limits.window_bytes_max);
+        let limits = if self.is_idle(applied) { (READS_MAX, usize::MAX) } else { busy_limits };
+        if self.add(Read { request, body, at, mark }, limits) {
             out.counters_mut().direct_reads_received += 1;
         } else {
             out.counters_mut().direct_reads_dropped_full += 1;
@@ -302,9 +306,9 @@ impl Reads {
     }
 
     /// Adds a read. Returns false if there is no room.
-    fn add(&mut self, read: Read, bytes_max: usize) -> bool {
+    fn add(&mut self, read: Read, (count_max, bytes_max): (usize, usize)) -> bool {
         let (key, bytes) = (read.request.key, read.body.len());
-        if !self.counts.admits(key, 1, READS_MAX) || !self.bytes.admits(key, bytes, bytes_max) {
+        if !self.counts.admits(key, 1, count_max) || !self.bytes.admits(key, bytes, bytes_max) {
             return false;
         }
         self.counts.add(key, 1);
@@ -367,9 +371,9 @@ mod tests {
     fn reads_count_towards_the_limit_until_they_are_executed_or_expired() {
         let mut reads = Reads::new(&Parts::new(|_| {}).config);
         for at in 0..READS_MAX as u64 {
-            assert!(reads.add(read(at), usize::MAX));
+            assert!(reads.add(read(at), (READS_MAX, usize::MAX)));
         }
-        assert!(!reads.add(read(0), usize::MAX));
+        assert!(!reads.add(read(0), (READS_MAX, usize::MAX)));
         reads.expire(Instant::from_nanos(24));
         assert_eq!(reads.queue().len, READS_MAX - 24);
         let fresh = std::mem::take(&mut reads.fresh);
@@ -382,14 +386,18 @@ mod tests {
         );
         reads.executed(8);
         assert_eq!((reads.counts.total(), reads.bytes.total()), (0, 0));
-        assert!(reads.add(read(1), 16) && reads.add(read(1), 16) && !reads.add(read(1), 16));
+        assert!(
+            reads.add(read(1), (READS_MAX, 16))
+                && reads.add(read(1), (READS_MAX, 16))
+                && !reads.add(read(1), (READS_MAX, 16))
+        );
     }
 
     /// A follower that has asked its first question, for one read.
     fn asking() -> (Parts, Reads) {
         let mut parts = Parts::following(|_| {});
         let mut reads = Reads::new(&parts.config);
-        reads.add(read(0), usize::MAX);
+        reads.add(read(0), (READS_MAX, usize::MAX));
         reads.request_place(START, parts.replica.raft(), &mut parts.out);
         assert!(matches!(parts.sent()[..], [(To::Member(2), Message::ReadIndex(ReadIndex { number: 1, .. }))]));
         (parts, reads)
@@ -398,7 +406,7 @@ mod tests {
     #[test]
     fn a_second_question_waits_until_the_first_counts_as_lost() {
         let (mut parts, mut reads) = asking();
-        reads.add(read(0), usize::MAX);
+        reads.add(read(0), (READS_MAX, usize::MAX));
         for (millis, questions) in [(1, 0), (2, 1)] {
             reads.request_place(at(millis), parts.replica.raft(), &mut parts.out);
             assert_eq!(parts.sent().len(), questions);

@@ -4,9 +4,11 @@
 //! An entry stays in its queue until it is committed, executed and reported. With a distant majority
 //! or slow disks, many entries are on that way without waiting for the replier. So the bound of each
 //! queue is a [`Window`]. It grows while entries take no longer than on an idle path, and shrinks to
-//! [`QUEUE_MIN`] when they wait.
+//! [`QUEUE_MIN`] when they wait. The queues of a slow service are shorter still
+//! ([`Repliers::limit_work`]).
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use r2p2::congestion::{InFlight, PathDelay, Window, WindowLimits};
 use r2p2::{Address, Instant};
@@ -19,6 +21,9 @@ use crate::id::{LogIndex, NodeId};
 
 /// Number of entries that the queue of a replier holds at first and at least, unless B is lower.
 pub const QUEUE_MIN: usize = 32;
+
+/// Maximum time that the service needs for the entries in one queue, beyond the time of a commit.
+const WORK_MAX: Duration = Duration::from_millis(50);
 
 /// How the leader chooses the replier among the eligible nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -37,6 +42,8 @@ pub struct Repliers {
     choice: ReplierChoice,
     /// B: maximum number of entries per replier that it has not reported as applied.
     queue_max: usize,
+    /// Maximum number of entries per replier that the speed of the service allows.
+    work_max: usize,
     queues: Vec<Queue>,
     /// Number of followers in step at the last [`Self::measure`].
     in_step: usize,
@@ -132,7 +139,16 @@ impl Repliers {
     /// Creates empty queues for `nodes`.
     pub fn new(nodes: impl IntoIterator<Item = NodeId>, choice: ReplierChoice, queue_max: usize, seed: u64) -> Self {
         let queues = nodes.into_iter().map(|node| Queue::new(node, queue_max)).collect();
-        Self { choice, queue_max, queues, in_step: 0, chosen: 0, run: None, rng: SmallRng::seed_from_u64(seed) }
+        Self {
+            choice,
+            queue_max,
+            work_max: usize::MAX,
+            queues,
+            in_step: 0,
+            chosen: 0,
+            run: None,
+            rng: SmallRng::seed_from_u64(seed),
+        }
     }
 
     /// Replaces the set of nodes that answer. The entries of a removed node are dropped, and their
@@ -161,7 +177,10 @@ impl Repliers {
         writer: Option<Address>,
         eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
-        let room = |queue: &Queue| (queue.owed.len() < queue.bound || mutated!(QueueUnbounded)) && eligible(queue.node);
+        let work_max = self.work_max;
+        let room = |queue: &Queue| {
+            (queue.owed.len() < queue.bound.min(work_max) || mutated!(QueueUnbounded)) && eligible(queue.node)
+        };
         let idle = self.queues.iter().all(|queue| queue.owed.is_empty());
         let run = self.run.filter(|run| !idle && Some(run.client) == writer && run.len < RUN_MAX);
         let picked = match self.choice {
@@ -214,6 +233,17 @@ impl Repliers {
         self.queues.iter_mut().for_each(|queue| queue.measure(now, commit));
     }
 
+    /// Limits each queue to 50 ms of work. `capacity` returns how many requests the service
+    /// executes in a time.
+    ///
+    /// An ordered entry is always executed. With 32 entries of 10 ms for each of three nodes, every
+    /// answer would take a second, and so would each keep-alive.
+    #[inline]
+    pub fn limit_work(&mut self, capacity: impl FnOnce(Duration) -> usize) {
+        let commit = self.queues.iter().find_map(|queue| queue.commit_delay.base());
+        self.work_max = capacity(WORK_MAX + commit.unwrap_or_default());
+    }
+
     /// Removes the entries from `index` on, because their proposal was dropped.
     pub fn retract(&mut self, index: LogIndex) {
         for queue in &mut self.queues {
@@ -257,8 +287,6 @@ impl Repliers {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use r2p2::client::Outcome;
+use hovercraft_core::Mode;
+use r2p2::client::{Kind, Outcome, Route};
 use simulator::overload::{Experiment, Pace, Setup};
-use simulator::registers::Request::Add;
-use simulator::{Registers, Scenario};
+use simulator::registers::Request::{Add, Get};
+use simulator::{Party, Registers, Scenario};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -113,4 +114,61 @@ pub(crate) fn clients_slow_down_for_a_queue_in_the_network() {
     let mut setup = Setup { len: 1_200, ..Setup::new(1, 4, Duration::ZERO) };
     (setup.world.nodes, setup.world.network.bandwidth) = (1, Some(20_000_000));
     assert_short_queue(setup, 1_200.0);
+}
+
+/// Turns a setup into that of an unreplicated node.
+fn alone(mut setup: Setup) -> Setup {
+    (setup.world.nodes, setup.world.node.mode, setup.world.client.fan_out) = (1, Mode::Unreplicated, Route::Sticky);
+    setup
+}
+
+/// §9 [each request is ordered just before its deadline, and none is answered in time]
+///
+/// The service needs 25 ms, and 300 clients offer 18 times as much as it can do. They give up after
+/// a second, so even their longest pauses leave an overload. The nodes need the first
+/// requests to learn how slow the service is.
+#[test]
+pub(crate) fn a_slow_service_answers_hundreds_of_clients_in_time() {
+    let mut writes = Setup::new(1, 300, 25 * MS);
+    writes.world.client.give_up = 1000 * MS;
+    let mut direct_reads = Setup { kind: Kind::Read, ..writes.clone() };
+    direct_reads.world.client.direct_reads = true;
+    let unreplicated = alone(Setup { kind: Kind::Read, ..writes.clone() });
+    for (setup, capacity) in [(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)] {
+        let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(18.0 * capacity))]);
+        experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
+        experiment.offer(&flows, 2500 * MS);
+        let (start, mut unready) = (experiment.world().now(), None);
+        for _ in 0..15 {
+            experiment.offer(&flows, 100 * MS);
+            let world = experiment.world();
+            let status = |id| Some(world.node(id)?.status(world.local_now(Party::Node(id))));
+            unready = unready.or((1..=world.hosts()).find_map(|id| status(id)?.unready()));
+        }
+        let measured = experiment.measure(&(start..experiment.world().now()), 0);
+        println!("{measured}");
+        assert!(measured.goodput() > 0.7 * capacity, "{measured}");
+        assert_eq!((unready, experiment.elections()), (None, 0));
+    }
+}
+
+/// §7.8 [a queue of reads multiplies itself]
+///
+/// A read takes longer than several timeouts of its client. Its first answer is lost.
+#[test]
+pub(crate) fn an_unreplicated_node_executes_a_waiting_read_once() {
+    let setup = Scenario::cluster(1).with(|config| {
+        (config.node.mode, config.client.fan_out) = (Mode::Unreplicated, Route::Sticky);
+    });
+    let mut s = setup.registers();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    s.host_mut(1).settings_mut().service_time = 100 * MS;
+    let (copies, lost) = (s.watch("request"), s.lose("*").from(1));
+    s.client(0).begin(Get(1));
+    s.run_for(110 * MS);
+    s.stop(&lost);
+    s.client(0).end(1);
+    s.run_for(1000 * MS);
+    assert!(copies.hits() > 2, "{}", copies.hits());
+    assert_eq!(s.applier(1).expect("the node runs").counters().reads_executed, 2);
 }

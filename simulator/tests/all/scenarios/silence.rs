@@ -62,6 +62,33 @@ pub(crate) fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     }
 }
 
+/// §7.3: three times such a stall is below the short limit, although some contain three ticks.
+#[test]
+pub(crate) fn stalls_of_11_ms_do_not_delay_the_failover() {
+    let (mut s, [old, ..]) = cluster(|_| {});
+    for _ in 0..5 {
+        stall(&mut s, &[old], 11);
+        load(&mut s, 20);
+    }
+    s.pause(old);
+    s.client(1).begin(Add(1, 1));
+    s.client(1).end_within(38 * MS, 1);
+}
+
+/// §7.3 [each long read on the network thread moves the leader]
+#[test]
+pub(crate) fn long_operations_move_the_leader_only_once() {
+    let (mut s, [first, ..]) = cluster(|_| {});
+    let term = s.term(first);
+    for _ in 0..4 {
+        load(&mut s, 250);
+        let leader = s.leader().expect("a node leads");
+        stall(&mut s, &[leader], 70);
+    }
+    load(&mut s, 20);
+    assert_eq!(s.term(first), term + 1);
+}
+
 /// §7.3: the first pause of a leader is tolerated if it is shorter than the short limit.
 #[test]
 fn a_first_pause_of_33_ms_causes_no_suspicion() {

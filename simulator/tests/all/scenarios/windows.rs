@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome};
+use simulator::overload::{self, Experiment, Pace};
 use simulator::{NetworkConfig, Party, Scenario, WorldConfig};
 
 const MS: Duration = Duration::from_millis(1);
@@ -147,7 +148,34 @@ pub(crate) fn a_node_that_catches_up_leaves_room_for_clients() {
     share_a_narrow_link(&mut s, leader, away);
 }
 
-/// §7.4: the same holds for a snapshot.
+/// §7.2 [a node that restarts under load never catches up]
+///
+/// Clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s. The
+/// clients must keep a part of their rate while it catches up, and get all of it back afterwards.
+#[test]
+pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
+    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
+    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(1000.0))]);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    let away = leader % 3 + 1;
+    experiment.world_mut().kill(away);
+    experiment.offer(&flows, 3000 * MS);
+    experiment.world_mut().start(away);
+    let second = |_| {
+        let span = experiment.offer(&flows, 1000 * MS);
+        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
+    };
+    let seconds: Vec<_> = (0..11).map(second).collect();
+    println!("answers, and entries behind: {seconds:?}");
+    assert!(seconds.iter().all(|(answered, _)| *answered > 80));
+    assert!(seconds[9..].iter().all(|(answered, behind)| *answered > 450 && *behind < 50));
+    assert_eq!(experiment.elections(), 0);
+}
+
+/// §7.4: a snapshot leaves room for clients too.
 #[test]
 pub(crate) fn a_snapshot_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);

@@ -111,7 +111,7 @@ impl Election {
         Self {
             config: Arc::clone(config),
             leader: None,
-            patience: Patience::default(),
+            patience: Patience::new(config.timing.tick),
             heard_at: Instant::ZERO,
             overdue_at: None,
             alive: BTreeSet::new(),
@@ -147,7 +147,7 @@ impl Election {
     pub(super) fn note_leader_alive(&mut self, now: Instant, from: MemberId, term: Term, out: &mut Outbox) {
         let heard = Some((term, from));
         if self.leader == heard {
-            self.patience.confirmed();
+            self.patience.confirmed(now.since(self.heard_at));
             if self.is_suspected {
                 out.counters_mut().leader_suspicions_withdrawn += 1;
             }
@@ -165,7 +165,7 @@ impl Election {
         if replica.raft().is_leader() {
             self.alive.extend((!mutated!(OnlyAcknowledgementsHeard)).then_some(from));
         } else if replica.raft().leader() == Some(from) && !mutated!(OnlyHeartbeatsHeard) {
-            self.patience.heard();
+            self.patience.heard(now.since(self.heard_at));
             (self.heard_at, self.overdue_at) = (now, None);
             replica.excuse_leader();
         }
@@ -181,13 +181,18 @@ impl Election {
         self.patience.missed_tick();
     }
 
+    /// Notes that the tick of this node is overdue by the time `stalled`, while it led.
+    pub(super) fn note_stall_as_leader(&mut self, stalled: Duration) {
+        self.patience.stalled_as_leader(stalled);
+    }
+
     /// Counts the silence of the leader, at every tick of a follower. Returns whether it has
     /// reached the usual limit.
     pub(super) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.patience.tick() && !mutated!(SilenceTolerated);
         let may_suspect = raft.leader().is_some() && raft.is_voter();
         let short_limit = self.patience.reached_short_limit().filter(|_| may_suspect && !mutated!(SilenceTolerated));
-        self.overdue_at = short_limit.map(|ticks| self.heard_at + self.config.timing.tick * ticks);
+        self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
         is_too_long && may_suspect
     }
 
@@ -210,10 +215,10 @@ impl Election {
     ) -> bool {
         let (Self { patience, alive, .. }, membership) = (self, replica.raft().membership());
         if membership.is_quorum(&has_acknowledged) {
-            patience.confirmed();
+            patience.confirmed(Duration::MAX);
             alive.clear();
         } else if membership.is_quorum(|id| has_acknowledged(id) || alive.contains(&id)) {
-            patience.heard();
+            patience.heard(Duration::MAX);
             alive.clear();
         }
         let is_too_long =

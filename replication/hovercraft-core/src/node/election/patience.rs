@@ -14,7 +14,10 @@
 //! A leader tolerates the silence of its followers up to the usual limit.
 //!
 //! The follower counts silence in its own ticks. Ticks that it has missed are not made up for, so a
-//! process that did not run concludes nothing from its own absence.
+//! process that did not run concludes nothing from its own absence. A stall counts only as long as
+//! it has lasted by the clock too, because 11 ms may contain three ticks of 5 ms.
+
+use std::time::Duration;
 
 use crate::config::Timing;
 
@@ -42,6 +45,8 @@ const MEMORY: u32 = 2000;
 /// The silence of a leader, and how much of it is tolerated.
 #[derive(Debug)]
 pub(super) struct Patience {
+    /// Length of a tick.
+    tick: Duration,
     /// Ticks since the last packet of the leader.
     silent: u32,
     /// Ticks since the leader has last shown that it leads.
@@ -56,42 +61,53 @@ pub(super) struct Patience {
     age: u32,
 }
 
-/// The longest silence and the longest stall of a period, in ticks.
+/// The longest silence of a period in ticks, and its longest stall.
 #[derive(Clone, Copy, Debug, Default)]
 struct Longest {
     silence: u32,
-    stall: u32,
-}
-
-impl Default for Patience {
-    fn default() -> Self {
-        // Nothing is known about the machine yet, so the usual limit is a little above its minimum.
-        let first = Longest { silence: TICKS_MAX / FACTOR / 4, stall: 0 };
-        Self { silent: 0, unconfirmed: 0, awaited: None, shaky: 0, longest: [first, Longest::default()], age: 0 }
-    }
+    stall: Duration,
 }
 
 impl Patience {
+    /// Creates the patience of a node that has heard no leader yet.
+    pub(super) fn new(tick: Duration) -> Self {
+        // Nothing is known about the machine yet, so the usual limit is a little above its minimum.
+        let first = Longest { silence: TICKS_MAX / FACTOR / 4, stall: Duration::ZERO };
+        Self { tick, silent: 0, unconfirmed: 0, awaited: None, shaky: 0, longest: [first, Longest::default()], age: 0 }
+    }
+
     /// Notes that a new leader is heard. The silence before its election does not count.
     pub(super) fn begin(&mut self) {
         (self.silent, self.unconfirmed, self.awaited) = (0, 0, None);
     }
 
-    /// Notes that the same leader shows again that it leads, by a heartbeat or an Append.
-    pub(super) fn confirmed(&mut self) {
-        self.heard();
+    /// Notes that the same leader shows again that it leads, by a heartbeat or an Append. By the
+    /// clock, its silence has `lasted` so long.
+    pub(super) fn confirmed(&mut self, lasted: Duration) {
+        self.heard(lasted);
         self.unconfirmed = 0;
     }
 
     /// Notes any other packet of the leader. It ends the silence, but such packets keep a leader in
     /// office for at most [`TICKS_MAX`] ticks. A node that has stopped leading sends them too.
-    pub(super) fn heard(&mut self) {
+    pub(super) fn heard(&mut self, lasted: Duration) {
         let awaited = self.awaited.take().unwrap_or(0);
         if self.silent > 0 {
             let Longest { silence, stall } = &mut self.longest[0];
             *silence = self.silent.max(*silence);
-            *stall = awaited.max(self.silent.saturating_sub(HEARTBEAT_GAP)).max(*stall);
+            let counted = self.tick * awaited.max(self.silent.saturating_sub(HEARTBEAT_GAP));
+            *stall = if mutated!(StallsRoundedUp) { counted } else { counted.min(lasted) }.max(*stall);
             self.silent = 0;
+        }
+    }
+
+    /// Notes that this node has `stalled` for so long while it led, for example during a long read.
+    /// If it was replaced meanwhile, its successor may stall as long, and no other node has learnt
+    /// that. A stall that no limit would tolerate is a failure, and teaches nothing.
+    pub(super) fn stalled_as_leader(&mut self, stalled: Duration) {
+        if stalled < self.tick * TICKS_MAX && !mutated!(DeposedLeaderForgets) {
+            let Longest { silence, stall } = &mut self.longest[0];
+            (*silence, *stall) = ((*silence).max(stalled.div_duration_f64(self.tick) as u32), stalled.max(*stall));
         }
     }
 
@@ -129,13 +145,14 @@ impl Patience {
         self.silent >= longest.saturating_mul(FACTOR).max(TICKS_MIN) || self.is_exhausted()
     }
 
-    /// Returns the short limit in ticks, if it applies and the silence has reached it.
-    pub(super) fn reached_short_limit(&self) -> Option<u32> {
-        let longest = if mutated!(StallsForgotten) { 0 } else { self.longest[0].stall.max(self.longest[1].stall) };
-        let limit = longest.saturating_mul(SHORT_FACTOR).max(SHORT_TICKS_MIN);
+    /// Returns the short limit, if it applies and the silence has as many whole ticks.
+    pub(super) fn reached_short_limit(&self) -> Option<Duration> {
+        let longest =
+            if mutated!(StallsForgotten) { Duration::ZERO } else { self.longest[0].stall.max(self.longest[1].stall) };
+        let limit = longest.saturating_mul(SHORT_FACTOR).max(self.tick * SHORT_TICKS_MIN);
         let is_owed = self.awaited.is_some_and(|ticks| ticks >= HEARTBEAT_GAP) && !mutated!(WaitingRequestsIgnored);
         let is_steady = self.shaky == 0 || mutated!(OwnStallsIgnored);
-        (is_owed && is_steady && self.silent >= limit).then_some(limit)
+        (is_owed && is_steady && self.tick * self.silent.saturating_add(1) > limit).then_some(limit)
     }
 }
 
@@ -143,25 +160,27 @@ impl Patience {
 mod tests {
     use super::*;
 
+    const TICK: Duration = Duration::from_millis(5);
+
     /// The number of ticks after which a silence is too long.
     fn limit(patience: &mut Patience) -> u32 {
-        patience.confirmed();
+        patience.confirmed(Duration::MAX);
         (1..).find(|_| patience.tick()).expect("the limit is bounded")
     }
 
     fn heard_every(patience: &mut Patience, silence: u32, ticks: u32) {
-        patience.confirmed();
+        patience.confirmed(Duration::MAX);
         for _ in 0..ticks / silence {
             for _ in 0..silence {
                 assert!(!patience.tick());
             }
-            patience.confirmed();
+            patience.confirmed(Duration::MAX);
         }
     }
 
     #[test]
     fn a_leader_that_was_silent_for_long_gets_more_time_for_a_while() {
-        let mut patience = Patience::default();
+        let mut patience = Patience::new(TICK);
         heard_every(&mut patience, 2, 2 * MEMORY);
         heard_every(&mut patience, 8, 8);
         heard_every(&mut patience, 2, MEMORY);
@@ -173,7 +192,7 @@ mod tests {
 
     #[test]
     fn each_false_alarm_raises_the_limit_up_to_its_maximum() {
-        let mut patience = Patience::default();
+        let mut patience = Patience::new(TICK);
         heard_every(&mut patience, 2, 2 * MEMORY);
         let silence = limit(&mut patience);
         assert!(limit(&mut patience) > 3 * silence);
@@ -194,14 +213,14 @@ mod tests {
 
     #[test]
     fn the_short_limit_needs_a_request_that_has_waited_for_a_heartbeat_gap() {
-        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut Patience::default(), idle));
+        let limits = [0, 4, 5, 100].map(|idle| limit_under_load(&mut Patience::new(TICK), idle));
         assert_eq!(limits, [7, 7, 8, 20]);
     }
 
     #[test]
     fn stalls_raise_the_short_limit_for_a_while_and_gaps_between_heartbeats_do_not() {
         for (silence, has_request, expected) in [(3, false, 7), (2, true, 7), (3, true, 9), (8, false, 15)] {
-            let mut patience = Patience::default();
+            let mut patience = Patience::new(TICK);
             if has_request {
                 patience.await_append();
             }
@@ -215,9 +234,20 @@ mod tests {
     }
 
     #[test]
+    fn a_deposed_leader_learns_from_its_stall_unless_no_limit_tolerates_that() {
+        for (ticks, expected) in
+            [(0, SHORT_TICKS_MIN), (10, 30), (TICKS_MAX - 1, TICKS_MAX), (TICKS_MAX, SHORT_TICKS_MIN)]
+        {
+            let mut patience = Patience::new(TICK);
+            patience.stalled_as_leader(TICK * ticks);
+            assert_eq!(limit_under_load(&mut patience, 0), expected);
+        }
+    }
+
+    #[test]
     fn a_missed_tick_suspends_the_short_limit() {
         for (since, expected) in [(0, 20), (SHAKY_TICKS - 8, 8), (SHAKY_TICKS - 7, 7)] {
-            let mut patience = Patience::default();
+            let mut patience = Patience::new(TICK);
             patience.missed_tick();
             heard_every(&mut patience, 1, since);
             assert_eq!(limit_under_load(&mut patience, 0), expected);
@@ -226,9 +256,9 @@ mod tests {
 
     #[test]
     fn other_packets_replace_heartbeats_up_to_the_maximum() {
-        let mut patience = Patience::default();
+        let mut patience = Patience::new(TICK);
         let is_too_long = |_: &u32| {
-            patience.heard();
+            patience.heard(Duration::MAX);
             patience.tick()
         };
         assert_eq!((1..1000).find(is_too_long), Some(TICKS_MAX));

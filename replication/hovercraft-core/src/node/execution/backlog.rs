@@ -3,6 +3,9 @@
 //! A request waits in three places: in its socket, in the leader's queue, and behind the work that
 //! the applier has. The last wait lies in the future when the request is marked, so the wait of the
 //! oldest unanswered request stands in for it.
+//!
+//! The backlog also measures the *pace* of the applier: its time for one request. Work that the
+//! applier has can no longer be dropped, so the node limits that work by its duration.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,6 +24,16 @@ const BUSY: u64 = 8;
 /// Number of requests in a standing queue after which the counts of their keys are halved.
 const SHARES_OVER: u32 = 512;
 
+/// Number of requests that the applier may always be given, in addition to two for each worker.
+const CAPACITY_MIN: u64 = 4;
+
+/// Number of requests over which the pace is averaged.
+const PACE_OVER: u64 = 32;
+
+/// Pace in nanoseconds to which one round can raise that of a fast service. Beyond it, a round
+/// quadruples the pace at most, so that one pause of the process does not look like a slow service.
+const PACE_STEP: u64 = 50_000;
+
 /// The work that the applier has not finished, and whether the node has a standing queue.
 #[derive(Debug)]
 pub(crate) struct Backlog {
@@ -31,6 +44,12 @@ pub(crate) struct Backlog {
     /// The value of `requests` before the present round.
     before: u64,
     busy: u64,
+    capacity_min: u64,
+    /// The end of the last round that is executed, and the number of requests up to it.
+    executed: (Instant, u64),
+    /// Time that the applier needs for one request, in nanoseconds. It is too low while the applier
+    /// is often idle.
+    pace: u64,
     queue: StandingQueue,
     /// Number of the latest requests that have met the queue, by client key and in all.
     shares: (BTreeMap<u32, u32>, u32),
@@ -43,6 +62,8 @@ struct Round {
     last: LogIndex,
     /// Number of the requests before the round.
     before: u64,
+    /// Number of the requests up to the entry `last`. The direct reads of the round come behind it.
+    until: u64,
 }
 
 impl Backlog {
@@ -53,6 +74,9 @@ impl Backlog {
             requests: 0,
             before: 0,
             busy,
+            capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
+            executed: (Instant::ZERO, 0),
+            pace: 0,
             queue: StandingQueue::default(),
             shares: Default::default(),
         }
@@ -65,21 +89,47 @@ impl Backlog {
     }
 
     /// Ends a round. `answered` is its last entry behind which this node owes an answer. The applier
-    /// may defer other rounds, so their age says nothing.
+    /// may defer other rounds, so their age says nothing. The round ends with so many direct
+    /// `reads`.
     #[inline]
-    pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>) {
+    pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
+        let until = self.requests;
+        self.requests += reads;
         let before = std::mem::replace(&mut self.before, self.requests);
         if let Some(last) = answered.filter(|last| self.rounds.back().is_none_or(|round| round.last < *last)) {
-            self.rounds.push_back(Round { at: now, last, before });
+            self.rounds.push_back(Round { at: now, last, before, until });
         }
     }
 
     /// Forgets the rounds up to the entry `index`, which is executed.
     #[inline]
-    pub(super) fn applied(&mut self, index: LogIndex) {
-        while self.rounds.front().is_some_and(|round| round.last <= index) {
+    pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
+        let Some(first) = self.rounds.front().filter(|round| round.last <= index) else { return };
+        let (began, before) = (self.executed.0.max(first.at), self.executed.1);
+        while let Some(round) = self.rounds.front().filter(|round| round.last <= index) {
+            self.executed = (now, round.until);
             self.rounds.pop_front();
         }
+        let (count, took) = (self.executed.1 - before, now.as_nanos().saturating_sub(began.as_nanos()));
+        let mean = (self.pace * PACE_OVER.saturating_sub(count) + took) / count.max(PACE_OVER);
+        self.pace = mean.min(4 * self.pace + PACE_STEP);
+    }
+
+    /// Number of requests that the applier executes in this time, and at least a few.
+    #[inline]
+    pub(crate) fn capacity(&self, time: Duration) -> usize {
+        let time = if mutated!(BacklogUnlimited) { u64::MAX } else { time.as_nanos() as u64 };
+        usize::try_from((time / self.pace.max(1)).max(self.capacity_min)).unwrap_or(usize::MAX)
+    }
+
+    /// Time that a client must have left for a request behind so many others. It is twice their
+    /// duration, because the pace varies. A few requests are no queue, and need no time.
+    #[inline]
+    pub(crate) fn time_needed(&self, requests: u64) -> Duration {
+        if requests < self.capacity_min || mutated!(LateRequestsExecuted) {
+            return Duration::ZERO;
+        }
+        Duration::from_nanos(self.pace.saturating_mul(2 * requests))
     }
 
     /// Time for which the oldest unanswered request has waited for the applier.
@@ -132,13 +182,28 @@ mod tests {
         let mut backlog = Backlog::new(&Parts::new(|config| config.workers = 2).config);
         for (index, requests) in [(5, 5), (11, 6)] {
             backlog.add(requests);
-            backlog.end_round(at(index), Some(index));
+            backlog.end_round(at(index), Some(index), 0);
         }
         assert_eq!(backlog.wait(at(50)), Duration::ZERO);
         backlog.add(1);
         assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
-        backlog.applied(5);
+        backlog.applied(at(50), 5);
         assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_capacity_follows_a_slow_service_and_not_one_pause() {
+        let (mut backlog, mut now) = (Backlog::new(&Parts::new(|_| {}).config), 0);
+        let mut capacity_after = |(index, millis)| {
+            backlog.add(50);
+            backlog.end_round(at(now), Some(index), 0);
+            now += millis;
+            backlog.applied(at(now), index);
+            backlog.capacity(Duration::from_millis(50))
+        };
+        let capacities: Vec<_> =
+            (1..).zip([1000, 1, 100, 100, 100, 100, 1000, 1000]).map(&mut capacity_after).collect();
+        assert_eq!(capacities, [1000, 2500, 384, 87, 25, 25, 6, CAPACITY_MIN as usize]);
     }
 
     #[test]

@@ -9,6 +9,7 @@
 mod backlog;
 mod divergence;
 mod lag;
+mod reads_alone;
 mod replay;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -21,6 +22,7 @@ use r2p2::wire::Mark;
 pub(super) use self::backlog::Backlog;
 use self::divergence::Divergence;
 use self::lag::Lag;
+use self::reads_alone::ReadsAlone;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use super::output::{Outbox, StopReason};
@@ -31,7 +33,7 @@ use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::Log;
-use crate::log::entry::{Entry, EntryKind};
+use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::message::StateHash;
 use crate::requests::unordered::Arrival;
 use crate::service::{Descriptor, Misfit};
@@ -66,6 +68,7 @@ pub(super) struct Execution {
     /// replier.
     owed: VecDeque<LogIndex>,
     backlog: Backlog,
+    reads_alone: ReadsAlone,
     lag: Lag,
     divergence: Divergence,
     replay: Replay,
@@ -90,6 +93,7 @@ impl Execution {
             installing: None,
             owed: VecDeque::new(),
             backlog: Backlog::new(config),
+            reads_alone: ReadsAlone::default(),
             lag: Lag::default(),
             divergence: Divergence::new(config),
             replay: Replay::new(config),
@@ -112,6 +116,16 @@ impl Execution {
         self.dispatched - self.applied >= self.config.limits.window_entries_max as u64
     }
 
+    /// Whether the applier probably reaches a further request before the `deadline` of its client.
+    pub(super) fn is_in_time(&self, now: Instant, deadline: Instant) -> bool {
+        now + self.backlog.time_needed(self.dispatched - self.applied) < deadline
+    }
+
+    /// Whether the applier of an unreplicated node has another copy of this read.
+    pub(super) fn has_read(&self, head: &RequestHead) -> bool {
+        self.reads_alone.contains(head)
+    }
+
     /// The work that the applier has not finished, which decides the marks of requests.
     pub(super) fn backlog_mut(&mut self) -> &mut Backlog {
         &mut self.backlog
@@ -119,10 +133,9 @@ impl Execution {
 
     /// Ends a round of work for the applier, which has included this number of direct reads.
     pub(super) fn end_round(&mut self, now: Instant, reads: usize) {
-        self.backlog.add(reads as u64);
         // The applier reports no reads. It executes them behind the entries that it has.
         let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().copied() };
-        self.backlog.end_round(now, answered.filter(|index| *index > self.applied));
+        self.backlog.end_round(now, answered.filter(|index| *index > self.applied), reads as u64);
     }
 
     /// Index of the snapshot that the applier is installing.
@@ -168,11 +181,12 @@ impl Execution {
 
     /// Notes that the applier has executed the entries up to `index`. Returns how many of them this
     /// node has answered.
-    pub(super) fn handle_applied(&mut self, index: LogIndex) -> usize {
+    pub(super) fn handle_applied(&mut self, now: Instant, index: LogIndex) -> usize {
         assert!(index <= self.dispatched, "the applier executes only entries that it was given");
         self.applied = index;
         self.handle_installed(index);
-        self.backlog.applied(index);
+        self.backlog.applied(now, index);
+        self.reads_alone.applied(index);
         let mut answered = 0;
         while self.owed.front().is_some_and(|owed| *owed <= index) {
             self.owed.pop_front();
@@ -326,7 +340,8 @@ impl Execution {
             entry.mark = self.backlog.mark(now, entry.request.key, arrival.queued, false);
             out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
             self.backlog.add(1);
-            self.backlog.end_round(now, Some(self.dispatched));
+            self.backlog.end_round(now, Some(self.dispatched), 0);
+            self.reads_alone.add(self.dispatched, &entry);
         }
         let (index, received) = (self.dispatched, arrival.began);
         out.apply(Work::Apply(Committed { index, entry, body, received, replayed: false }));
@@ -625,7 +640,7 @@ mod tests {
         parts.extend(blanks(3));
         assert_eq!(entries(parts.commit()), [(1, false), (2, false)]);
         assert!(parts.execution.is_window_full());
-        parts.execution.handle_applied(1);
+        parts.execution.handle_applied(START, 1);
         assert_eq!(entries(parts.commit()), [(3, false)]);
     }
 
@@ -645,7 +660,7 @@ mod tests {
         parts.execution = Execution::new(&parts.config, parts.replica.raft().log());
         parts.log_request(2, 1);
         assert_eq!(entries(parts.commit()), [(1, true), (2, false)]);
-        assert_eq!(parts.execution.handle_applied(2), 1, "the number of answers");
+        assert_eq!(parts.execution.handle_applied(START, 2), 1, "the number of answers");
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub(super) struct CatchUp {
     arrived_sent: Instant,
     /// Round trip of that Append.
     round_trip: Option<Duration>,
+    /// When an Append has last met a standing queue, or was missing in a gap.
+    congested_at: Option<Instant>,
     /// When each gap was last repaired, by its last index.
     repairs: BTreeMap<LogIndex, Instant>,
 }
@@ -67,6 +69,7 @@ impl CatchUp {
             highest: 0,
             arrived_sent: Instant::ZERO,
             round_trip: None,
+            congested_at: None,
             repairs: BTreeMap::new(),
         }
     }
@@ -94,6 +97,11 @@ impl CatchUp {
     /// Latest round trip of an Append, or zero if none has arrived.
     pub(super) fn round_trip(&self) -> Duration {
         self.round_trip.unwrap_or_default()
+    }
+
+    /// When an Append has last met a standing queue, or was missing in a gap.
+    pub(super) fn congested_at(&self) -> Option<Instant> {
+        self.congested_at
     }
 
     /// The index before the first entry in flight; `None` if no Append is in flight.
@@ -128,6 +136,9 @@ impl CatchUp {
         let named = self.flying.binary_search_by_key(&arrived, |sent| sent.last).ok().map(|at| self.flying[at]);
         let timed = named.filter(|sent| !sent.is_repeated);
         let queue = timed.map_or(Queueing::None, |sent| Queueing::observe(&mut self.path, now, now.since(sent.at)));
+        if let Queueing::Standing(_) = queue {
+            self.congested_at = Some(now);
+        }
         let end = matched.max(named.map_or(0, |sent| sent.last));
         let count = self.flying.partition_point(|sent| sent.last <= end);
         for sent in self.flying.drain(..count) {
@@ -159,6 +170,7 @@ impl CatchUp {
 
     /// Shrinks the window for an Append in a gap.
     pub(super) fn lost(&mut self, now: Instant, append: &Append) {
+        self.congested_at = Some(now);
         self.flow.lost(now, self.arrived_sent, append.encoded_len());
     }
 

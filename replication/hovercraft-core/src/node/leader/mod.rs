@@ -15,6 +15,7 @@
 mod aggregation;
 mod catch_up;
 mod health;
+mod leeway;
 mod orderer;
 mod reach;
 mod replicator;
@@ -227,6 +228,7 @@ impl Leader {
         let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
         let (entries, is_stalled) =
             self.orderer.next_batch(now, at, (&self.replicator, raft), intake, execution.backlog_mut(), bodies);
+        self.orderer.follow_service(execution.backlog_mut(), at.last + entries.len() as u64 - at.applied);
         out.counters_mut().ordering_stalls += u64::from(is_stalled);
         (!entries.is_empty()).then_some(entries)
     }
@@ -386,6 +388,11 @@ impl Leader {
         };
         replicator.replicate(now, time, is_awaited, aggregation, raft, out);
         aggregation.report_persisted(raft, applied, peers, out);
+    }
+
+    /// Decides at every tick whether clients must leave room for a follower that catches up.
+    pub(super) fn watch_catching_up(&mut self, now: Instant, raft: &Consensus) {
+        self.orderer.leeway_mut().tick(now, raft.log().last(), self.replicator.lagging(now, raft.log()));
     }
 
     /// Repeats the entries that were not acknowledged in time.

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
+use super::leeway::Leeway;
 use super::replicator::Replicator;
 use crate::collections::fair_queue::FairQueue;
 use crate::config::NodeConfig;
@@ -31,6 +33,9 @@ pub(crate) struct Orderer {
     by_hint: BTreeSet<Digest>,
     window: ByteWindow,
     repliers: Repliers,
+    /// Time that a client must have left for a request behind the last batch.
+    time_needed: Duration,
+    leeway: Leeway,
 }
 
 /// The state of the log when a batch is made.
@@ -66,7 +71,15 @@ impl Orderer {
         for waiting in bodies.unordered().in_arrival_order().filter(|_| !mutated!(WaitingForgotten)) {
             pending.push_sized(waiting.head.key, waiting.body.len(), (waiting.head.identity, waiting.stay));
         }
-        Self { config: Arc::clone(config), pending, by_hint: BTreeSet::new(), window: ByteWindow::default(), repliers }
+        Self {
+            config: Arc::clone(config),
+            pending,
+            by_hint: BTreeSet::new(),
+            window: ByteWindow::default(),
+            repliers,
+            time_needed: Duration::ZERO,
+            leeway: Leeway::default(),
+        }
     }
 
     /// Number of requests in the queue. Some of them may have left the unordered set already.
@@ -84,6 +97,19 @@ impl Orderer {
         &mut self.repliers
     }
 
+    /// The room that clients leave for a follower that catches up.
+    pub(super) fn leeway_mut(&mut self) -> &mut Leeway {
+        &mut self.leeway
+    }
+
+    /// Adapts the next batch to the speed of the service, which has yet to execute `unapplied`
+    /// entries.
+    #[inline]
+    pub(super) fn follow_service(&mut self, backlog: &Backlog, unapplied: u64) {
+        self.repliers.limit_work(|time| backlog.capacity(time));
+        self.time_needed = backlog.time_needed(unapplied);
+    }
+
     /// Queues a request. A Hint is remembered only with its request, and forgotten when that is
     /// ordered or dropped.
     pub(crate) fn push(&mut self, Queued { key, identity, stay, len }: Queued, is_by_hint: bool) {
@@ -96,8 +122,8 @@ impl Orderer {
     /// Drops requests from the front of the queue that have left the unordered set, those of
     /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
     ///
-    /// It also drops those whose client has given up (§9), but they stay in the unordered set. [A
-    /// Hint that was under way brings the request back, without its deadline.]
+    /// It also drops those that are [too late](Self::is_late) (§9), but they stay in the unordered
+    /// set. [A Hint that was under way brings the request back, without its deadline.]
     pub(crate) fn drop_unorderable(
         &mut self,
         now: Instant,
@@ -109,7 +135,7 @@ impl Orderer {
         let age_max = self.config.timing.order_age_max;
         while let Some((identity, stay)) = self.pending.get(0).copied() {
             let waiting = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay);
-            if let Some(given_up) = waiting.filter(|waiting| is_given_up(now, waiting)) {
+            if let Some(given_up) = waiting.filter(|waiting| self.is_late(now, waiting)) {
                 out.counters_mut().requests_refused_given_up += 1;
                 intake.forwarders_mut().finished(&given_up.head);
             } else if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
@@ -155,7 +181,7 @@ impl Orderer {
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
-            let is_old = now.since(waiting.at) >= self.config.timing.order_age_max || is_given_up(now, waiting);
+            let is_old = now.since(waiting.at) >= self.config.timing.order_age_max || self.is_late(now, waiting);
             if is_old || raft.settings().revokes(waiting.head.key) {
                 break;
             }
@@ -172,11 +198,24 @@ impl Orderer {
             };
             last += 1;
             entry.replier = replier;
-            entry.mark = backlog.mark(now, waiting.head.key, waiting.arrival.queued, !self.pending.is_in_order());
+            let queued = self.leeway.charge(now, len, waiting.arrival.queued);
+            entry.mark = backlog.mark(now, waiting.head.key, queued, !self.pending.is_in_order());
             self.window.announce(last, len);
             entries.push(AppendEntry { entry, body: None });
         }
         (entries, false)
+    }
+
+    /// Whether the client of a request has given up, or will do so before the service reaches the
+    /// request.
+    ///
+    /// The request needs at most four times as long as it has waited. So a wrong estimate never
+    /// drops a request that has just arrived, or whose client is patient.
+    #[inline]
+    fn is_late(&self, now: Instant, waiting: &Waiting) -> bool {
+        let needed =
+            if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(now.since(waiting.at) * 4) };
+        now + needed >= waiting.arrival.deadline && !mutated!(GivenUpOrdered)
     }
 
     /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the
@@ -229,11 +268,6 @@ impl Orderer {
         invariant!(bodies.back().is_none_or(|(index, _)| *index <= last), "a body is announced beyond entry {last}");
         Ok(())
     }
-}
-
-/// Whether the client of a request has stopped waiting for its answer.
-fn is_given_up(now: Instant, waiting: &Waiting) -> bool {
-    now >= waiting.arrival.deadline && !mutated!(GivenUpOrdered)
 }
 
 /// Bytes of the bodies that were announced and are not applied here yet. `window_bytes_max` limits

@@ -16,14 +16,15 @@ use r2p2::{Digest, Instant};
 
 use super::aggregation::Aggregation;
 use super::catch_up::CatchUp;
+use super::leeway::Lagging;
 use super::reach::Reach;
 use super::upgrade::Offer;
 use crate::config::{Mode, NodeConfig, Timing};
 use crate::consensus::Consensus;
 use crate::flow::{self, RoundTrip};
 use crate::id::{LogIndex, MemberId, NodeId};
-use crate::log::LogRecord;
 use crate::log::entry::ENTRY_LEN;
+use crate::log::{Log, LogRecord};
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
     Reject,
@@ -134,6 +135,22 @@ impl Replicator {
     /// Number of followers that are in step.
     pub(super) fn in_step(&self) -> usize {
         self.followers.iter().filter(|follower| follower.in_step).count()
+    }
+
+    /// The followers that catch up from the log, and were heard within four election timeouts. A
+    /// full link delays their acknowledgements. A follower in step counts while it lacks an entry
+    /// of two election timeouts ago, because it may have many bodies to fetch.
+    pub(super) fn lagging(&self, now: Instant, log: &Log) -> impl Iterator<Item = Lagging> + Clone {
+        let timeout = self.config.timing.election_min();
+        let is_lagging = move |follower: &&Progress| {
+            let is_late = log.get(follower.matched + 1).is_some_and(|record| now.since(record.at) >= timeout * 2);
+            (!follower.in_step || is_late) && !follower.needs_snapshot && follower.is_fresh(now, timeout * 4)
+        };
+        self.followers.iter().filter(is_lagging).map(|follower| {
+            let arrived = if follower.in_step { 0 } else { follower.catch_up.flying_after().unwrap_or(follower.sent) };
+            let (received, congested_at) = (arrived.max(follower.matched), follower.catch_up.congested_at());
+            Lagging { member: follower.member, received, congested_at }
+        })
     }
 
     /// Whether multicast has persistently failed to reach a follower.
@@ -695,7 +712,7 @@ impl Replicator {
         raft: &Consensus,
         out: &Outbox,
     ) -> Vec<Append> {
-        let kept_for = self.config.limits.unordered.age_max.saturating_sub(self.config.timing.order_age_max);
+        let kept_for = self.config.bodies_kept_for();
         let is_lacking = |record: &LogRecord| {
             let is_missed = record.at < follower.present_since || now.since(record.at) >= kept_for;
             let is_short = !follower.in_step && record.body.len() <= SHORT_BODY_MAX;

@@ -1,0 +1,152 @@
+//! Slows clients down for a follower that cannot catch up behind a full link (protocol.md §7.2).
+//!
+//! Such a follower receives each new request twice: now from its client, and later with its entry.
+//! So it gains only while clients use less than half of its link. Clients do not see that link,
+//! because the follower answers none of them.
+//!
+//! The leader therefore *helps* the follower. It passes the requests that it orders through an
+//! imaginary link with a third of their former rate, like the phantom queue of HULL (NSDI 2012). No
+//! request waits there, but the imaginary wait counts for its mark.
+//!
+//! The help ends when the follower has caught up. It also ends if the follower still gains too
+//! little, so that a member with a narrow link of its own does not slow the group down for long.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::id::{LogIndex, MemberId};
+
+/// Time over which the progress of a follower is compared with that of the log.
+const PERIOD: Duration = Duration::from_millis(500);
+/// Factor by which the rate of the clients falls. The follower then gains a third of a second in
+/// each second, if the clients had filled its link.
+const SLOWDOWN: u32 = 3;
+/// Number of successive periods with too little gain that end a help.
+const FAILURES_MAX: u32 = 4;
+/// Time without help after the first one that has failed. It doubles with each further one.
+const REST_MIN: Duration = Duration::from_secs(10);
+/// Limit of that time.
+const REST_MAX: Duration = Duration::from_secs(600);
+/// Longest imaginary wait. Clients would otherwise stay marked long after they have slowed down.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+/// Bytes that headers and the entry add to a request, roughly.
+const OVERHEAD: u64 = 200;
+
+/// A follower that catches up from the log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lagging {
+    pub(super) member: MemberId,
+    /// Highest index that has arrived there. Its acknowledgement may wait long for a gap.
+    pub(super) received: LogIndex,
+    /// When its Appends have last met a standing queue, or were lost.
+    pub(super) congested_at: Option<Instant>,
+}
+
+/// The room that clients leave for a follower that catches up.
+#[derive(Debug, Default)]
+pub(super) struct Leeway {
+    /// Start of the present period, and the last index of the log at that time.
+    began: (Instant, LogIndex),
+    /// The followers that were catching up at that time.
+    lagging: Vec<Lagging>,
+    /// Bytes of the requests that were ordered since then.
+    bytes: u64,
+    help: Option<Help>,
+    /// End and length of the time without help after one that has failed.
+    rest: (Instant, Duration),
+}
+
+/// The imaginary link while a follower is helped.
+#[derive(Debug)]
+struct Help {
+    member: MemberId,
+    bytes_per_second: u64,
+    /// When the link has sent all requests so far.
+    free_at: Instant,
+    /// Number of the latest periods in which the follower has gained too little.
+    failures: u32,
+}
+
+impl Leeway {
+    /// Counts an ordered request of `len` bytes that was `queued` at that time. Returns an earlier
+    /// time if the request has an imaginary wait.
+    #[inline]
+    pub(super) fn charge(&mut self, now: Instant, len: usize, queued: Instant) -> Instant {
+        let bytes = len as u64 + OVERHEAD;
+        self.bytes += bytes;
+        let Some(help) = &mut self.help else { return queued };
+        let wait = help.free_at.since(now).min(WAIT_MAX);
+        help.free_at = now + wait + Duration::from_nanos(bytes * 1_000_000_000 / help.bytes_per_second);
+        queued - wait
+    }
+
+    /// Begins or ends a help, if a period is over. The log ends at `last`.
+    pub(super) fn tick(&mut self, now: Instant, last: LogIndex, lagging: impl Iterator<Item = Lagging> + Clone) {
+        let (began, last_before) = self.began;
+        let find = |member| lagging.clone().find(|follower| follower.member == member);
+        if self.help.take_if(|help| find(help.member).is_none()).is_some() {
+            self.rest = Default::default();
+        }
+        if now.since(began) < PERIOD {
+            return;
+        }
+        // A follower that is only a little faster than the log would need minutes.
+        let gains_little = |before: &&Lagging| {
+            find(before.member)
+                .is_some_and(|now| now.received.saturating_sub(before.received) * 4 < (last - last_before) * 5)
+        };
+        let mut stuck = self.lagging.iter().filter(gains_little).filter_map(|before| find(before.member));
+        if let Some(help) = &mut self.help {
+            help.failures = if stuck.any(|follower| follower.member == help.member) { help.failures + 1 } else { 0 };
+            if help.failures == FAILURES_MAX {
+                let rest = (self.rest.1 * 2).clamp(REST_MIN, REST_MAX);
+                (self.help, self.rest) = (None, (now + rest, rest));
+            }
+        } else if let Some(follower) = stuck.find(|follower| follower.congested_at >= Some(began))
+            && now >= self.rest.0
+            && !mutated!(LaggingFollowerIgnored)
+        {
+            let rate = self.bytes as f64 / (now.since(began) * SLOWDOWN).as_secs_f64();
+            let help = Help { member: follower.member, bytes_per_second: rate as u64, free_at: now, failures: 0 };
+            self.help = (help.bytes_per_second > 0).then_some(help);
+        }
+        (self.began, self.bytes) = ((now, last), 0);
+        self.lagging.clear();
+        self.lagging.extend(lagging);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::fixture::*;
+
+    /// Lets the log grow by 100 entries in each period, and a follower by `gain`. Returns the
+    /// periods after which the follower is helped.
+    fn helped(gain: u64, is_congested: bool) -> Vec<u64> {
+        let mut leeway = Leeway::default();
+        let is_helped = |period: &u64| {
+            let now = at(500 * period);
+            let congested_at = is_congested.then_some(now);
+            leeway.charge(now, 1000, now);
+            leeway.tick(
+                now,
+                100 * period,
+                [Lagging { member: member(2), received: gain * period, congested_at }].into_iter(),
+            );
+            leeway.help.is_some()
+        };
+        (1..=70).filter(is_helped).collect()
+    }
+
+    #[test]
+    fn a_follower_that_cannot_catch_up_is_helped_briefly_and_ever_less_often() {
+        assert_eq!(helped(124, true), [2, 3, 4, 5, 26, 27, 28, 29, 70]);
+    }
+
+    #[test]
+    fn a_follower_that_gains_or_whose_link_is_free_gets_no_help() {
+        assert_eq!([helped(125, true), helped(0, false)], [[0; 0]; 2]);
+    }
+}
