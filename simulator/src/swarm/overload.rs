@@ -127,7 +127,11 @@ impl Overload {
         (setup.client_distance, setup.follower_distance) = (self.client_distance, self.follower_distance);
         let has_log = options.mode != Mode::Unreplicated;
         (setup.kind, setup.datagram_time) = (self.kind, Duration::ZERO);
-        let (mode, world) = (options.mode, &mut setup.world);
+        // In mode `raft` the first full link is that from the leader to its followers. No window
+        // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
+        let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
+        let mode = if is_narrow && options.mode == Mode::Raft { Mode::Hovercraft } else { options.mode };
+        let world = &mut setup.world;
         (world.checks, world.collect, world.unicast) = (true, true, options.unicast);
         world.nodes = if has_log { options.nodes.min(3) } else { 1 };
         if world.nodes == 1 {
