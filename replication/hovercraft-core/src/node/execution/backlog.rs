@@ -112,7 +112,9 @@ impl Backlog {
         }
         let (count, took) = (self.executed.1 - before, now.as_nanos().saturating_sub(began.as_nanos()));
         let mean = (self.pace * PACE_OVER.saturating_sub(count) + took) / count.max(PACE_OVER);
-        self.pace = mean.min(4 * self.pace + PACE_STEP);
+        if count > 0 {
+            self.pace = mean.min(4 * self.pace + PACE_STEP);
+        }
     }
 
     /// Number of requests that the applier executes in this time, and at least a few.

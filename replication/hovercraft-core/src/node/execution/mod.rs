@@ -309,7 +309,9 @@ impl Execution {
             let is_new = index > self.reached;
             self.reached = self.reached.max(index);
             let is_mine = committed.entry.replier == self.config.me.node();
-            self.backlog.add(u64::from(is_mine || !committed.entry.read_only));
+            // Hundreds of requests for sessions would make a slow service look fast.
+            let is_for_service = committed.entry.kind == EntryKind::Request;
+            self.backlog.add(u64::from(is_for_service && (is_mine || !committed.entry.read_only)));
             if is_mine && !replayed && is_new {
                 self.owed.push_back(index);
                 if let Some(seen) = bodies.take_return_path(index, &committed.entry.request) {
@@ -339,7 +341,7 @@ impl Execution {
         if entry.is_request() {
             entry.mark = self.backlog.mark(now, entry.request.key, arrival.queued, false);
             out.counters_mut().requests_marked += u64::from(entry.mark != Mark::NONE);
-            self.backlog.add(1);
+            self.backlog.add(u64::from(entry.kind == EntryKind::Request));
             self.backlog.end_round(now, Some(self.dispatched), 0);
             self.reads_alone.add(self.dispatched, &entry);
         }
