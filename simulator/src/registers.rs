@@ -10,7 +10,8 @@ use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 /// A request to [`Registers`]. All numbers are unsigned. An unset register has the value 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Request {
-    /// Returns the value of a register.
+    /// Returns the value of a register. Zeros fill the reply up to the length that the upper 32 bits
+    /// of the register's number state, so that tests can have replies of any length.
     Get(u64),
     /// Sets a register to a value. Returns the value before.
     Set(u64, u64),
@@ -119,6 +120,7 @@ impl StateMachine for Registers {
         self.queries.fetch_add(1, Ordering::Relaxed);
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());
+            reply.write(&vec![0; ((key >> 32) as usize).saturating_sub(8).min(reply.remaining())]);
         }
     }
 

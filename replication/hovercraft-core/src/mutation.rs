@@ -96,6 +96,12 @@ mutations! {
         "A replier records the mark of a request as a part of its reply";
     ShortAlwaysFirst "short-always-first" "§9"
         "Short requests pass a long one without limit";
+    RepliesUnpaced "replies-unpaced" "§3.2"
+        "A node sends all packets of a long reply at once";
+    LongRequestsRepeated "long-requests-repeated" "§3.2"
+        "A client repeats all packets of a long request after each timeout";
+    FetchedPacketsWasted "fetched-packets-wasted" "§7.1"
+        "The packets of two answers to a Fetch never complete each other";
     GivenUpOrdered "given-up-ordered" "§9"
         "The leader orders requests whose client has given up";
     GivenUpHinted "given-up-hinted" "§9"
@@ -652,6 +658,9 @@ impl Mutation {
                 | Self::CommittedQueueIgnored
                 | Self::TimeoutsPause
                 | Self::UpdatesWait
+                | Self::RepliesUnpaced
+                | Self::FetchedPacketsWasted
+                | Self::LongRequestsRepeated
                 | Self::GivenUpOrdered
                 | Self::GivenUpHinted
                 | Self::MovesNotRecorded

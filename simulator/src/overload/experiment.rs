@@ -47,6 +47,8 @@ pub struct Flow {
     pub kind: Kind,
     /// Length of a request in bytes, at least [`SHORT`].
     pub len: usize,
+    /// Length of the reply to a read in bytes, if it is above 8.
+    pub reply_len: u32,
     /// When the clients submit.
     pub pace: Pace,
 }
@@ -224,7 +226,11 @@ impl Experiment {
         };
         self.operations.borrow_mut().push(operation);
         let register = number as u64 % 64;
-        let request = if flow.kind == Kind::Read { Request::Get(register) } else { Request::Add(register, 1) };
+        let request = if flow.kind == Kind::Read {
+            Request::Get(u64::from(flow.reply_len) << 32 | register)
+        } else {
+            Request::Add(register, 1)
+        };
         let mut body = vec![0; flow.len.max(SHORT)];
         let request = request.encode();
         body[..request.len()].copy_from_slice(&request);

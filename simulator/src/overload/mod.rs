@@ -43,6 +43,8 @@ pub struct Setup {
     pub kind: Kind,
     /// Length of a request in bytes, at least [`SHORT`].
     pub len: usize,
+    /// Length of the reply to a read in bytes, if it is above 8.
+    pub reply_len: u32,
 }
 
 /// The results of one [trial](Setup::trial).
@@ -74,16 +76,18 @@ impl Setup {
             follower_distance: Duration::ZERO,
             kind: Kind::Write,
             len: SHORT,
+            reply_len: 0,
         }
     }
 
     /// Returns the flow in which all clients send the requests of this setup.
     pub fn flow(&self, pace: Pace) -> Flow {
-        Flow { clients: 0..self.world.clients, kind: self.kind, len: self.len, pace }
+        Flow { clients: 0..self.world.clients, kind: self.kind, len: self.len, reply_len: self.reply_len, pace }
     }
 
     /// Returns about how long a request of `len` bytes takes in an idle cluster, at most.
     pub fn idle_latency(&self, len: usize) -> Duration {
+        let len = len + self.reply_len as usize;
         let on_links = self.world.network.bandwidth.map_or(0.0, |bits| 2.0 * 8.0 * (len + 500) as f64 / bits as f64);
         let on_disks =
             if self.world.node.durable { self.world.disk.latency + self.world.disk.jitter } else { Duration::ZERO };

@@ -39,8 +39,9 @@ const NEWER_SHARE: f64 = 0.15;
 /// Enough bytes for a snapshot of five chunks.
 const PADDING: usize = 33_000;
 
-/// Lengths of long answers: around the ends of the first packets, and many packets.
-const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 20_000];
+/// Lengths of long answers: around the ends of the first packets, many packets, and more than a node
+/// sends unasked.
+const REPLY_LENS: [usize; 8] = [9, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
 /// Returns the simulation of the project's own service, which `hovercraft sim` runs.
 pub fn registers() -> Simulation {

@@ -31,6 +31,11 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // Copies of long requests kept a link full, and keep-alives were lost in its queue.
+    150408825771,
+    18442244468547711493,
+    // A lone client with long requests was slow for seconds after an overload.
+    614451720907,
     // A leader with a queue in its socket fetched hinted requests, and took itself for deaf.
     870301732297,
     // Long requests expired in the leader's queue, behind short ones that had passed them.

@@ -75,10 +75,27 @@ pub fn write_packets(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
+    write_chosen_packets(head, body, packet_max, 0..u16::MAX, emit).map(drop)
+}
+
+/// Writes the packets of a message whose numbers are among the ascending `chosen`, and returns the
+/// number of all its packets. The other arguments and the errors are those of [`write_packets`].
+#[inline]
+pub(crate) fn write_chosen_packets(
+    head: &MessageHead,
+    body: &[u8],
+    packet_max: usize,
+    chosen: impl Iterator<Item = u16> + Clone,
+    emit: &mut dyn FnMut(Bytes),
+) -> Result<u16, TooLong> {
     let cut = Cut::new(head, body, packet_max)?;
-    cut.write_first(emit);
-    cut.write_later(emit);
-    Ok(())
+    if chosen.clone().next() == Some(0) {
+        cut.write_first(emit);
+    }
+    if cut.packets > 1 {
+        cut.write_later(chosen.skip_while(|order| *order == 0).take_while(|order| *order < cut.packets), emit);
+    }
+    Ok(cut.packets)
 }
 
 /// Writes only the first packet of a message. Arguments and errors are those of [`write_packets`].
@@ -88,8 +105,7 @@ pub fn write_first_packet(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
-    Cut::new(head, body, packet_max)?.write_first(emit);
-    Ok(())
+    write_chosen_packets(head, body, packet_max, 0..1, emit).map(drop)
 }
 
 /// Writes all packets of a message except the first. Arguments and errors are those of
@@ -100,8 +116,7 @@ pub fn write_later_packets(
     packet_max: usize,
     emit: &mut dyn FnMut(Bytes),
 ) -> Result<(), TooLong> {
-    Cut::new(head, body, packet_max)?.write_later(emit);
-    Ok(())
+    write_chosen_packets(head, body, packet_max, 1..u16::MAX, emit).map(drop)
 }
 
 /// Division of a message into packets.
@@ -169,10 +184,8 @@ impl<'a> Cut<'a> {
         emit(packet.into());
     }
 
-    fn write_later(&self, emit: &mut dyn FnMut(Bytes)) {
-        if self.later.is_empty() {
-            return;
-        }
+    /// Writes the packets with these numbers, which are at least 1 and below `packets`.
+    fn write_later(&self, orders: impl Iterator<Item = u16> + Clone, emit: &mut dyn FnMut(Bytes)) {
         let mut header = Header {
             kind: self.head.kind,
             policy: self.head.policy,
@@ -184,10 +197,12 @@ impl<'a> Cut<'a> {
         };
         let header_len = header.header_len();
         // All packets share one allocation.
-        let mut buffer = BytesMut::with_capacity(self.later.len() + header_len * (usize::from(self.packets) - 1));
-        for body in self.later.chunks(self.later_len) {
-            header.order += 1;
-            header.last = header.order == self.packets - 1;
+        let count = orders.clone().count();
+        let mut buffer = BytesMut::with_capacity(self.later.len().min(count * self.later_len) + count * header_len);
+        for order in orders {
+            let rest = &self.later[usize::from(order - 1) * self.later_len..];
+            let body = &rest[..rest.len().min(self.later_len)];
+            (header.order, header.last) = (order, order == self.packets - 1);
             buffer.resize(header_len, 0);
             header.emit(&mut buffer);
             buffer.extend_from_slice(body);

@@ -3,9 +3,9 @@
 use r2p2::Address;
 use r2p2::feedback::Outbox;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::server::write_response;
+use r2p2::server::Responses;
 use r2p2::wire::{
-    ClientKey, Extensions, Feedback, MessageType, Policy, ReplyStatus, SEAL_LEN, Session, Timing, write_drop_for,
+    ClientKey, Extensions, Feedback, MessageType, Policy, Pull, ReplyStatus, SEAL_LEN, Session, Timing, write_drop_for,
 };
 
 use super::unacknowledged::Outgoing;
@@ -25,6 +25,7 @@ const FITS: &str = "reply_max is at most what fits packets of packet_max bytes";
 pub(super) struct Answering {
     packet_max: usize,
     origin: Origin,
+    responses: Responses,
     feedback: Outbox,
     /// The gateways and routers that receive the feedback.
     forwarders: Vec<Address>,
@@ -104,6 +105,7 @@ impl Answering {
         Self {
             packet_max,
             origin: Origin { cluster: settings.cluster, epoch, timing: None },
+            responses: Responses::new(packet_max),
             feedback: Outbox::new(config.feedback_epoch),
             forwarders: config.forwarders.clone(),
             translated: (0, Address::NONE),
@@ -163,18 +165,18 @@ impl Answering {
 
     /// Answers `request` with the reply in the buffer. The entry at `index` has executed it.
     pub(super) fn send_reply(
-        &self,
+        &mut self,
         request: &RequestHead,
         index: LogIndex,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        self.send(request, &Answer::of_reply(index, &self.reply), counters, send);
+        respond(&mut self.responses, self.origin, request, &Answer::of_reply(index, &self.reply), counters, send);
     }
 
     /// Sends an answer to the client of `request`.
     pub(super) fn send(
-        &self,
+        &mut self,
         request: &RequestHead,
         answer: &Answer<'_>,
         counters: &mut ApplierCounters,
@@ -185,40 +187,28 @@ impl Answering {
 
     /// Sends an answer that names `origin`. A job on a worker answers with the origin of its start,
     /// as a node without workers would have.
-    ///
-    /// A sessionless client gets the format of the C implementation, which cannot express a status.
-    /// So it receives successful replies only. A DROP would tell it that its only copy was
-    /// certainly not executed (protocol.md §9).
     pub(super) fn send_as(
-        &self,
-        Origin { cluster, epoch, timing }: Origin,
+        &mut self,
+        origin: Origin,
         request: &RequestHead,
         answer: &Answer<'_>,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {
-        let extensions = match (request.session, answer.status) {
-            (None, Some(_)) => {
-                counters.replies_withheld += 1;
-                return;
-            }
-            (None, None) => request.name(),
-            (Some(_), status) => Extensions {
-                session: request.session,
-                timing,
-                entry_index: answer.index,
-                status,
-                epoch: Some(epoch),
-                cluster: cluster.is_complete().then_some(cluster.0),
-                key: ClientKey::of_answer(request.key),
-                ..Extensions::default()
-            },
-        };
-        write_response(request.rid, extensions, answer.body, self.packet_max, &mut |packet| {
-            send(request.client, packet)
-        })
-        .expect(FITS);
-        counters.replies_sent += 1;
+        respond(&mut self.responses, origin, request, answer, counters, send);
+    }
+
+    /// Sends the packets that a client has pulled, of the answer from the entry at `index`.
+    pub(super) fn send_pulled(
+        &mut self,
+        (request, index, pull): (&RequestHead, LogIndex, Pull),
+        counters: &mut ApplierCounters,
+        send: &mut Transmit<'_>,
+    ) {
+        let (session, key) = (request.session, ClientKey::of_answer(request.key));
+        let name = Extensions { session, entry_index: Some(index), key, ..Extensions::default() };
+        let is_kept = self.responses.pull(&name, pull, &mut |packet| send(request.client, packet));
+        *if is_kept { &mut counters.pulls_answered } else { &mut counters.pulls_unanswered } += 1;
     }
 
     /// Sends a message of the service to a client, given as its address and the number of its key.
@@ -259,6 +249,41 @@ impl Answering {
         invariant!(reply_max == settings.reply_max, "replies have the maximum length of the settings in force");
         Ok(())
     }
+}
+
+/// Sends an answer to the client of `request`.
+///
+/// A sessionless client gets the format of the C implementation, which cannot express a status.
+/// So it receives successful replies only. A DROP would tell it that its only copy was
+/// certainly not executed (protocol.md §9).
+fn respond(
+    responses: &mut Responses,
+    Origin { cluster, epoch, timing }: Origin,
+    request: &RequestHead,
+    answer: &Answer<'_>,
+    counters: &mut ApplierCounters,
+    send: &mut Transmit<'_>,
+) {
+    let extensions = match (request.session, answer.status) {
+        (None, Some(_)) => {
+            counters.replies_withheld += 1;
+            return;
+        }
+        (None, None) => request.name(),
+        (Some(_), status) => Extensions {
+            session: request.session,
+            timing,
+            entry_index: answer.index,
+            status,
+            epoch: Some(epoch),
+            cluster: cluster.is_complete().then_some(cluster.0),
+            key: ClientKey::of_answer(request.key),
+            ..Extensions::default()
+        },
+    };
+    responses.send(request.rid, extensions, answer.body, &mut |packet| send(request.client, packet)).expect(FITS);
+    counters.replies_sent += 1;
+    counters.replies_evicted = responses.evicted();
 }
 
 /// Sends a DROP, which tells the client of `request` that the request is not accepted now.

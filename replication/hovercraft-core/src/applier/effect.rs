@@ -118,6 +118,12 @@ r2p2::counters! {
     replies_gone,
     /// Answers sent, each of one or more packets.
     replies_sent,
+    /// Long answers dropped because all together exceeded 64 MiB. Most have arrived long before.
+    replies_evicted,
+    /// Pulls answered, in which clients ask for packets of a long answer.
+    pulls_answered,
+    /// Pulls for an answer that this node no longer has. The client retransmits its request.
+    pulls_unanswered,
     /// DROPs sent in place of an answer.
     drops_sent,
     /// Answers withheld from sessionless clients, whose format cannot express them.

@@ -145,6 +145,10 @@ impl Applier {
                 self.answering.set_timing(None);
                 self.answer_again(&request, send)
             }
+            Work::Pull { request, index, pull } => {
+                self.answering.send_pulled((&request, index, pull), &mut self.counters, send);
+                Effect::Repeated
+            }
             Work::Repair { now, client, number, receipt } => {
                 self.replicated.repair(now, client, (number, &receipt), &mut self.counters, &mut |message, to| {
                     self.answering.send_message(message, to, send)
@@ -543,7 +547,7 @@ impl Applier {
 
     /// Takes back a job that has [run](Job::run), and answers its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
-        job.answer(&self.answering, &mut self.counters, send);
+        job.answer(&mut self.answering, &mut self.counters, send);
         self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
     }
 

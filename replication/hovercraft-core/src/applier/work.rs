@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
-use r2p2::wire::{Mark, Receipt, Timing};
+use r2p2::wire::{Mark, Pull, Receipt, Timing};
 
 use crate::id::LogIndex;
 use crate::log::entry::{Entry, RequestHead};
@@ -55,6 +55,15 @@ pub enum Work {
         /// Head of the retransmitted request.
         request: RequestHead,
     },
+    /// Send packets of a long answer that this node has begun (protocol.md §3.2).
+    Pull {
+        /// Head of the pull.
+        request: RequestHead,
+        /// The entry index that the answer states.
+        index: LogIndex,
+        /// The packets.
+        pull: Pull,
+    },
     /// Take a snapshot at this point: call [`Applier::freeze`](super::Applier::freeze), and write
     /// the result with [`crate::snapshot::keep`] while the applier continues.
     Snapshot(SnapshotWanted),
@@ -105,6 +114,15 @@ pub enum Work {
 }
 
 impl Work {
+    /// Whether the work only sends packets to a client, and has no log entry. It may be dropped,
+    /// because the client asks again.
+    pub const fn is_optional(&self) -> bool {
+        matches!(
+            self,
+            Self::Answer { .. } | Self::Pull { .. } | Self::Query { .. } | Self::Probe { .. } | Self::Repair { .. }
+        )
+    }
+
     /// The timing that the answer to this work states. An answer from the session's cache has none,
     /// because it may belong to any copy of its request.
     pub(super) fn timing(&self) -> Option<Timing> {

@@ -59,6 +59,12 @@ const ITEMS_PER_FETCH: usize = 50;
 /// Length in bytes that the window assumes for a body that is known only by a Hint.
 const HINTED_LEN: usize = 1024;
 
+/// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
+/// repeating a few packets, and a needless copy would occupy a narrow link for long.
+fn slowness(len: usize) -> u32 {
+    len.div_ceil(4096).clamp(1, 16) as u32
+}
+
 /// A body that this node needs, and what is known about it.
 #[derive(Clone, Copy, Debug)]
 pub struct Missing {
@@ -158,7 +164,7 @@ impl Fetcher {
         if self.wanted.len() >= self.limits.wanted_max {
             return false;
         }
-        let patience = if ask_first.is_some() { Duration::ZERO } else { self.limits.patience };
+        let patience = if ask_first.is_some() { Duration::ZERO } else { self.limits.patience * slowness(len) };
         self.ticket += 1;
         let due = (now + patience, self.ticket);
         self.first.insert(due, identity);
@@ -291,7 +297,10 @@ impl Fetcher {
             }
             let FetchLimits { retry_min, retry_max, .. } = self.limits;
             let timeout = self.sources.get(&peer).map_or(retry_min, |source| source.round_trip.timeout());
-            let retry = (retry_min * (1 << wanted.asked.len())).min(retry_max).max(timeout);
+            let retry = (retry_min * (1 << wanted.asked.len()))
+                .min(retry_max)
+                .saturating_mul(slowness(wanted.len))
+                .max(timeout);
             wanted.asked.push((peer, now));
             wanted.timeout = Some(timeout);
             requests.entry(peer).or_default().push(FetchItem { index: wanted.index, identity });

@@ -188,6 +188,7 @@ mod forgetful;
 mod introductions;
 mod leaders;
 mod leases;
+mod long_messages;
 mod members;
 mod messages;
 mod moves;

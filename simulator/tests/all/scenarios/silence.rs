@@ -333,6 +333,11 @@ fn full_links_cause_no_election_and_few_copies() {
     assert!(copies <= 120, "{copies} copies are more than one of each heartbeat for each follower");
     let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
     let (sent, received) = packets.iter().fold((0, 0), |sum, packets| (sum.0 + packets.sent, sum.1 + packets.received));
-    assert!(sent * 4 < received, "the nodes have sent {sent} datagrams and received {received}");
+    // ACKs are short, and replace the copies that clients would otherwise send.
+    let acks: u64 = experiment.world().clients().map(|c| c.counters().acks + c.counters().acks_ignored).sum();
+    assert!(
+        (sent - acks) * 4 < received,
+        "the nodes have sent {sent} datagrams, {acks} of them ACKs, and received {received}"
+    );
     assert_eq!(experiment.elections(), 0);
 }

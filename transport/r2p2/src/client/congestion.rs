@@ -8,15 +8,16 @@
 //! | `network` | bytes of requests and of their expected replies | a round trip that is longer than its base, without the time in the servers; loss |
 //!
 //! Short and long requests each have the whole `network` window, so a short one never waits for a
-//! long one that exceeds it.
+//! long one that exceeds it. So have the packets that the client pulls.
 
 use std::time::Duration;
 
 use rand::Rng;
 
 use super::config::ClientConfig;
+use super::downloads::Flight;
 use crate::congestion::{InFlight, PathDelay, Window, WindowLimits};
-use crate::wire::{Mark, Timing};
+use crate::wire::{Mark, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
 /// The cost of an operation in the window for the nodes, which can fall to 1/1024 of it.
@@ -30,6 +31,8 @@ const OVERHEAD: usize = 150;
 /// Longest time over which the packets of a request are spread. The signals about its first packet
 /// grow old meanwhile, and the servers hold the incomplete request.
 const PACING_MAX: Duration = Duration::from_millis(20);
+/// Least number of missing packets of a flight that shows a full queue.
+const OVERFLOW_PACKETS: usize = 4;
 /// Time after a signal for which its queue is taken to exist.
 const MEMORY: Duration = Duration::from_secs(1);
 /// Excess that a client with a small window takes for jitter.
@@ -108,7 +111,7 @@ pub(super) struct Congestion {
     bytes: [usize; 2],
     /// End of the pause, by [`Length`].
     resume: [Instant; 2],
-    /// Smoothed length of the replies in bytes.
+    /// Smoothed length of the replies in bytes, as far as they are sent unasked.
     reply_len: usize,
     /// Latest round trip of a request that was sent once, from its last packet on.
     measured: Duration,
@@ -188,21 +191,14 @@ impl Congestion {
         Some(claim)
     }
 
-    /// Returns the time that a copy adds to the retransmission timeout, so that the copies of a long
-    /// request keep to the rate of its window.
-    #[inline]
-    pub(super) fn spacing(&self, claim: Claim) -> Duration {
-        match claim.length {
-            Length::Short => Duration::ZERO,
-            Length::Long => self.network.pause(claim.bytes, self.round_trip),
-        }
-    }
-
     /// Returns the time over which to spread the packets of a copy. It is a part of the pause that
     /// the request would cause anyway.
     #[inline]
     pub(super) fn pacing(&self, claim: Claim, left: Duration) -> Duration {
-        self.spacing(claim).min(PACING_MAX).min(left / 4)
+        match claim.length {
+            Length::Short => Duration::ZERO,
+            Length::Long => self.network.pause(claim.bytes, self.round_trip).min(PACING_MAX).min(left / 4),
+        }
     }
 
     /// Takes the signals in an answer. A request for a session has no claim.
@@ -228,9 +224,69 @@ impl Congestion {
             self.measured = arrived.since(sent + claim.paced);
         }
         self.round_trip = self.measured;
-        self.reply_len = (7 * self.reply_len + len) / 8;
+        self.reply_len = (7 * self.reply_len + len.min(usize::from(UNASKED_PACKETS) * PACKET)) / 8;
         self.network.acknowledged(now, self.in_network(claim, sent), in_network);
         self.pause(now, claim, rng);
+    }
+
+    /// Returns how many packets the client may pull beside the `pulled` ones that are under way. It
+    /// waits until a quarter of the window is free, so that it needs few pulls.
+    pub(super) fn room_to_pull(&mut self, now: Instant, pulled: usize) -> usize {
+        let window = (self.network.size() / PACKET).max(1);
+        let least = window.div_ceil(4).min(Pull::PACKETS_MAX);
+        if self.network.admits(now, pulled * PACKET, least * PACKET) { least } else { 0 }
+    }
+
+    /// Takes the round trip of a pull or an inquiry to `from`. `pulled` further packets are under way.
+    /// `arrived` is `None` if the round trip says nothing about the network.
+    pub(super) fn flight_ended(
+        &mut self,
+        now: Instant,
+        from: Address,
+        (flight, arrived): (Flight, Option<Instant>),
+        pulled: usize,
+    ) {
+        let message = self.of_flight(flight, pulled);
+        let queue = arrived.and_then(|arrived| self.observe(now, from, arrived.since(flight.sent), PACKET));
+        if queue.is_some() {
+            (self.link_queue, self.overloaded) = (Some((now, Mark::of(queue))), Some(now));
+        }
+        self.network.acknowledged(now, message, queue);
+    }
+
+    /// Records that `lost` packets of a flight are missing. They are of the request or the reply
+    /// that has `claim`.
+    ///
+    /// Random loss takes a few packets, and must cause no pause. A full queue takes many, and may
+    /// let so few messages through that no round trip shows it.
+    pub(super) fn packets_lost(&mut self, now: Instant, claim: Claim, flight: Flight, lost: usize) {
+        self.lost = Some(now);
+        let message = self.of_flight(flight, 0);
+        if lost >= OVERFLOW_PACKETS && 4 * lost >= flight.packets {
+            self.network.refused(now, message);
+        } else if let Some(spare) = self.network.size().checked_sub(claim.bytes) {
+            self.network.lost(now, InFlight { cost: spare.min(lost * PACKET), ..message });
+        }
+    }
+
+    /// Returns how many lost packets of a request the client may repeat at once.
+    pub(super) fn room_for_round(&mut self, now: Instant) -> usize {
+        let size = self.network.size();
+        self.network.admits(now, size, PACKET);
+        (size / PACKET).max(1)
+    }
+
+    /// Returns the time between an ACK and the next round, if the window is smaller than a packet.
+    pub(super) fn pause_between_rounds(&self, round_trip: Duration) -> Duration {
+        self.network.pause(PACKET, round_trip)
+    }
+
+    /// Returns the time that an answer may take after an inquiry to `node` has taken `round_trip`.
+    /// The entry, its acknowledgements and the answer each meet the same queue, and a full one drops
+    /// them again and again.
+    pub(super) fn answer_time(&self, node: Address, round_trip: Duration) -> Duration {
+        let base = self.paths.iter().find(|path| path.node == node).and_then(|path| path.delay.base());
+        round_trip * 2 + round_trip.saturating_sub(base.unwrap_or(round_trip)) * 16
     }
 
     /// Records a DROP of an operation from `sent`.
@@ -258,17 +314,6 @@ impl Congestion {
         self.network.lost(now, self.in_network(claim, sent));
         if is_silent {
             self.nodes.lost(now, self.in_nodes(sent));
-        }
-    }
-
-    /// Records the second timeout of an operation, whose latest copy is from `sent`. Later ones do
-    /// not count, because an election would otherwise end in a long pause.
-    ///
-    /// Random loss seldom hits the same packet of a long request twice, but a full queue does. It
-    /// may let so few requests through that no answer shows it.
-    pub(super) fn timed_out_again(&mut self, now: Instant, claim: Claim, sent: Instant) {
-        if claim.length == Length::Long {
-            self.network.refused(now, InFlight { sent, ..self.in_network(claim, sent) });
         }
     }
 
@@ -339,6 +384,11 @@ impl Congestion {
 
     fn in_network(&self, claim: Claim, sent: Instant) -> InFlight {
         InFlight { sent: sent + claim.paced, cost: claim.bytes, total: self.bytes[0] + self.bytes[1] }
+    }
+
+    fn of_flight(&self, Flight { sent, packets }: Flight, pulled: usize) -> InFlight {
+        let cost = packets * PACKET;
+        InFlight { sent, cost, total: cost + pulled * PACKET + self.bytes[0] + self.bytes[1] }
     }
 
     /// Records the network's share of a round trip to `node`, and returns the excess of a queue that

@@ -39,6 +39,10 @@ crate::counters! {
     answers_marked,
     /// Copies of requests whose packets were spread over time, because the network had a queue.
     copies_paced,
+    /// Pulls sent, each for some packets of a long reply.
+    pulls_sent,
+    /// Times that packets of a reply were lost, and were pulled again.
+    pulls_repeated,
     /// Sessions opened.
     sessions_opened,
     /// Sessions replaced because they were idle.

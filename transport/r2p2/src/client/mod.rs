@@ -9,6 +9,7 @@
 //! | `Sessions` | the open session and its seqs |
 //! | `SessionUpdates` | keep-alives, and the service's messages with their acknowledgements |
 //! | `Congestion` | the windows that decide when an operation is sent |
+//! | `Downloads` | the incomplete responses, and the pulls for their packets |
 //! | `Routing` | the nodes to which first copies and direct reads go |
 //! | `Paths` | the nodes that multicast reaches |
 //! | `Output` | packets and completions that wait for the caller |
@@ -17,6 +18,7 @@ mod config;
 mod congestion;
 mod contact;
 mod counters;
+mod downloads;
 mod group_loss;
 mod inbox;
 mod nonces;
@@ -31,6 +33,7 @@ mod rids;
 mod routing;
 mod session;
 mod session_updates;
+mod upload;
 
 #[cfg(test)]
 mod tests;
@@ -43,9 +46,9 @@ use rand::{Rng, SeedableRng};
 
 use crate::congestion::{PAUSE_MAX, Turns};
 use crate::message::{Message, MessageHead, write_packets};
-use crate::reassembly::{Reassembler, ReassemblyCounters};
+use crate::reassembly::{self, Reassembler, ReassemblyCounters};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Extensions, Header, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
+use crate::wire::{self, Extensions, Header, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
 use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Probing, Route};
@@ -54,17 +57,22 @@ pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
 
 use congestion::{Congestion, Length, Sample};
+use downloads::{Downloads, Flight, Progress};
 use nonces::Nonces;
-use operation::{Operation, Role};
+use operation::{Operation, Path, Role};
 use operations::Operations;
 use output::Output;
 use paths::Paths;
 use routing::Routing;
 use session::{Current, Sessions};
 use session_updates::{COLLECTED_FOR, Fate, SessionUpdates};
+use upload::{Next, Part, Report};
 
 /// Time for which a client that pauses assumes an overload after its last sign.
 const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
+
+/// Longest pause between two rounds of a long request. The servers forget its packets after 1 s.
+const ROUND_PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// Client endpoint without I/O.
 ///
@@ -94,7 +102,8 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 ///
 /// The client holds operations while the servers or the network have a standing queue (protocol.md
 /// §9). Short ones then pass long ones. An operation that was held for half of `give_up` ends as
-/// [`NotExecuted::Overloaded`]. Session updates and admin requests are never held.
+/// [`NotExecuted::Overloaded`]. Session updates and admin requests are never held. Of a long reply the
+/// client pulls as many packets as the network has room for (protocol.md §3.2).
 ///
 /// # Messages of the service
 ///
@@ -132,6 +141,7 @@ pub struct Client {
     sessions: Sessions,
     updates: SessionUpdates,
     congestion: Congestion,
+    downloads: Downloads,
     /// The turns of short and long held operations.
     turns: Turns,
     /// Whether congestion control has ended the last attempt to send the held operations.
@@ -190,6 +200,7 @@ impl Client {
             sessions: Sessions::new(),
             updates: SessionUpdates::new(config.session_expiry),
             congestion: Congestion::new(&config),
+            downloads: Downloads::default(),
             turns: Turns::default(),
             is_held_back: false,
             newest_answered: None,
@@ -425,7 +436,7 @@ impl Client {
         match header.kind {
             MessageType::Response => self.handle_response(now, arrived, from, header, payload),
             MessageType::Drop => self.handle_drop(now, header),
-            MessageType::Ack => self.handle_ack(from, header),
+            MessageType::Ack => self.handle_ack((now, arrived), from, header, payload),
             MessageType::Event => self.handle_event(now, from, header, payload),
             MessageType::Request
             | MessageType::Feedback
@@ -452,6 +463,9 @@ impl Client {
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
         if self.output.packets() == 0 && self.operations.held() > 0 {
             self.send_held(now);
+        }
+        if !self.downloads.is_empty() && self.output.packets() == 0 {
+            self.send_pulls(now);
         }
         self.output.release(now, |ticket| self.operations.find(ticket).is_some());
         if self.updates.renewal().is_some() {
@@ -605,6 +619,7 @@ impl Client {
         self.sessions.check(operations.roles(), config.seq_window)?;
         self.updates.check(operations.roles())?;
         self.congestion.check(operations.claims())?;
+        self.downloads.check(|ticket| operations.find(ticket).is_some())?;
         self.routing.check(config)?;
         self.paths.check(config)?;
         invariant!(operations.held() <= config.held_max, "{} operations are held", operations.held());
@@ -720,20 +735,24 @@ impl Client {
         }
         self.operations.start(now, ticket, role, wait);
         self.fresh.push(ticket);
-        self.send_copy(now, ticket);
+        self.send_copy(now, ticket, Part::Whole);
     }
 
-    /// Sends a copy of a request to the destinations that are due, and sets its timer.
-    fn send_copy(&mut self, now: Instant, ticket: Ticket) {
+    /// Sends a part of a request to the destinations that are due, and sets its timer.
+    fn send_copy(&mut self, now: Instant, ticket: Ticket, part: Part) {
         let Some(operation) = self.operations.find_mut(ticket) else { return };
-        let to = self.routing.choose(now, ticket, operation, &self.sessions, self.paths.unreached(), &self.config);
+        let to = match (part, operation.path()) {
+            (Part::Round(_), Path::Reader(node)) => routing::Destinations::reader(node),
+            _ => self.routing.choose(now, ticket, operation, &self.sessions, self.paths.unreached(), &self.config),
+        };
         let session = self.sessions.extension(operation.role(), &self.config);
         let (left, earlier) = (operation.deadline().since(now), self.output.packets());
         let timing = matches!(operation.role(), Role::Session { .. })
             .then(|| Timing::of_request(left, self.congestion.link_queue(now)));
         let mut emit = |packet| self.output.send_to_all(&to, packet);
-        operation.write_copy(to.path, (session, timing), self.cluster, &self.config, &mut emit);
-        let paced = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
+        operation.write_copy((now, part, to.path), (session, timing), self.cluster, &self.config, &mut emit);
+        let claim = operation.claim().filter(|_| part == Part::Whole);
+        let paced = claim.map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
         if !paced.is_zero() {
             self.counters.copies_paced += 1;
             self.output.pace(now, ticket, &to, earlier, paced);
@@ -741,12 +760,24 @@ impl Client {
         self.counters.retransmissions += u64::from(operation.attempts() > 0);
         operation.sent(to.path, to.to_each);
         operation.set_last_sent(now);
-        let spacing = operation.claim().map_or(Duration::ZERO, |claim| self.congestion.spacing(claim));
-        let (wait, is_to_group) =
-            (operation.wait() + spacing.min(self.config.retransmit_max).min(left / 4), to.target == Target::Group);
+        let (wait, is_to_group) = (operation.wait() + paced, to.target == Target::Group);
         self.wake_after(now, ticket, wait);
         if is_to_group && self.paths.is_probing(&self.config) {
             self.send_due_probes(now);
+        }
+    }
+
+    /// Asks for packets of incomplete responses while the window has room.
+    fn send_pulls(&mut self, now: Instant) {
+        while let room @ 1.. = self.congestion.room_to_pull(now, self.downloads.pulled())
+            && let Some((server, response, pull)) = self.downloads.next_pull(now, room, &self.reassembler)
+        {
+            let Extensions { session, entry_index, cluster, .. } = response.extensions;
+            let extensions = Extensions { session, entry_index, cluster, ..Extensions::default() };
+            let head = MessageHead { kind: MessageType::Request, policy: Policy::Fixed, rid: response.rid, extensions };
+            let mut emit = |packet| self.output.send(Target::Address(server), packet);
+            let written = write_packets(&head, &pull.emit(), self.config.packet_max, &mut emit);
+            self.counters.pulls_sent += u64::from(written.is_ok());
         }
     }
 
@@ -789,19 +820,19 @@ impl Client {
             let Some(operation) = self.operations.find_mut(ticket) else { continue };
             // The increased wait applied to nodes that may be gone.
             operation.limit_wait(wait);
-            self.counters.redirected += u64::from(self.retransmit(now, ticket, wait));
+            self.counters.redirected += u64::from(self.retransmit(now, ticket, Part::Whole, wait));
         }
     }
 
     /// Sends another copy of a request. If too many packets wait for the caller, it tries again after
     /// `wait` and returns `false`.
-    fn retransmit(&mut self, now: Instant, ticket: Ticket, wait: Duration) -> bool {
+    fn retransmit(&mut self, now: Instant, ticket: Ticket, part: Part, wait: Duration) -> bool {
         if self.output.is_congested(&self.config) {
             self.counters.retransmissions_skipped += 1;
             self.wake_after(now, ticket, wait);
             return false;
         }
-        self.send_copy(now, ticket);
+        self.send_copy(now, ticket, part);
         true
     }
 
@@ -827,6 +858,15 @@ impl Client {
         if operation.role() == Role::Held {
             return self.shed(now, ticket);
         }
+        match self.downloads.judge(now, ticket, self.rtt.timeout(), &mut self.reassembler) {
+            Progress::Moving(wait) => return self.wake_after(now, ticket, wait.min(self.config.retransmit_max)),
+            Progress::Stalled { pass, lost, wait } => {
+                self.counters.pulls_repeated += 1;
+                operation.claim().into_iter().for_each(|claim| self.congestion.packets_lost(now, claim, pass, lost));
+                return self.wake_after(now, ticket, wait.min(self.config.retransmit_max));
+            }
+            Progress::Ended => {}
+        }
         if !operation.is_backing_off() {
             // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in
             // a long queue is repeated seven times, and keep-alives expire behind the copies.]
@@ -837,22 +877,25 @@ impl Client {
                 self.counters.retransmissions_deferred += 1;
                 return self.wake_after(now, ticket, self.rtt.timeout());
             }
+        }
+        let part = match operation.upload().filter(|_| !operation.is_backing_off() && !mutated!(LongRequestsRepeated)) {
+            Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
+            Some(_) => Part::Inquiry,
+            None => Part::Whole,
+        };
+        if !operation.is_backing_off() && !matches!(part, Part::Round(_)) {
             self.counters.timeouts += 1;
-            match (operation.claim(), operation.left()) {
-                (Some(claim), sent) if operation.timeouts() == 0 => {
-                    self.congestion.timed_out(now, claim, sent, self.heard <= sent)
-                }
-                (Some(claim), _) if operation.timeouts() == 1 => {
-                    self.congestion.timed_out_again(now, claim, now - operation.wait())
-                }
-                _ => {}
+            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == 0) {
+                self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
             }
             operation.timed_out(&mut self.rtt);
             self.routing.timed_out(now, operation);
-            self.paths.reopen();
+            if !self.congestion.sees_overload(now) {
+                self.paths.reopen();
+            }
         }
         let wait = operation.wait();
-        self.retransmit(now, ticket, wait);
+        self.retransmit(now, ticket, part, wait);
     }
 
     /// Ends an operation that has been held for half of its time, if the client is slowing down.
@@ -919,10 +962,17 @@ impl Client {
             && is_of_cluster
             && role.is_named_in(extensions)
         {
-            let arrived = self.operations.find_mut(ticket).map_or(arrived, |operation| operation.note_answer(arrived));
-            match self.reassembler.accept_parsed(now, from, header, payload) {
-                Ok(Some(answer)) => self.handle_answer(now, arrived, from, ticket, answer),
-                Ok(None) => {}
+            let began = self.operations.find_mut(ticket).map_or(arrived, |operation| operation.note_answer(arrived));
+            let progress = if header.first && header.last {
+                let body = self.reassembler.pass_through(header, payload);
+                body.map(|body| reassembly::Progress::Complete(Message::of(header, body), now))
+            } else {
+                self.reassembler.assemble(now, from, header, payload)
+            };
+            match progress {
+                Ok(reassembly::Progress::Complete(answer, _)) => self.handle_answer(now, began, from, ticket, answer),
+                Ok(reassembly::Progress::Copy) if self.downloads.began(ticket).is_some() => {}
+                Ok(_) => self.handle_part(now, arrived, from, ticket, header),
                 Err(reject) => self.counters.rejected.count(&reject),
             }
         } else if !(extensions.admin && self.paths.probe_answered(header, from)) {
@@ -934,6 +984,20 @@ impl Client {
                 Some(_) if extensions.session.is_some_and(was_sent) => self.counters.responses_late += 1,
                 Some(_) => self.counters.responses_mismatched += 1,
             }
+        }
+    }
+
+    /// Processes a packet of a response that is still incomplete. A copy of an earlier packet can only
+    /// begin a download again.
+    fn handle_part(&mut self, now: Instant, arrived: Instant, from: Address, ticket: Ticket, header: &Header) {
+        if header.extensions.session.is_none() || header.extensions.entry_index.is_none() {
+            return;
+        }
+        self.heard = now;
+        if let Some(flight) = self.downloads.receive(now, ticket, from, header) {
+            self.rtt.sample(now.since(flight.sent));
+            let arrived = (!self.downloads.is_marked(ticket)).then_some(arrived);
+            self.congestion.flight_ended(now, from, (flight, arrived), self.downloads.pulled());
         }
     }
 
@@ -956,7 +1020,7 @@ impl Client {
         }
         let Some(operation) = self.operations.find(ticket) else { return };
         let (role, sent) = (operation.role(), operation.first_sent());
-        if let Some(round_trip) = operation.round_trip(now) {
+        if let Some(round_trip) = operation.round_trip(self.downloads.began(ticket).unwrap_or(now)) {
             self.rtt.sample(round_trip);
         }
         if operation.claim().is_some() || self.congestion.is_enabled() && matches!(role, Role::Open { .. }) {
@@ -1050,16 +1114,53 @@ impl Client {
         self.wake_after(now, ticket, wait);
     }
 
-    /// Sends the remaining packets of a multi-packet request without a session to the server that
-    /// acknowledged the first packet.
-    fn handle_ack(&mut self, from: Address, header: &Header) {
-        let operation = self.addressee(header).and_then(|ticket| self.operations.find_mut(ticket));
-        let mut emit = |packet| self.output.send(Target::Address(from), packet);
-        if operation.is_some_and(|operation| operation.write_remainder(&self.config, &mut emit)) {
-            self.counters.acks += 1;
-        } else {
-            self.counters.acks_ignored += 1;
+    /// Sends the packets of a request that a server asks for. Without a session those are all but the
+    /// first, and they go to that server.
+    fn handle_ack(&mut self, times: (Instant, Instant), from: Address, header: &Header, payload: &[u8]) {
+        let is_used = self.addressee(header).is_some_and(|ticket| {
+            let mut emit = |packet| self.output.send(Target::Address(from), packet);
+            self.operations.find_mut(ticket).is_some_and(|operation| operation.write_remainder(&self.config, &mut emit))
+                || Lacking::parse(header, payload).and_then(|ack| self.repair(times, from, ticket, ack)).is_some()
+        });
+        *if is_used { &mut self.counters.acks } else { &mut self.counters.acks_ignored } += 1;
+    }
+
+    /// Follows an ACK that names the missing packets of a request. Returns `None` if it is unusable.
+    fn repair(
+        &mut self,
+        (now, arrived): (Instant, Instant),
+        from: Address,
+        ticket: Ticket,
+        ack: Lacking,
+    ) -> Option<()> {
+        let operation = self.operations.find_mut(ticket).filter(|operation| !operation.is_backing_off())?;
+        let (claim, wait, first_sent) = (operation.claim(), operation.wait(), operation.first_sent());
+        let upload =
+            operation.upload_mut().filter(|_| ack.inquired.is_none_or(|at| (first_sent..=now).contains(&at)))?;
+        let (sent, packets) = upload.round();
+        let Report { inquired, lost, next } = upload.acknowledged(ack.inquired, &ack.missing, ack.end);
+        if let Some(claim) = claim.filter(|_| lost > 0) {
+            // A late ACK may be about the first copy, and not about the latest round.
+            let packets = packets.max(upload.packets().min(wire::UNASKED_PACKETS).into());
+            self.congestion.packets_lost(now, claim, Flight { sent, packets }, lost);
         }
+        // Any other inquiry may have waited behind the whole request, which is no standing queue.
+        if inquired == Some(sent) {
+            self.congestion.flight_ended(now, from, (Flight { sent, packets }, Some(arrived)), 0);
+        }
+        let round_trip = now.since(ack.inquired.unwrap_or(sent));
+        let pause = match next {
+            Next::Nothing => return Some(()),
+            Next::Round => self.congestion.pause_between_rounds(round_trip).min(ROUND_PAUSE_MAX),
+            Next::AwaitAnswer => (wait / 2).max(self.congestion.answer_time(from, round_trip).min(PAUSE_MAX)),
+        };
+        if pause.is_zero() {
+            let room = self.congestion.room_for_round(now);
+            self.retransmit(now, ticket, Part::Round(room), wait);
+        } else {
+            self.wake_after(now, ticket, pause);
+        }
+        Some(())
     }
 
     /// Processes a packet with a message of the service.
@@ -1105,6 +1206,7 @@ impl Client {
     /// Removes a request from all parts. Unless it is a session request, the caller gets `outcome`.
     fn end(&mut self, ticket: Ticket, outcome: Outcome, entry_index: Option<u64>, from: Option<Address>) {
         let Some(operation) = self.operations.remove(ticket) else { return };
+        self.downloads.remove(ticket);
         match operation.role() {
             Role::Held => {
                 if let Some(opening) = self.sessions.opening().filter(|_| self.operations.held() == 0) {

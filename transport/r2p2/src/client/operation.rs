@@ -8,9 +8,10 @@ use rand::Rng;
 use super::config::ClientConfig;
 use super::congestion::Claim;
 use super::outcome::{Completion, Kind, Outcome, Ticket};
-use crate::message::{MessageHead, write_first_packet, write_later_packets, write_packets};
+use super::upload::{Part, Upload};
+use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, Digest, Extensions, MessageType, Policy, Timing, digest};
+use crate::wire::{self, Digest, Extensions, MessageType, Policy, Timing, digest, write_inquiry};
 use crate::{Address, Instant};
 
 /// Kind and state of an operation.
@@ -102,6 +103,7 @@ pub(super) struct Operation {
     rid: u16,
     /// Digest of the body, computed for the first multi-packet copy.
     digest: Option<Digest>,
+    upload: Option<Box<Upload>>,
     first_sent: Instant,
     /// Time at which the caller has taken the first packet, which may be long after `first_sent`.
     left: Instant,
@@ -134,6 +136,7 @@ impl Operation {
             deadline,
             rid: 0,
             digest: None,
+            upload: None,
             first_sent: now,
             left: now,
             last_sent: now,
@@ -226,6 +229,15 @@ impl Operation {
         self.attempts
     }
 
+    /// Returns the repetitions of a request that was sent with a session and in several packets.
+    pub(super) fn upload(&self) -> Option<&Upload> {
+        self.upload.as_deref()
+    }
+
+    pub(super) fn upload_mut(&mut self) -> Option<&mut Upload> {
+        self.upload.as_deref_mut()
+    }
+
     /// Returns the number of timeouts without an answer.
     pub(super) const fn timeouts(&self) -> u32 {
         self.timeouts
@@ -282,7 +294,7 @@ impl Operation {
     #[inline]
     pub(super) fn write_copy(
         &mut self,
-        path: Path,
+        (now, part, path): (Instant, Part, Path),
         (session, timing): (Option<wire::Session>, Option<Timing>),
         cluster: u64,
         config: &ClientConfig,
@@ -310,7 +322,22 @@ impl Operation {
                     head.extensions.digest =
                         Some(*self.digest.get_or_insert_with(|| digest(&config.digest_key, name, &self.body)));
                 }
-                write_packets(&head, &self.body, config.packet_max, emit)
+                let packet_max = config.packet_max;
+                match &mut self.upload {
+                    Some(upload) => {
+                        let (chosen, inquires) = upload.take(now, part);
+                        let written = write_chosen_packets(&head, &self.body, packet_max, chosen.iter().copied(), emit);
+                        if inquires {
+                            emit(write_inquiry(&head, now, upload.packets()));
+                        }
+                        written.map(drop)
+                    }
+                    None => write_chosen_packets(&head, &self.body, packet_max, 0..u16::MAX, emit).map(|packets| {
+                        if packets > 1 && matches!(self.role, Role::Session { .. }) {
+                            self.upload = Some(Box::new(Upload::new(now, packets)));
+                        }
+                    }),
+                }
             }
         };
         debug_assert!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
@@ -459,7 +486,9 @@ mod tests {
     #[test]
     fn a_long_request_without_a_session_waits_for_one_ack() {
         let (mut operation, config, mut packets) = (started(PLAIN, 4000), ClientConfig::default(), Vec::new());
-        operation.write_copy(Path::Full, (None, None), 0, &config, &mut |packet| packets.push(packet));
+        operation.write_copy((Instant::ZERO, Part::Whole, Path::Full), (None, None), 0, &config, &mut |packet| {
+            packets.push(packet)
+        });
         assert_eq!(packets.len(), 1);
         assert!(operation.write_remainder(&config, &mut |packet| packets.push(packet)));
         assert!(packets.iter().map(Bytes::len).sum::<usize>() > 4000);

@@ -28,6 +28,11 @@ impl<'a> Destinations<'a> {
     pub(super) const fn group(unreached: &'a [Address]) -> Self {
         Self { target: Target::Group, path: Path::Full, copies: unreached, to_each: false, in_turn: None }
     }
+
+    /// Returns the node that has a direct read.
+    pub(super) const fn reader(node: Address) -> Self {
+        Self { target: Target::Address(node), path: Path::Reader(node), copies: &[], to_each: false, in_turn: None }
+    }
 }
 
 /// Learns from answers and timeouts where requests should go.

@@ -23,6 +23,7 @@ pub use counters::ReassemblyCounters;
 pub use limits::ReassemblyLimits;
 pub use reject::{Reject, Rejects};
 
+pub(crate) use slot::Arrived;
 use slot::{Key, Piece, SLOT_COST, Slot};
 
 /// Time within which a repeated first packet of a message without a session counts as a copy made
@@ -44,7 +45,7 @@ pub const COPY_AGE_MAX: Duration = Duration::from_millis(20);
 pub struct Reassembler {
     limits: ReassemblyLimits,
     digest_key: DigestKey,
-    /// Incomplete messages in the order of their first received packet, oldest first.
+    /// Incomplete messages in the order of [`Slot::renewed`], oldest first.
     slots: BTreeMap<Serial, Slot>,
     by_key: BTreeMap<Key, Serial>,
     by_peer: BTreeMap<Address, BTreeSet<Serial>>,
@@ -125,7 +126,7 @@ impl Reassembler {
     pub fn expire(&mut self, now: Instant) -> usize {
         let mut expired = 0;
         while let Some((&serial, slot)) = self.slots.first_key_value()
-            && slot.started + self.limits.age_max <= now
+            && slot.renewed + self.limits.age_max <= now
         {
             self.remove(serial);
             expired += 1;
@@ -138,7 +139,7 @@ impl Reassembler {
     /// messages.
     pub fn next_expiry(&self) -> Option<Instant> {
         let (_, oldest) = self.slots.first_key_value()?;
-        Some(oldest.started + self.limits.age_max)
+        Some(oldest.renewed + self.limits.age_max)
     }
 
     /// Returns the number of incomplete messages.
@@ -194,6 +195,23 @@ impl Reassembler {
                 self.add(serial, piece)
             }
         }
+    }
+
+    /// Returns the packets that have arrived of the incomplete message that has a packet with
+    /// `header`. `None` if that message is not held, or is refused.
+    pub(crate) fn arrived(&self, from: Address, header: &Header) -> Option<Arrived<'_>> {
+        self.slots.get(self.by_key.get(&Key::new(from, header))?).filter(|slot| !slot.too_long).map(Slot::arrived)
+    }
+
+    /// Counts the age of that message from `now`, because its packets are still being asked for.
+    pub(crate) fn renew(&mut self, now: Instant, from: Address, header: &Header) {
+        let Some(serial) = self.by_key.get_mut(&Key::new(from, header)) else { return };
+        let (Some(mut slot), Some(peer)) = (self.slots.remove(serial), self.by_peer.get_mut(&from)) else { return };
+        peer.remove(serial);
+        (*serial, slot.renewed) = (self.next_serial, now);
+        self.next_serial += 1;
+        peer.insert(*serial);
+        self.slots.insert(*serial, slot);
     }
 
     /// Checks a message of one packet, and returns a copy of its body.

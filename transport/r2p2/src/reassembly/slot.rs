@@ -28,9 +28,10 @@ impl Key {
         Self { from, kind: header.kind, rid: header.rid, session, entry_index, client_key }
     }
 
-    /// Returns whether the sender may soon use the same key for another message.
+    /// Returns whether the sender may soon use the same key for another message. An internal message
+    /// with an entry index is named by its bytes.
     pub(super) const fn is_plain(&self) -> bool {
-        self.session.is_none()
+        self.session.is_none() && !(matches!(self.kind, MessageType::RaftMessage) && self.entry_index.is_some())
     }
 }
 
@@ -47,6 +48,8 @@ pub(super) struct Slot {
     pub(super) key: Key,
     /// Arrival time of the first packet received, whatever its index.
     pub(super) started: Instant,
+    /// Time from which its age counts.
+    pub(super) renewed: Instant,
     /// Header fields, known once packet 0 has arrived.
     head: Option<MessageHead>,
     first_len: usize,
@@ -66,6 +69,29 @@ pub(super) struct Slot {
     waiting_bytes: usize,
     /// The message was refused for its length. The slot stores no data and refuses further packets.
     pub(super) too_long: bool,
+}
+
+/// The packets that an incomplete message has.
+#[derive(Clone, Copy)]
+pub(crate) struct Arrived<'a> {
+    /// The first missing packet.
+    next: u32,
+    later: &'a BTreeMap<u32, Box<[u8]>>,
+    /// Number of packets that the message is known to have.
+    known: u32,
+}
+
+impl<'a> Arrived<'a> {
+    pub(crate) fn contains(self, packet: u16) -> bool {
+        u32::from(packet) < self.next || self.later.contains_key(&packet.into())
+    }
+
+    /// Returns the packets from number `first` on that are known to exist and have not arrived.
+    pub(crate) fn missing(self, first: u16) -> impl Iterator<Item = u16> + use<'a> {
+        (self.next.max(first.into())..self.known)
+            .map(|packet| packet as u16)
+            .filter(move |packet| !self.contains(*packet))
+    }
 }
 
 /// One packet, as passed to a slot.
@@ -96,6 +122,7 @@ impl Slot {
         Self {
             key,
             started,
+            renewed: started,
             head: None,
             first_len: 0,
             total: None,
@@ -125,6 +152,10 @@ impl Slot {
     pub(super) fn has(&self, piece: Piece<'_>) -> bool {
         let index = piece.index();
         index < self.next || self.waiting.contains_key(&index)
+    }
+
+    pub(super) fn arrived(&self) -> Arrived<'_> {
+        Arrived { next: self.next, later: &self.waiting, known: self.total.unwrap_or(self.total_least) }
     }
 
     /// Checks whether the packet is consistent with the packets received before.

@@ -4,6 +4,7 @@
 mod acknowledged;
 mod config;
 mod counters;
+mod responses;
 
 #[cfg(test)]
 mod tests;
@@ -17,10 +18,11 @@ use crate::reassembly::{Progress, Reassembler, Reject};
 use crate::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
 use crate::{Address, Instant};
 
-use crate::wire::write_ack_for;
+use crate::wire::{inquired_packets, write_ack_for, write_lacking};
 pub use crate::wire::{write_ack, write_drop, write_feedback};
 pub use config::ServerConfig;
 pub use counters::ServerCounters;
+pub use responses::{RESPONSE_BYTES_MAX, Responses};
 
 use acknowledged::Acknowledged;
 
@@ -51,6 +53,9 @@ pub const TOO_LONG_MAX: usize = 64;
 /// implementation, which never retransmits. A client that retransmits must get another ACK if the
 /// first one was lost. The id is free earlier when its request and a later one of the same host are
 /// complete.
+///
+/// The server names the missing packets of a request with a session in an ACK: when its last packet
+/// leaves it incomplete, and when its client sends an inquiry (protocol.md §3.2).
 ///
 /// The caller has to recognise duplicates of complete requests.
 #[derive(Debug)]
@@ -318,6 +323,9 @@ impl Server {
         if !self.is_addressed(from, header) {
             return;
         }
+        if let Some(packets) = inquired_packets(header, body) {
+            return self.name_missing(from, header, packets);
+        }
         if header.wants_ack() {
             if via == Via::Group && !self.acknowledging {
                 self.counters.handshakes_unacknowledged += 1;
@@ -347,6 +355,9 @@ impl Server {
                 self.deliver(IncomingRequest { from, via, began, message });
             }
             Ok(Progress::Started | Progress::Copy) if header.wants_ack() => self.shake_hands(via, from, header),
+            Ok(_) if header.last && header.extensions.session.is_some_and(|session| session.client != 0) => {
+                self.name_missing(from, header, header.order);
+            }
             Ok(Progress::Started | Progress::Copy | Progress::Partial) => {}
             Err(reject) => self.refuse(via, from, header, reject),
         }
@@ -395,6 +406,26 @@ impl Server {
         *counter += 1;
         self.misdirected = Some(Misdirected { from, cluster });
         false
+    }
+
+    /// Tells a client which of the first `packets` of its request are missing. `header` is that of
+    /// its inquiry, or of its last packet.
+    #[cold]
+    fn name_missing(&mut self, from: Address, header: &Header, packets: u16) {
+        if self.transmits.len() >= self.config.transmits_max {
+            self.counters.packets_dropped_full += 1;
+            return;
+        }
+        let request = Header { extensions: Extensions { entry_index: None, ..header.extensions }, ..*header };
+        self.reassembler.renew(self.now, from, &request);
+        let arrived = self.reassembler.arrived(from, &request);
+        let missing = (0..packets).filter(|packet| arrived.is_none_or(|arrived| !arrived.contains(*packet)));
+        // A last packet without any other is mostly a duplicate, whose request was complete.
+        if !header.first && missing.clone().count() == usize::from(packets) {
+            return;
+        }
+        self.counters.acks_sent += 1;
+        self.transmits.push_back((from, write_lacking(header, missing)));
     }
 
     fn shake_hands(&mut self, via: Via, from: Address, header: &Header) {

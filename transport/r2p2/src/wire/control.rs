@@ -111,7 +111,13 @@ pub(super) fn feedback_with(kind: u8, value: &[u8], body_len: usize) -> Vec<u8> 
     packet
 }
 
-fn write_control(kind: MessageType, policy: Policy, rid: u16, extensions: Extensions, payload: &[u8]) -> Bytes {
+pub(super) fn write_control(
+    kind: MessageType,
+    policy: Policy,
+    rid: u16,
+    extensions: Extensions,
+    payload: &[u8],
+) -> Bytes {
     let header = Header { kind, policy, first: true, last: true, rid, order: 1, extensions };
     let mut packet = vec![0; header.header_len() + payload.len()];
     header.emit(&mut packet);

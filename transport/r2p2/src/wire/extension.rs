@@ -15,7 +15,7 @@ use crate::Address;
 /// |---|---|---|---|
 /// | 0 | - | padding | |
 /// | 1 | 24 | session: client id, seq, first-unacknowledged seq | every packet, both directions |
-/// | 2 | 8 | entry index | every packet of a response |
+/// | 2 | 8 | entry index | every packet of a response; a [pull](super::Pull) |
 /// | 3 | 1 | reply status | first packet of a response |
 /// | 4 | 16 | digest | first packet of a request of several packets |
 /// | 5 | 0 | no handshake | first packet of a request of several packets |
@@ -38,7 +38,8 @@ pub struct Extensions {
     /// The signals of congestion control. Only a message with a session has them.
     pub timing: Option<Timing>,
     /// Index of the log entry at which the request was executed. In a request without a session it
-    /// is a nonce instead, which every answer repeats.
+    /// is a nonce instead, which every answer repeats. A request with a session has it only if it is
+    /// a [pull](super::Pull).
     pub entry_index: Option<u64>,
     /// Status of an answer, unless the request simply succeeded.
     pub status: Option<ReplyStatus>,

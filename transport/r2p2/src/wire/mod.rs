@@ -9,8 +9,10 @@ mod control;
 mod error;
 mod extension;
 mod header;
+mod inquiry;
 mod nodes;
 mod packet;
+mod pull;
 mod receipt;
 mod timing;
 
@@ -27,8 +29,10 @@ pub use extension::{
     SEALED_KEY_LEN, Session, SessionTerms,
 };
 pub use header::{Header, MessageType, Policy};
+pub(crate) use inquiry::{Lacking, inquired_packets, write_inquiry, write_lacking};
 pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
+pub use pull::{Pull, UNASKED_PACKETS};
 pub use receipt::{INBOX_BYTES, MESSAGE_COST, Receipt};
 pub use timing::{Mark, Timing, stamp};
 

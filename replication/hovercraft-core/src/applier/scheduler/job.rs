@@ -100,7 +100,7 @@ impl Job {
     /// panicked gets no answer, nor does a direct read that the service refuses.
     pub(in crate::applier) fn answer(
         &mut self,
-        answering: &Answering,
+        answering: &mut Answering,
         counters: &mut ApplierCounters,
         send: &mut Transmit<'_>,
     ) {

@@ -248,7 +248,7 @@ impl Scheduler {
         work: &Work,
         upcoming: &mut dyn Iterator<Item = &Work>,
     ) -> Route {
-        if matches!(work, Work::AnswerAt(..)) {
+        if matches!(work, Work::AnswerAt(..) | Work::Pull { .. }) {
             return Route::Now;
         }
         if self.outlives_view(work) {

@@ -154,7 +154,14 @@ fn the_longest_reply_fits_a_message() {
     let config = ApplierConfig { packet_max, settings: with_reply_max(65_535), ..config(1) };
     let mut group = Group { nodes: vec![Applier::new(Text::default(), config)], ..Group::new() };
     let session = group.open();
-    let (_, packets) = group.apply(group.request(1, Some((session, 1, 1)), "long 65535"));
+    let (entry, body) = group.request(1, Some((session, 1, 1)), "long 65535");
+    let (_, mut packets) = group.apply((entry, body));
+    assert_eq!(packets.len(), 32);
+    for first in (32..1000).step_by(64) {
+        let pull = r2p2::wire::Pull::of(first..u16::MAX).unwrap();
+        let work = Work::Pull { request: entry.request, index: group.index, pull };
+        group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();
+    }
     assert_eq!(packets.iter().map(|packet| packet.body.len()).sum::<usize>(), 65_535);
 }
 

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use r2p2::message::Message;
 use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
-use r2p2::wire::{ClientKey, Extensions, Mark, MessageType, Packet, Policy, ReplyStatus, Session, write_drop_for};
+use r2p2::wire::{
+    ClientKey, Extensions, Mark, MessageType, Packet, Policy, Pull, ReplyStatus, Session, write_drop_for,
+};
 use r2p2::{Address, Instant};
 
 use self::forwarders::Forwarders;
@@ -127,7 +129,7 @@ impl Intake {
     }
 
     /// Returns the next message of a client. Requests that fail a check are counted and
-    /// skipped, and those of operators go to the driver.
+    /// skipped. Those of operators go to the driver, and pulls to the applier.
     #[inline]
     pub(super) fn poll(&mut self, raft: &Consensus, bodies: &Bodies, out: &mut Outbox) -> Option<Incoming> {
         loop {
@@ -174,6 +176,12 @@ impl Intake {
             return None;
         }
         let mut head = RequestHead::new(from, message.rid, &message.extensions);
+        if let (Some(_), Some(index)) = (session, message.extensions.entry_index) {
+            Pull::parse(&message.body)
+                .into_iter()
+                .for_each(|pull| out.apply(Work::Pull { request: head, index, pull }));
+            return None;
+        }
         head.body_len = message.body.len() as u32;
         let timing = message.extensions.timing;
         out.counters_mut().requests_over_full_link += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));

@@ -149,9 +149,7 @@ impl Outbox {
     /// Gives work to the applier.
     #[inline]
     pub(crate) fn apply(&mut self, work: Work) {
-        let is_answer =
-            || matches!(work, Work::Answer { .. } | Work::Query { .. } | Work::Probe { .. } | Work::Repair { .. });
-        if !(self.withholds_work || self.withholds_answers && is_answer()) {
+        if !(self.withholds_work || self.withholds_answers && work.is_optional()) {
             self.push(Output::Apply(work));
         }
     }
@@ -211,11 +209,17 @@ impl Outbox {
         let body = message.emit(&envelope);
         self.rid = self.rid.wrapping_add(1);
         let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
+        let digest = key.map(|key| r2p2::digest(&key, None, &body));
+        // Equal answers have equal names, so their packets complete each other. [At 5 % loss, one of
+        // ten answers with a body of 60 kB arrives whole.]
+        let is_named = matches!(message, Message::Bodies(_)) && r2p2::wire::HEADER_LEN + body.len() > packet_max;
+        let name = (is_named && !mutated!(FetchedPacketsWasted))
+            .then(|| r2p2::digest_of(&self.digest_key.unwrap_or_default(), [packet_max as u64, 0, 0], &body).0 as u64);
         let head = MessageHead {
             kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
-            rid: self.rid,
-            extensions: Extensions { digest: key.map(|key| r2p2::digest(&key, None, &body)), ..Extensions::default() },
+            rid: if name.is_some() { 0 } else { self.rid },
+            extensions: Extensions { digest, entry_index: name, ..Extensions::default() },
         };
         let outputs = &mut self.outputs;
         let written = write_packets(&head, &body, packet_max, &mut |packet| {

@@ -1,6 +1,7 @@
 //! A client and a server, joined by a network in virtual time.
 
 use super::*;
+use crate::server::{self, IncomingRequest, ServerConfig, ServerEvent, Via};
 
 /// Faults of the network and the server in a [`Pair`], as probabilities per packet.
 #[derive(Clone, Copy, Debug)]
@@ -250,7 +251,7 @@ impl Pair {
 /// first-unacknowledged.
 struct Server {
     seq_window: u64,
-    reassembler: Reassembler,
+    endpoint: server::Server,
     next_index: u64,
     sessions: BTreeMap<u64, Table>,
     executed: Vec<((u64, u64), Bytes)>,
@@ -267,7 +268,11 @@ impl Server {
         let config = config();
         Self {
             seq_window,
-            reassembler: Reassembler::new(config.reassembly, config.digest_key),
+            endpoint: server::Server::new(ServerConfig {
+                reassembly: config.reassembly,
+                digest_key: config.digest_key,
+                ..ServerConfig::default()
+            }),
             next_index: 1,
             sessions: BTreeMap::new(),
             executed: Vec::new(),
@@ -275,9 +280,15 @@ impl Server {
     }
 
     fn handle(&mut self, now: Instant, packet: &[u8], refuse: bool, epoch: u64) -> Vec<Bytes> {
-        self.reassembler.expire(now);
-        let client = Address::v4(Ipv4Addr::LOCALHOST, 5000);
-        let Some(request) = self.reassembler.accept(now, client, packet).unwrap() else { return Vec::new() };
+        self.endpoint.handle_timeout(now);
+        self.endpoint.handle_datagram(now, Via::Group, Address::v4(Ipv4Addr::LOCALHOST, 5000), packet);
+        let Some(ServerEvent::Request(IncomingRequest { message: request, .. })) = self.endpoint.poll_event() else {
+            return self.endpoint.poll_transmit().map(|(_, ack)| ack).into_iter().collect();
+        };
+        // This server keeps no response for pulls, so its client has to retransmit the request.
+        if request.extensions.entry_index.is_some() {
+            return Vec::new();
+        }
         if refuse {
             return vec![control_packet(MessageType::Drop, request.rid, b"DROP")];
         }

@@ -143,9 +143,9 @@ fn multi_packet_requests_with_a_session_need_no_ack() {
     let joined: Vec<u8> = sent.iter().flat_map(|packet| packet.payload.to_vec()).collect();
     assert_eq!(joined, body);
 
-    // An ACK has no effect here.
+    // The ACK of a handshake has no effect here, and a timeout causes only an inquiry.
     world.receive(NODES[0], &ack_of(&sent[0]));
     assert_eq!(world.sent().len(), 0);
     world.fire("retransmit request");
-    assert_eq!(world.sent().len(), 3);
+    assert_eq!(Vec::from_iter(world.sent().iter().map(|packet| packet.payload.to_vec())), [[0, 3]]);
 }

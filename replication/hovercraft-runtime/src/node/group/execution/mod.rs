@@ -135,9 +135,7 @@ pub(super) struct Backlog {
 
 impl Backlog {
     pub(super) fn push(&mut self, job: Job) {
-        let is_optional =
-            matches!(job.0, Work::Answer { .. } | Work::Query { .. } | Work::Probe { .. } | Work::Repair { .. });
-        if is_optional && self.work.len() >= QUEUE_FOR_ANSWERS_MAX {
+        if job.0.is_optional() && self.work.len() >= QUEUE_FOR_ANSWERS_MAX {
             self.replies_dropped += 1;
             return;
         }

@@ -1,0 +1,218 @@
+//! Incomplete responses, and the pulls for their packets (protocol.md §3.2).
+//!
+//! A *download* follows one response to an operation. It asks for the missing packets in *passes*
+//! from the first to the last. So all missing packets before its cursor are under way or lost, and
+//! it needs no state for each packet. When no packet arrives for a timeout, the next pass begins.
+//!
+//! The reassembler knows which packets are missing, and `Congestion` how many may be under way.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::outcome::Ticket;
+use crate::reassembly::Reassembler;
+use crate::wire::{Header, Mark, Pull, UNASKED_PACKETS};
+use crate::{Address, Instant};
+
+/// Number of successive passes without a packet after which the server counts as gone.
+const FRUITLESS_PASSES_MAX: u32 = 2;
+
+/// The downloads of a client. Older operations get their packets first.
+#[derive(Debug, Default)]
+pub(super) struct Downloads {
+    by_ticket: BTreeMap<Ticket, Download>,
+    /// Sum of [`Download::pulled`].
+    pulled: usize,
+}
+
+#[derive(Debug)]
+struct Download {
+    from: Address,
+    /// Header of any packet of the response.
+    header: Header,
+    /// Time of the first packet.
+    began: Instant,
+    /// Time of the latest new packet or pull.
+    active: Instant,
+    /// Whether the request has met a standing queue in the server.
+    is_marked: bool,
+    cursor: u16,
+    /// The packets before this one were sent unasked. It is 0 after the first pass.
+    unasked: u16,
+    /// Number of packets that were pulled in this pass, or have arrived unasked.
+    asked: usize,
+    /// Number of packets that were pulled in this pass, and have not arrived.
+    pulled: usize,
+    /// Number of pulled packets that have arrived since the last [`Flight`].
+    arrived: usize,
+    /// The first packet of the pull whose round trip is being measured, and the time of that pull.
+    timed: Option<(u16, Instant)>,
+    /// Number of passes that have begun since the latest new packet.
+    fruitless: u32,
+}
+
+/// Packets that a server was asked for, and that have arrived or are lost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Flight {
+    pub(super) sent: Instant,
+    pub(super) packets: usize,
+}
+
+/// The state of a download when the timer of its operation fires.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Progress {
+    /// Packets arrive, or the download waits for its turn. The timer is due after this time.
+    Moving(Duration),
+    /// Of the packets of a pass, `lost` are missing. A new pass has begun, and the timer is due after
+    /// `wait`.
+    Stalled { pass: Flight, lost: usize, wait: Duration },
+    /// There is no download any more. Only a copy of the request can bring an answer.
+    Ended,
+}
+
+impl Downloads {
+    /// Returns the number of pulled packets that are under way.
+    pub(super) const fn pulled(&self) -> usize {
+        self.pulled
+    }
+
+    /// Returns whether no response is incomplete.
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.by_ticket.is_empty()
+    }
+
+    /// Returns when the response to an operation has begun, if it has several packets.
+    #[inline]
+    pub(super) fn began(&self, ticket: Ticket) -> Option<Instant> {
+        self.by_ticket.get(&ticket).map(|download| download.began)
+    }
+
+    /// Returns whether the server of a download has a standing queue. Pulls wait in it too, and
+    /// smaller pulls would not shorten it.
+    pub(super) fn is_marked(&self, ticket: Ticket) -> bool {
+        self.by_ticket.get(&ticket).is_some_and(|download| download.is_marked)
+    }
+
+    /// Records a new packet of an incomplete response with a session. Returns the flight that it
+    /// ends, about once in a round trip.
+    pub(super) fn receive(&mut self, now: Instant, ticket: Ticket, from: Address, header: &Header) -> Option<Flight> {
+        let is_same = |download: &Download| {
+            (download.from, download.header.extensions.entry_index) == (from, header.extensions.entry_index)
+        };
+        // Several nodes may answer. The first one is followed for as long as it delivers.
+        match self.by_ticket.get(&ticket) {
+            Some(download) if is_same(download) => {}
+            Some(download) if download.fruitless == 0 => return None,
+            _ => {
+                self.remove(ticket);
+                self.by_ticket.insert(ticket, Download::new(now, from, *header));
+            }
+        }
+        let download = self.by_ticket.get_mut(&ticket)?;
+        (download.active, download.fruitless) = (now, 0);
+        let packet = if header.first { 0 } else { header.order };
+        download.is_marked |= header.extensions.timing.is_some_and(|timing| timing.mark != Mark::NONE);
+        download.asked += usize::from(packet < download.unasked);
+        if (download.unasked..download.cursor).contains(&packet) && download.pulled > 0 {
+            (download.pulled, download.arrived, self.pulled) =
+                (download.pulled - 1, download.arrived + 1, self.pulled - 1);
+        }
+        let (_, sent) = download.timed.take_if(|(first, _)| (*first..download.cursor).contains(&packet))?;
+        Some(Flight { sent, packets: std::mem::take(&mut download.arrived) })
+    }
+
+    /// Returns the next pull for at most `room` packets, with its server and the header of a packet
+    /// of its response.
+    pub(super) fn next_pull(
+        &mut self,
+        now: Instant,
+        room: usize,
+        reassembler: &Reassembler,
+    ) -> Option<(Address, Header, Pull)> {
+        self.by_ticket.values_mut().find_map(|download| {
+            let pull = Pull::of(download.missing(reassembler)?.take(room))?;
+            let (first, last, count) = (pull.packets().next()?, pull.packets().next_back()?, pull.packets().count());
+            // In the first round trip of a later pass, a packet may answer an earlier pull.
+            if download.fruitless == 0 {
+                download.timed.get_or_insert((first, now));
+            }
+            (download.cursor, download.active, download.asked) = (last.saturating_add(1), now, download.asked + count);
+            (download.pulled, self.pulled) = (download.pulled + count, self.pulled + count);
+            Some((download.from, download.header, pull))
+        })
+    }
+
+    /// Judges the download of an operation whose timer has fired. `wait` is the retransmission timeout.
+    pub(super) fn judge(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        wait: Duration,
+        reassembler: &mut Reassembler,
+    ) -> Progress {
+        let Some(download) = self.by_ticket.get_mut(&ticket) else { return Progress::Ended };
+        reassembler.renew(now, download.from, &download.header);
+        let (wait, idle) = (wait * (1 << download.fruitless), now.since(download.active));
+        match download.missing(reassembler).map(|mut missing| missing.next().is_some()) {
+            Some(true) if download.pulled == 0 => return Progress::Moving(wait),
+            Some(_) if idle < wait => return Progress::Moving(wait - idle),
+            Some(_) if download.fruitless < FRUITLESS_PASSES_MAX => {
+                let asked = reassembler
+                    .arrived(download.from, &download.header)
+                    .map(|arrived| arrived.missing(0))
+                    .into_iter()
+                    .flatten();
+                let lost = asked.take_while(|packet| *packet < download.cursor).count();
+                let pass = Flight { sent: download.active, packets: std::mem::take(&mut download.asked) };
+                self.pulled -= std::mem::take(&mut download.pulled);
+                (download.cursor, download.unasked, download.timed) = (0, 0, None);
+                download.fruitless += 1;
+                return Progress::Stalled { pass, lost, wait: wait * 2 };
+            }
+            _ => {}
+        }
+        self.remove(ticket);
+        Progress::Ended
+    }
+
+    /// Ends the download of an operation, if it has one.
+    #[inline]
+    pub(super) fn remove(&mut self, ticket: Ticket) {
+        self.pulled -= self.by_ticket.remove(&ticket).map_or(0, |download| download.pulled);
+    }
+
+    /// Checks the count of pulled packets, and that each download has an operation.
+    pub(super) fn check(&self, is_outstanding: impl Fn(Ticket) -> bool) -> Result<(), String> {
+        let pulled: usize = self.by_ticket.values().map(|download| download.pulled).sum();
+        invariant!(pulled == self.pulled, "{pulled} pulled packets count as {}", self.pulled);
+        invariant!(self.by_ticket.keys().all(|ticket| is_outstanding(*ticket)), "a download outlives its operation");
+        Ok(())
+    }
+}
+
+impl Download {
+    const fn new(now: Instant, from: Address, header: Header) -> Self {
+        let (cursor, unasked) = (UNASKED_PACKETS, UNASKED_PACKETS);
+        Self {
+            from,
+            header,
+            began: now,
+            active: now,
+            is_marked: false,
+            cursor,
+            unasked,
+            asked: 0,
+            pulled: 0,
+            arrived: 0,
+            timed: None,
+            fruitless: 0,
+        }
+    }
+
+    /// Returns the packets that this pass has yet to ask for. `None` if the reassembler has dropped
+    /// the response.
+    fn missing<'a>(&self, reassembler: &'a Reassembler) -> Option<impl Iterator<Item = u16> + use<'a>> {
+        Some(reassembler.arrived(self.from, &self.header)?.missing(self.cursor))
+    }
+}

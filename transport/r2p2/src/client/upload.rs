@@ -1,0 +1,223 @@
+//! The packets of a long request that servers lack (protocol.md §3.2).
+//!
+//! A client never repeats a long request blindly, because the first copy may still be in the queue
+//! of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK that names the
+//! packets which it lacks, and repeats the time of the inquiry. A named packet is lost only if it
+//! was sent before that time, so it is repeated once for all servers.
+//!
+//! Lost packets are repeated in *rounds* of one window. If more are wanted, an inquiry follows the
+//! round, and its ACK begins the next one.
+//!
+//! A server forgets a request when it is complete. So if no server has a part of it, the answer may
+//! be under way, and the client waits a little longer before it repeats everything.
+
+use std::collections::BTreeSet;
+
+use crate::Instant;
+
+/// The repetitions of a request that has a session and several packets.
+#[derive(Debug)]
+pub(super) struct Upload {
+    packets: Vec<Sent>,
+    /// The packets that are lost, and have not been sent again.
+    wanted: BTreeSet<u16>,
+    /// Time of the latest round or first copy, and its number of packets.
+    round: (Instant, usize),
+    /// Time of the latest inquiry that any server has answered.
+    answered: Instant,
+    /// Time of the latest inquiry at which a server had a part of the request.
+    incomplete: Instant,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    at: Instant,
+    /// Whether a server has named the packet. It then also reaches those that have forgotten the
+    /// request, and is all that they have.
+    is_repair: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    /// No packet is wanted.
+    Sent,
+    /// A round is under way, and further packets are wanted.
+    InRound,
+    /// The next round waits for the timer.
+    Pausing,
+    /// No server has a part of the request. All packets are wanted when the timer fires.
+    Forgotten,
+}
+
+/// The part of a request that a client sends.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Part {
+    Whole,
+    /// No packet, but an inquiry.
+    Inquiry,
+    /// At most so many of the wanted packets.
+    Round(usize),
+}
+
+/// The meaning of an ACK.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Report {
+    /// Time of the inquiry, if this is the first ACK for it.
+    pub(super) inquired: Option<Instant>,
+    /// Number of packets that have turned out to be lost.
+    pub(super) lost: usize,
+    pub(super) next: Next,
+}
+
+/// What a client does after an ACK.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Next {
+    /// It leaves the timer as it is.
+    Nothing,
+    /// It sends a round, at once or after a pause.
+    Round,
+    /// It gives the answer some more time.
+    AwaitAnswer,
+}
+
+impl Upload {
+    /// Creates the state of a request that is sent `now`, in so many packets.
+    pub(super) fn new(now: Instant, packets: u16) -> Self {
+        Self {
+            packets: vec![Sent { at: now, is_repair: false }; packets.into()],
+            wanted: BTreeSet::new(),
+            round: (now, packets.into()),
+            answered: now,
+            incomplete: Instant::ZERO,
+            phase: Phase::Sent,
+        }
+    }
+
+    /// Returns the number of packets of the request.
+    pub(super) const fn packets(&self) -> u16 {
+        self.packets.len() as u16
+    }
+
+    /// Returns the time of the latest round or first copy, and its number of packets.
+    pub(super) const fn round(&self) -> (Instant, usize) {
+        self.round
+    }
+
+    /// Returns whether the timer of the request means a round, and not a missing answer.
+    pub(super) const fn is_round_due(&self) -> bool {
+        matches!(self.phase, Phase::Pausing | Phase::Forgotten)
+    }
+
+    /// Takes an ACK for the inquiry from the time `inquired`, or else for the last packet. It has
+    /// judged the packets before `end`, and names the `missing` ones.
+    pub(super) fn acknowledged(&mut self, inquired: Option<Instant>, missing: &BTreeSet<u16>, end: usize) -> Report {
+        let at = inquired.or(self.packets.last().map(|last| last.at)).unwrap_or(Instant::ZERO);
+        let inquired = inquired.filter(|at| *at > self.answered);
+        self.answered = inquired.unwrap_or(self.answered);
+        // A duplicate of the last packet arrives after its request is complete.
+        let end = end.min(self.packets.len() - 1);
+        let judged = || (0..).zip(&self.packets).take(end).filter(|(_, sent)| !sent.is_repair);
+        let has_part = judged().next().is_none() || judged().any(|(packet, _)| !missing.contains(&packet));
+        let before = self.wanted.len();
+        if has_part {
+            self.incomplete = self.incomplete.max(at);
+            for (packet, sent) in (0..).zip(&mut self.packets) {
+                sent.is_repair |= sent.at <= at && missing.contains(&packet) && self.wanted.insert(packet);
+            }
+        }
+        let is_after_round = at >= self.round.0;
+        let (phase, next) = match self.phase {
+            Phase::Sent | Phase::Forgotten if !self.wanted.is_empty() => (Phase::Pausing, Next::Round),
+            Phase::InRound if is_after_round => (Phase::Pausing, Next::Round),
+            Phase::Sent if is_after_round && at > self.incomplete => (Phase::Forgotten, Next::AwaitAnswer),
+            phase => (phase, Next::Nothing),
+        };
+        self.phase = phase;
+        Report { inquired, lost: self.wanted.len() - before, next }
+    }
+
+    /// Returns the packets of `part`, which the caller sends `now`, and whether an inquiry follows.
+    pub(super) fn take(&mut self, now: Instant, part: Part) -> (Vec<u16>, bool) {
+        let room = match part {
+            Part::Inquiry => return (Vec::new(), true),
+            Part::Whole => usize::MAX,
+            Part::Round(room) => room,
+        };
+        if part == Part::Whole || self.phase == Phase::Forgotten {
+            self.wanted = (0..self.packets()).collect();
+            self.packets.iter_mut().for_each(|sent| sent.is_repair = false);
+        }
+        // The longest wait comes first. [One server loses the first packets again and again, and
+        // those that another one lacks are never sent.]
+        let mut chosen = Vec::from_iter(self.wanted.iter().copied());
+        chosen.sort_by_key(|packet| self.packets[usize::from(*packet)].at);
+        chosen.truncate(room);
+        chosen.sort_unstable();
+        for packet in &chosen {
+            self.wanted.remove(packet);
+            self.packets[usize::from(*packet)].at = now;
+        }
+        self.round = (now, chosen.len());
+        self.phase = if self.wanted.is_empty() { Phase::Sent } else { Phase::InRound };
+        (chosen, self.phase == Phase::InRound)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(nanos: u64) -> Instant {
+        Instant::from_nanos(nanos)
+    }
+
+    fn ack(upload: &mut Upload, inquired: Option<u64>, missing: impl IntoIterator<Item = u16>) -> (usize, Next) {
+        let Report { lost, next, .. } = upload.acknowledged(inquired.map(at), &missing.into_iter().collect(), 8);
+        (lost, next)
+    }
+
+    #[test]
+    fn a_lost_packet_is_repeated_once_for_all_servers_and_all_earlier_inquiries() {
+        let mut upload = Upload::new(at(1), 8);
+        assert_eq!(ack(&mut upload, None, [2, 5, 900]), (2, Next::Round));
+        assert_eq!(upload.take(at(10), Part::Round(32)), (vec![2, 5], false));
+        assert_eq!([None, Some(5)].map(|inquired| ack(&mut upload, inquired, [2, 5])), [(0, Next::Nothing); 2]);
+        assert_eq!(ack(&mut upload, Some(20), [2]), (1, Next::Round));
+        assert!(upload.is_round_due());
+    }
+
+    #[test]
+    fn only_the_ack_for_its_own_inquiry_ends_a_round() {
+        let mut upload = Upload::new(at(1), 8);
+        assert_eq!(ack(&mut upload, Some(5), 3..8), (5, Next::Round));
+        assert_eq!(upload.take(at(10), Part::Round(2)), (vec![3, 4], true));
+        assert_eq!(ack(&mut upload, Some(7), 2..8), (1, Next::Nothing));
+        assert_eq!(ack(&mut upload, Some(10), 5..8), (0, Next::Round));
+        assert_eq!(upload.take(at(20), Part::Round(4)), (vec![2, 5, 6, 7], false));
+    }
+
+    #[test]
+    fn packets_that_are_lost_again_wait_behind_the_others() {
+        let mut upload = Upload::new(at(1), 8);
+        ack(&mut upload, Some(5), [0, 1, 6]);
+        assert_eq!(upload.take(at(10), Part::Round(2)).0, [0, 1]);
+        ack(&mut upload, Some(10), [0, 1]);
+        assert_eq!(upload.take(at(20), Part::Round(2)).0, [0, 6]);
+    }
+
+    #[test]
+    fn a_duplicate_of_the_last_packet_shows_no_loss() {
+        assert_eq!(ack(&mut Upload::new(at(1), 8), Some(5), 0..7), (0, Next::AwaitAnswer));
+    }
+
+    #[test]
+    fn all_packets_are_repeated_if_no_server_has_more_than_repairs() {
+        let mut upload = Upload::new(at(1), 8);
+        ack(&mut upload, Some(5), [0]);
+        assert_eq!(ack(&mut upload, Some(5), 0..8), (0, Next::Nothing), "another server has a part");
+        upload.take(at(10), Part::Round(32));
+        assert_eq!(ack(&mut upload, Some(20), 1..8), (0, Next::AwaitAnswer));
+        assert_eq!(upload.take(at(30), Part::Round(32)).0.len(), 8);
+    }
+}

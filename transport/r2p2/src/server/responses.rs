@@ -1,0 +1,220 @@
+//! Responses of several packets, kept until their clients have pulled them (protocol.md §3.2).
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::response_head;
+use crate::Shares;
+use crate::message::{MessageHead, TooLong, write_chosen_packets};
+use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
+
+/// Limit on the bytes of all kept responses. A reply of a replicated service has at most 16 MiB.
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
+
+/// Bytes with which a response counts beside its body: its head, and its entries in two trees.
+const RESPONSE_COST: usize = 512;
+
+/// Sends responses, and answers the pulls for them.
+///
+/// # Contract
+///
+/// [`send`](Self::send) emits the first [`UNASKED_PACKETS`] of a response that has a session and an
+/// entry index. If it has several packets, it is kept for [`pull`](Self::pull). Other responses are
+/// emitted completely.
+///
+/// A response is dropped when a later one shows that its client has acknowledged it. Beyond
+/// [`RESPONSE_BYTES_MAX`] the least recently used one is dropped, of a client key that has at least
+/// the average. Its client then retransmits the request.
+#[derive(Debug)]
+pub struct Responses {
+    packet_max: usize,
+    kept: BTreeMap<Name, Kept>,
+    /// The names in the order of their latest use.
+    by_use: BTreeMap<u64, Name>,
+    uses: u64,
+    bytes: Shares,
+    evicted: u64,
+}
+
+/// The order of the fields keeps the responses of a session together, by seq.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Name {
+    key: u32,
+    client: u64,
+    seq: u64,
+    index: u64,
+}
+
+impl Name {
+    fn of(extensions: &Extensions) -> Option<Self> {
+        let (session, key) = (extensions.session?, extensions.key.map_or(0, |key| key.number));
+        Some(Self { key, client: session.client, seq: session.seq, index: extensions.entry_index? })
+    }
+}
+
+#[derive(Debug)]
+struct Kept {
+    head: MessageHead,
+    body: Box<[u8]>,
+    used: u64,
+}
+
+impl Responses {
+    /// Creates a sender whose packets have at most `packet_max` bytes.
+    pub fn new(packet_max: usize) -> Self {
+        Self {
+            packet_max,
+            kept: BTreeMap::new(),
+            by_use: BTreeMap::new(),
+            uses: 0,
+            bytes: Shares::default(),
+            evicted: 0,
+        }
+    }
+
+    /// Answers the request `rid`. The arguments are those of [`write_response`](super::write_response).
+    ///
+    /// # Errors
+    ///
+    /// [`TooLong`] if the body does not fit one message. Then `emit` is never called.
+    #[inline]
+    pub fn send(
+        &mut self,
+        rid: u16,
+        extensions: Extensions,
+        body: &[u8],
+        emit: &mut dyn FnMut(Bytes),
+    ) -> Result<(), TooLong> {
+        let (head, name) = (response_head(rid, extensions), Name::of(&extensions));
+        let unasked = if name.is_some() && !mutated!(RepliesUnpaced) { UNASKED_PACKETS } else { u16::MAX };
+        let packets = write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
+        if let Some(name) = name.filter(|_| packets > 1) {
+            self.keep(name, head, body);
+        }
+        Ok(())
+    }
+
+    /// Emits the packets that a client has pulled with a request that has these extensions. Returns
+    /// `false` if the response is not kept, or belongs to another client key.
+    pub fn pull(&mut self, request: &Extensions, pull: Pull, emit: &mut dyn FnMut(Bytes)) -> bool {
+        let Some((name, kept)) = Name::of(request).and_then(|name| Some((name, self.kept.get_mut(&name)?))) else {
+            return false;
+        };
+        self.uses += 1;
+        self.by_use.remove(&std::mem::replace(&mut kept.used, self.uses));
+        self.by_use.insert(self.uses, name);
+        write_chosen_packets(&kept.head, &kept.body, self.packet_max, pull.packets(), emit).is_ok()
+    }
+
+    /// Returns the bytes of the kept responses, including bookkeeping.
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.total()
+    }
+
+    /// Returns the number of responses that were dropped for [`RESPONSE_BYTES_MAX`].
+    pub const fn evicted(&self) -> u64 {
+        self.evicted
+    }
+
+    fn keep(&mut self, name: Name, mut head: MessageHead, body: &[u8]) {
+        let first_unacked = head.extensions.session.map_or(0, |session| session.first_unacked);
+        let acknowledged = Name { seq: 0, index: 0, ..name }..Name { seq: first_unacked, index: 0, ..name };
+        while let Some((&old, _)) = self.kept.range(acknowledged.clone()).next() {
+            self.remove(old);
+        }
+        self.remove(name);
+        let cost = body.len() + RESPONSE_COST;
+        while self.bytes.total() + cost > RESPONSE_BYTES_MAX
+            && let Some(old) = self.dispensable()
+        {
+            self.remove(old);
+            self.evicted += 1;
+        }
+        // The time for which the request was held says nothing about a packet that is sent later.
+        head.extensions.timing = None;
+        self.uses += 1;
+        self.by_use.insert(self.uses, name);
+        self.bytes.add(name.key, cost);
+        self.kept.insert(name, Kept { head, body: body.into(), used: self.uses });
+    }
+
+    /// Returns the response to drop. The search for a greedy key is short, because it precedes each
+    /// new response while the limit is reached.
+    fn dispensable(&self) -> Option<Name> {
+        let greedy = self.by_use.values().take(64).find(|old| self.bytes.is_heavy(old.key));
+        greedy.or_else(|| self.by_use.values().next()).copied()
+    }
+
+    fn remove(&mut self, name: Name) {
+        if let Some(kept) = self.kept.remove(&name) {
+            self.by_use.remove(&kept.used);
+            self.bytes.remove(name.key, kept.body.len() + RESPONSE_COST);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::write_response;
+    use crate::wire::{ClientKey, Session};
+
+    fn named(key: u32, seq: u64, first_unacked: u64) -> Extensions {
+        let (session, key) = (Some(Session { client: 3, seq, first_unacked }), ClientKey::of_answer(key));
+        Extensions { session, entry_index: Some(9), key, ..Extensions::default() }
+    }
+
+    fn send(responses: &mut Responses, extensions: Extensions, body: &[u8]) -> Vec<Bytes> {
+        let mut packets = Vec::new();
+        responses.send(7, extensions, body, &mut |packet| packets.push(packet)).unwrap();
+        packets
+    }
+
+    fn pull(responses: &mut Responses, extensions: Extensions, wanted: &[u16]) -> Option<Vec<Bytes>> {
+        let (pull, mut packets) = (Pull::of(wanted.iter().copied()).unwrap(), Vec::new());
+        responses.pull(&extensions, pull, &mut |packet| packets.push(packet)).then_some(packets)
+    }
+
+    #[test]
+    fn only_the_owner_pulls_the_rest_and_gets_the_packets_of_the_whole_response() {
+        let (mut responses, body) = (Responses::new(1000), Vec::from_iter((0..40_000).map(|at| (at / 7) as u8)));
+        let mut whole = Vec::new();
+        write_response(7, named(5, 1, 1), &body, 1000, &mut |packet| whole.push(packet)).unwrap();
+        assert_eq!(send(&mut responses, named(5, 1, 1), &body), whole[..32]);
+        let last = whole.len() - 1;
+        let pulled = pull(&mut responses, named(5, 1, 1), &[0, 33, last as u16, last as u16 + 1]);
+        assert_eq!(pulled.unwrap(), [0, 33, last].map(|at| whole[at].clone()));
+        assert_eq!(pull(&mut responses, named(6, 1, 1), &[0]), None);
+    }
+
+    #[test]
+    fn a_response_without_a_session_is_sent_completely_and_neither_it_nor_a_short_one_is_kept() {
+        let mut responses = Responses::new(1008);
+        assert_eq!(send(&mut responses, Extensions::default(), &[0; 40_000]).len(), 40);
+        assert_eq!((send(&mut responses, named(0, 1, 1), b"short").len(), responses.held_bytes()), (1, 0));
+    }
+
+    #[test]
+    fn a_later_response_drops_those_that_the_client_has_acknowledged() {
+        let mut responses = Responses::new(1000);
+        for (seq, first_unacked) in [(1, 1), (2, 1), (3, 2), (3, 2)] {
+            send(&mut responses, named(0, seq, first_unacked), &[0; 2000]);
+        }
+        assert_eq!([1, 2, 3].map(|seq| pull(&mut responses, named(0, seq, 1), &[1]).is_some()), [false, true, true]);
+        assert_eq!((responses.held_bytes(), responses.evicted()), (2 * (2000 + RESPONSE_COST), 0));
+    }
+
+    #[test]
+    fn the_limit_drops_the_least_recently_used_response_of_a_greedy_key() {
+        let (mut responses, long) = (Responses::new(1000), vec![0; RESPONSE_BYTES_MAX / 3]);
+        send(&mut responses, named(1, 1, 1), &[0; 2000]);
+        send(&mut responses, named(2, 1, 1), &long);
+        send(&mut responses, named(2, 2, 1), &long);
+        pull(&mut responses, named(2, 1, 1), &[1]);
+        send(&mut responses, named(2, 3, 1), &long);
+        let is_kept =
+            [(1, 1), (2, 1), (2, 2)].map(|(key, seq)| pull(&mut responses, named(key, seq, 1), &[1]).is_some());
+        assert_eq!((is_kept, responses.evicted()), ([true, true, false], 1));
+    }
+}

@@ -1,0 +1,93 @@
+//! The inquiry, with which a client asks which packets of its request are missing, and the ACK that
+//! names them (protocol.md §3.2).
+//!
+//! An inquiry is a request of one packet with the rid and the session of the long request. Its
+//! extension *entry index* is the client's time in ns, and its body the number of packets as u16.
+//! The ACK repeats that extension, and its body is a list of [`Pull`]s.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::control::write_control;
+use super::{Digest, Extensions, Header, MessageType, Policy, Pull};
+use crate::Instant;
+use crate::message::MessageHead;
+
+/// Limit on the pulls in one ACK, which keeps it short. The next ACK names further packets.
+const PULLS_MAX: usize = 32;
+
+/// Returns the inquiry about the request with this head, which has so many packets.
+pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -> Bytes {
+    let Extensions { session, cluster, .. } = request.extensions;
+    // The wrong digest keeps a receiver that knows no inquiries from taking this one for the request.
+    let (entry_index, digest) = (Some(now.as_nanos()), Some(Digest(0)));
+    let extensions = Extensions { session, cluster, entry_index, digest, ..Extensions::default() };
+    write_control(MessageType::Request, request.policy, request.rid, extensions, &packets.to_be_bytes())
+}
+
+/// Returns the number of packets that a packet of a request states, if it is an inquiry.
+#[inline]
+pub(crate) fn inquired_packets(header: &Header, body: &[u8]) -> Option<u16> {
+    header.extensions.entry_index.and(header.extensions.session)?;
+    body.try_into().ok().map(u16::from_be_bytes)
+}
+
+/// Returns the ACK for a packet with `header`. It names the first of the ascending `missing` packets.
+pub(crate) fn write_lacking(header: &Header, missing: impl Iterator<Item = u16>) -> Bytes {
+    let mut missing = missing.peekable();
+    let pulls = std::iter::from_fn(|| {
+        let end = usize::from(*missing.peek()?) + Pull::PACKETS_MAX;
+        Pull::of(std::iter::from_fn(|| missing.next_if(|packet| usize::from(*packet) < end)))
+    });
+    let body = Vec::from_iter(pulls.take(PULLS_MAX).flat_map(Pull::emit));
+    write_control(MessageType::Ack, Policy::Fixed, header.rid, header.extensions.echo(), &body)
+}
+
+/// The statement of an ACK that names missing packets.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Lacking {
+    /// Time of the inquiry. `None` if the ACK answers the last packet of the request.
+    pub(crate) inquired: Option<Instant>,
+    pub(crate) missing: BTreeSet<u16>,
+    /// The ACK says nothing about the packets from this one on.
+    pub(crate) end: usize,
+}
+
+impl Lacking {
+    /// Decodes an ACK. Any bytes are safe. `None` if it names no packet.
+    pub(crate) fn parse(header: &Header, body: &[u8]) -> Option<Self> {
+        let pulls = body.chunks(Pull::LEN).take(PULLS_MAX);
+        let missing: BTreeSet<u16> = pulls.filter_map(Pull::parse).flat_map(Pull::packets).collect();
+        let after_last = usize::from(*missing.last()?) + 1;
+        let end = if body.len() >= PULLS_MAX * Pull::LEN { after_last } else { usize::MAX };
+        Some(Self { inquired: header.extensions.entry_index.map(Instant::from_nanos), missing, end })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{Packet, Session};
+
+    fn parsed(bytes: &[u8]) -> (Header, &[u8]) {
+        let packet = Packet::new_checked(bytes).unwrap();
+        (Header::parse(&packet).unwrap(), &bytes[packet.header_len()..])
+    }
+
+    #[test]
+    fn an_ack_repeats_the_time_of_its_inquiry_and_says_where_it_is_cut() {
+        let (session, now) = (Some(Session { client: 1, seq: 2, first_unacked: 2 }), Instant::from_nanos(77));
+        let extensions = Extensions { session, ..Extensions::default() };
+        let head = MessageHead { kind: MessageType::Request, policy: Policy::Replicated, rid: 7, extensions };
+        let inquiry = write_inquiry(&head, now, 5000);
+        let (header, body) = parsed(&inquiry);
+        assert_eq!(inquired_packets(&header, body), Some(5000));
+        for (named, end) in [(0..100, usize::MAX), (0..5000, 2048)] {
+            let ack = write_lacking(&header, named.clone());
+            let (header, body) = parsed(&ack);
+            let missing = named.take(end).collect();
+            assert_eq!(Lacking::parse(&header, body), Some(Lacking { inquired: Some(now), missing, end }));
+        }
+    }
+}
