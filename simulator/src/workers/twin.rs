@@ -58,6 +58,8 @@ impl Twin {
     /// # Errors
     /// The twin has got another result, for this work or earlier one.
     pub fn follow(&mut self, work: Work, packets: &[(Address, Bytes)], checkpoint: Option<Checkpoint>) -> Result {
+        // A real pull follows an answer that was sent, but the twin may not have sent that answer yet.
+        let packets = if matches!(work, Work::Pull { .. }) { &[] } else { packets };
         packets.iter().for_each(|packet| *self.expected.packets.entry(packet.clone()).or_default() += 1);
         self.expected.checkpoints.extend(checkpoint);
         self.backlog.push_back(work);
@@ -129,6 +131,7 @@ impl Twin {
         let route = self.applier.route(self.backlog.iter());
         match (route, (route != Route::Wait).then(|| self.backlog.pop_front()).flatten()) {
             (Route::Schedule(plan), Some(work)) => _ = self.applier.schedule(work, plan),
+            (_, Some(pull @ Work::Pull { .. })) => _ = self.applier.handle(pull, &mut |_, _| ())?,
             (_, Some(work)) => _ = self.applier.handle(work, send)?,
             (_, None) => match self.applier.step(send)? {
                 Some(Step::Dispatch(job)) => self.jobs.push_back(job),

@@ -31,6 +31,10 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // The answer to a first copy counted for the latest one, so all waiting operations were repeated.
+    572034493130,
+    // The replica with workers got a pull before it had sent the answer.
+    1051094737852,
     // Copies of long requests kept a link full, and keep-alives were lost in its queue.
     150408825771,
     18442244468547711493,

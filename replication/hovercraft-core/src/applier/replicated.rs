@@ -402,7 +402,7 @@ impl Replicated {
     }
 
     /// Repeats the messages that a numbered receipt lacks, if `key` owns the session `client`. They
-    /// go to the address that the log has for the session, whoever has sent the receipt.
+    /// go to the address that the log has for the session, and not to the receipt's source.
     pub(super) fn repair(
         &mut self,
         now: Instant,

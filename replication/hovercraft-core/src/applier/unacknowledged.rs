@@ -16,8 +16,8 @@ use crate::id::LogIndex;
 use crate::session::{SnapshotError, mix, mix_bytes};
 
 /// Maximum size of all unacknowledged messages, in bytes. Each counts with its body and
-/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped, whoever has
-/// filled the room. So dead clients shorten the time that all others have for a repair.
+/// [`MESSAGE_COST`]. Beyond it, the oldest messages of all sessions are dropped, also of those
+/// that have used little. So dead clients shorten the time that all others have for a repair.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Time without an acknowledgement until the first probe. An acknowledgement takes 10 ms and two

@@ -47,7 +47,7 @@ pub(crate) fn a_long_reply_does_not_fill_the_queue_of_a_link() {
 fn only_the_lost_packets_of_a_reply_are_sent_again() {
     let setup = Setup { kind: Kind::Read, reply_len: 300_000, ..narrow(1) };
     let mut experiment = Experiment::new(&setup);
-    experiment.world_mut().set_network(NetworkConfig { loss: 0.02, ..setup.world.network.clone() });
+    experiment.world_mut().set_network(NetworkConfig { loss: 0.02, ..setup.world.network });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let received = sum(&experiment, |counters| counters.packets_received);
     assert!(measured.answered() >= 8 && received < (measured.answered() + 1) * 280, "{measured}, {received} packets");
@@ -88,7 +88,7 @@ pub(crate) fn long_requests_that_wait_on_a_link_are_not_repeated() {
 fn only_the_lost_packets_of_a_request_are_sent_again() {
     let setup = Setup { len: 60_000, ..narrow(1) };
     let mut experiment = Experiment::new(&setup);
-    experiment.world_mut().set_network(NetworkConfig { loss: 0.01, ..setup.world.network.clone() });
+    experiment.world_mut().set_network(NetworkConfig { loss: 0.01, ..setup.world.network });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let sent = sum(&experiment, |counters| counters.packets_sent);
     assert!(measured.answered() >= 30 && sent < (measured.answered() + 1) * 60, "{measured}, {sent} packets");

@@ -16,7 +16,7 @@ use rand::Rng;
 
 use super::config::ClientConfig;
 use super::downloads::Flight;
-use crate::congestion::{InFlight, PathDelay, Window, WindowLimits};
+use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, Window, WindowLimits};
 use crate::wire::{Mark, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
@@ -31,6 +31,8 @@ const OVERHEAD: usize = 150;
 /// Longest time over which the packets of a request are spread. The signals about its first packet
 /// grow old meanwhile, and the servers hold the incomplete request.
 const PACING_MAX: Duration = Duration::from_millis(20);
+/// Wait of an inquiry that shows an overload at once. A request of 64 kB alone causes less on 20 Mbit/s.
+const LONG_QUEUE: Duration = Duration::from_millis(50);
 /// Least number of missing packets of a flight that shows a full queue.
 const OVERFLOW_PACKETS: usize = 4;
 /// Time after a signal for which its queue is taken to exist.
@@ -168,9 +170,9 @@ impl Congestion {
                 && self.network.admits(now, self.bytes[length as usize], self.cost(len))
     }
 
-    /// Returns whether more operations are in flight than the window for the nodes now permits.
-    pub(super) const fn is_overfull(&self) -> bool {
-        self.operations * OPERATION > self.nodes.size()
+    /// Returns whether more is in flight than the windows now permit for a request like this.
+    pub(super) const fn is_overfull(&self, claim: Claim) -> bool {
+        self.operations * OPERATION > self.nodes.size() || self.bytes[claim.length as usize] > self.network.size()
     }
 
     /// Returns the end of the pause for requests of this length.
@@ -281,12 +283,17 @@ impl Congestion {
         self.network.pause(PACKET, round_trip)
     }
 
-    /// Returns the time that an answer may take after an inquiry to `node` has taken `round_trip`.
-    /// The entry, its acknowledgements and the answer each meet the same queue, and a full one drops
-    /// them again and again.
-    pub(super) fn answer_time(&self, node: Address, round_trip: Duration) -> Duration {
-        let base = self.paths.iter().find(|path| path.node == node).and_then(|path| path.delay.base());
-        round_trip * 2 + round_trip.saturating_sub(base.unwrap_or(round_trip)) * 16
+    /// Records that an inquiry from `sent` has found no part of its request at `node`. Returns the time
+    /// that the answer may still take: the entry, its acknowledgements and the answer each meet the
+    /// queue of the inquiry, and a full one drops them again and again.
+    pub(super) fn await_answer(&mut self, now: Instant, node: Address, claim: Claim, sent: Instant) -> Duration {
+        let (path, round_trip) = (self.paths.iter().find(|path| path.node == node), now.since(sent));
+        let queue = round_trip.saturating_sub(path.and_then(|path| path.delay.base()).unwrap_or(round_trip));
+        if queue > LONG_QUEUE {
+            self.overloaded = Some(now);
+            self.network.refused(now, InFlight { sent, ..self.in_network(claim, sent) });
+        }
+        (round_trip * 2 + queue * 16).min(PAUSE_MAX)
     }
 
     /// Records a DROP of an operation from `sent`.

@@ -146,7 +146,7 @@ pub struct Client {
     turns: Turns,
     /// Whether congestion control has ended the last attempt to send the held operations.
     is_held_back: bool,
-    /// The answered operation that was sent last: the time of its latest copy, and its ticket.
+    /// The answered operation that was sent last: the time of the answered copy, and its ticket.
     newest_answered: Option<(Instant, Ticket)>,
     /// Requests whose first packets the caller has not asked for yet.
     fresh: Vec<Ticket>,
@@ -873,7 +873,8 @@ impl Client {
             let is_overtaken = self.newest_answered > Some((operation.last_sent(), ticket));
             let session = self.sessions.extension(operation.role(), &self.config);
             let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
-            if operation.claim().is_some() && self.congestion.is_overfull() && !is_overtaken && !is_oldest {
+            if operation.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest
+            {
                 self.counters.retransmissions_deferred += 1;
                 return self.wake_after(now, ticket, self.rtt.timeout());
             }
@@ -1028,7 +1029,11 @@ impl Client {
             self.counters.answers_marked += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
             let sample = Sample { from, sent: operation.left(), arrived, timing, len, was_repeated };
             self.congestion.answered(now, operation.claim(), sample, &mut self.rng);
-            self.newest_answered = self.newest_answered.max(Some((operation.last_sent(), ticket)));
+            // The servers may have held the request since before its latest copy. [The oldest operation
+            // is repeated and then answered, and all that wait behind it look overtaken.]
+            let is_earlier_copy = timing.is_some_and(|timing| arrived - timing.duration() < operation.last_sent());
+            let copy = if was_repeated && is_earlier_copy { sent } else { operation.last_sent() };
+            self.newest_answered = self.newest_answered.max(Some((copy, ticket)));
         }
         if !role.is_admin() {
             (self.heard, self.answered, self.refusal) = (now, now, None);
@@ -1148,11 +1153,12 @@ impl Client {
         if inquired == Some(sent) {
             self.congestion.flight_ended(now, from, (Flight { sent, packets }, Some(arrived)), 0);
         }
-        let round_trip = now.since(ack.inquired.unwrap_or(sent));
+        let asked = ack.inquired.unwrap_or(sent);
         let pause = match next {
             Next::Nothing => return Some(()),
-            Next::Round => self.congestion.pause_between_rounds(round_trip).min(ROUND_PAUSE_MAX),
-            Next::AwaitAnswer => (wait / 2).max(self.congestion.answer_time(from, round_trip).min(PAUSE_MAX)),
+            Next::Round => self.congestion.pause_between_rounds(now.since(asked)).min(ROUND_PAUSE_MAX),
+            Next::AwaitAnswer => (wait / 2)
+                .max(claim.map_or(Duration::ZERO, |claim| self.congestion.await_answer(now, from, claim, asked))),
         };
         if pause.is_zero() {
             let room = self.congestion.room_for_round(now);

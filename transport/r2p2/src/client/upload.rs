@@ -70,7 +70,7 @@ pub(super) struct Report {
     pub(super) next: Next,
 }
 
-/// What a client does after an ACK.
+/// The next step of a client after an ACK.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Next {
     /// It leaves the timer as it is.
