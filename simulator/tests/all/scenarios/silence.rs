@@ -262,11 +262,12 @@ pub(crate) fn dropped_heartbeats_cause_no_copies_of_appends() {
 /// §7.1 [an overloaded leader hands its overload to the next one]
 ///
 /// The leader's link drops every fourth packet of a flood, and so spoils all of its long requests.
-/// Followers still hint at such requests when the flood has ended.
+/// Its ACKs are lost too. Followers still hint at such requests when the flood has ended.
 #[test]
 pub(crate) fn a_leader_whose_link_drops_requests_is_not_deaf() {
     let (mut s, [leader, ..]) = cluster(|config| config.plain_clients = 0);
     s.lose("request").to(leader).every(4);
+    s.lose("ack");
     for _ in 0..200 {
         s.client(0).begin((Kind::Write, vec![0; 6000]));
         s.run_for(5 * MS);
