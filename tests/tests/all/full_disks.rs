@@ -131,6 +131,8 @@ fn a_node_without_room_for_a_snapshot_goes_on() {
     until("node 3 has the large value", || cluster.nodes.counter(3, "applier.writes_applied") > 0);
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 1);
     until("node 3 has no room for a snapshot", || cluster.nodes.counter(3, "node.snapshots_out_of_space") > 0);
+    // The long entry may cause a snapshot before it is applied, and that one fits.
+    let taken = cluster.nodes.counter(3, "node.snapshots_taken");
     until("the other nodes have taken snapshots", || {
         (1..=2).all(|id| cluster.nodes.counter(id, "node.snapshots_taken") > 1)
     });
@@ -139,5 +141,5 @@ fn a_node_without_room_for_a_snapshot_goes_on() {
     cluster.nodes.stop(1);
     load.answered(100);
     load.finish();
-    assert_eq!(cluster.nodes.counter(3, "node.snapshots_taken"), 0);
+    assert_eq!(cluster.nodes.counter(3, "node.snapshots_taken"), taken);
 }
