@@ -31,6 +31,8 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A snapshot that waited for a slow service counted as all the entries that it covers.
+    520801177198,
     // The answer to a first copy counted for the latest one, so all waiting operations were repeated.
     572034493130,
     // The replica with workers got a pull before it had sent the answer.

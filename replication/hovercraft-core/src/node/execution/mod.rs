@@ -243,8 +243,10 @@ impl Execution {
     /// The entries that the applier has and the answers that it owes, with their limits.
     pub(super) fn queues(&self) -> [Queue; 2] {
         let window = self.config.limits.window_entries_max;
+        // A snapshot that waits for the applier is no entry, however many it covers.
+        let entries = self.dispatched - self.applied.max(self.installing.unwrap_or(0));
         [
-            Queue::new("entries with the applier", (self.dispatched - self.applied) as usize, window),
+            Queue::new("entries with the applier", entries as usize, window),
             Queue::new("replies owed", self.owed.len(), window),
         ]
     }
