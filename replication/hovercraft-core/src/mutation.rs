@@ -107,6 +107,8 @@ mutations! {
     GivenUpHinted "given-up-hinted" "§9"
         "A follower sends hints about requests whose client has given up";
     // Membership.
+    OwnMoveForgotten "own-move-forgotten" "§3.4"
+        "A node without a cluster believes only a membership with its first address";
     MoveUnproved "move-unproved" "§7.14"
         "A member counts as moved as soon as a datagram of it comes from another address";
     MovesNotRecorded "moves-not-recorded" "§7.14"
@@ -647,6 +649,7 @@ impl Mutation {
                 | Self::FetchesOneAppend
                 | Self::QueueNeverGrows
                 | Self::QueueGrowsWhenSlow
+                | Self::OwnMoveForgotten
                 | Self::MoveUnproved
                 | Self::MulticastTrusted
                 | Self::AggregatorNeedsMulticast

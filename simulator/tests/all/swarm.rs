@@ -31,6 +31,8 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // A voter had moved before it knew its cluster, and so believed none of the new members.
+    591882783917,
     // A snapshot that waited for a slow service counted as all the entries that it covers.
     520801177198,
     // The answer to a first copy counted for the latest one, so all waiting operations were repeated.

@@ -35,6 +35,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::AggregatorNeedsMulticast, multicast::an_aggregator_works_without_multicast),
     (Mutation::AnswerAtLoggedAddress, paths::a_client_behind_nat_never_waits_for_a_timeout),
     (Mutation::ProbesIgnored, paths::datagrams_shrink_and_grow_with_the_path),
+    (Mutation::OwnMoveForgotten, changes::a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group),
     (Mutation::MoveUnproved, moves::a_repeated_datagram_does_not_move_a_member),
     (Mutation::MovesNotRecorded, moves::all_nodes_move_one_after_the_other_and_no_request_fails),
     (Mutation::SettingsOfConfig, clusters::replicas_with_different_configurations_stay_equal),

@@ -182,6 +182,35 @@ pub(crate) fn a_node_finds_its_group_although_all_others_were_replaced() {
     }
 }
 
+/// §3.4 [a new node moves before it has learnt its cluster, and all other members are replaced]
+///
+/// The log states the second address of the node, which may have a third one by then.
+#[test]
+pub(crate) fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
+    for moves_on in [false, true] {
+        let (mut s, absent) = (group(3, 2).registers(), 3);
+        s.lose("vote").from(absent);
+        s.lose("append").to(absent);
+        s.until_another_leads(absent);
+        s.move_host(absent);
+        s.until("the log states the new address", super::moves::states_addresses);
+        s.isolate(absent, &[]);
+        if moves_on {
+            s.move_host(absent);
+        }
+        for (old, new) in [(1, 4), (2, 5)] {
+            admit(&mut s, new);
+            settle(&mut s);
+            remove(&mut s, old);
+            s.kill(old);
+        }
+        assert!(s.node(absent).is_some_and(|node| !node.cluster().is_complete()));
+        s.heal();
+        s.publish_addresses();
+        s.converge();
+    }
+}
+
 /// §7.6: while a node is cut off, another node is replaced by its next incarnation, which then
 /// leads. The first node knows the leader's address, but not its identity, and must accept it.
 #[test]

@@ -625,15 +625,13 @@ impl Peers {
     /// knows to be committed.
     ///
     /// A stranger may belong to another cluster, as long as this node does not know its own. It is
-    /// believed then only if it names this node with its address, and never if it says that this
-    /// node was removed.
+    /// believed then only if it names this node with an address that this node has or had, and
+    /// never if it says that this node was removed.
     fn handle_members(&mut self, by: NodeId, told: &Membership, is_stranger: bool, raft: &Consensus, out: &mut Outbox) {
         let me = self.config.me;
-        if is_stranger && !self.belonging.id().is_complete() {
-            let address = |members: &Membership| members.get(me).map(|member| member.addresses.peers);
-            if address(told).is_none() || address(told) != address(&self.config.membership) {
-                return;
-            }
+        let is_named = told.get(me).is_some_and(|member| self.moves.has_had(member.addresses.peers));
+        if is_stranger && !self.belonging.id().is_complete() && !is_named {
+            return;
         }
         // An old membership proves nothing, not even that this node was removed. It may be from
         // before this node was a member, or from another group in which this node id was used.
