@@ -48,6 +48,8 @@ use super::system::{self, GroupArgs};
         slowest       slowest operation of each repetition\n  \
         of which      phases of `answered`, as reported by the new leader\n\n\
     A false alarm is an election without a reason, for example after a short pause of the leader.\n\n\
+    Followers remember a `pause`, and wait three times as long for the next `silence`. Use\n\
+    --kinds silence to measure a silence on machines that do not stall.\n\n\
     Ctrl-C ends the benchmark and prints the results so far.\n\n\
     Exit code 1 if an increment was lost or executed twice, or if the cluster did not answer again.\n\n\
     Examples:\n  \

@@ -75,6 +75,24 @@ pub(crate) fn stalls_of_11_ms_do_not_delay_the_failover() {
     s.client(1).end_within(38 * MS, 1);
 }
 
+/// §7.3: followers wait three times as long as a stall that they remember, and forget it in 20 s.
+#[test]
+fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
+    for (since, expected) in [(0, 43..48), (20_000, 34..38)] {
+        let (mut s, [old, ..]) = cluster(|_| {});
+        load(&mut s, 20);
+        stall(&mut s, &[old], 15);
+        s.run_for(since * MS);
+        load(&mut s, 20);
+        s.pause(old);
+        let began = s.now();
+        s.client(1).begin(Add(1, 1));
+        s.client(1).end(1);
+        let took = s.now().since(began);
+        assert!(expected.contains(&took.as_millis()), "{took:?} after {since} ms");
+    }
+}
+
 /// §7.3 [each long read on the network thread moves the leader]
 #[test]
 pub(crate) fn long_operations_move_the_leader_only_once() {
