@@ -49,6 +49,17 @@ pub(super) struct Position {
     pub(super) time: Instant,
 }
 
+/// Reason why the leader must not order a waiting request.
+#[derive(Clone, Copy, Debug)]
+enum Unorderable {
+    /// Its client has given up, or will do so before the service reaches the request (§9).
+    Late,
+    /// Its client key is revoked.
+    Revoked,
+    /// Followers may have dropped its body (§7.1). Its client still waits, and may send it again.
+    Old,
+}
+
 impl Orderer {
     /// State after an election: all requests in the unordered set wait, and the repliers of
     /// unapplied entries owe their answers.
@@ -119,10 +130,10 @@ impl Orderer {
         }
     }
 
-    /// Drops requests from the front of the queue that have left the unordered set, those of
-    /// revoked keys, and those that are too old: followers may have dropped their bodies (§7.1).
+    /// Drops requests from the front of the queue that have left the unordered set, or that are
+    /// [`Unorderable`].
     ///
-    /// It also drops those that are [too late](Self::is_late) (§9), but they stay in the unordered
+    /// A client that still waits gets a refusal. A late request gets none, and stays in the unordered
     /// set. [A Hint that was under way brings the request back, without its deadline.]
     pub(crate) fn drop_unorderable(
         &mut self,
@@ -132,22 +143,21 @@ impl Orderer {
         bodies: &mut Bodies,
         out: &mut Outbox,
     ) {
-        let age_max = self.config.timing.order_age_max;
         while let Some((identity, stay)) = self.pending.get(0).copied() {
-            let waiting = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay);
-            if let Some(given_up) = waiting.filter(|waiting| self.is_late(now, waiting)) {
-                out.counters_mut().requests_refused_given_up += 1;
-                intake.forwarders_mut().finished(&given_up.head);
-            } else if let Some((head, at)) = waiting.map(|waiting| (waiting.head, waiting.at)) {
-                if raft.settings().revokes(head.key) {
-                    out.counters_mut().requests_refused_revoked += 1;
-                } else if now.since(at) >= age_max {
-                    out.counters_mut().requests_refused_waited_too_long += 1;
+            if let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) {
+                let Some(reason) = self.unorderable(now, waiting, raft) else { break };
+                let (head, counters) = (waiting.head, out.counters_mut());
+                *match reason {
+                    Unorderable::Late => &mut counters.requests_refused_given_up,
+                    Unorderable::Revoked => &mut counters.requests_refused_revoked,
+                    Unorderable::Old => &mut counters.requests_refused_waited_too_long,
+                } += 1;
+                if let Unorderable::Late = reason {
+                    intake.forwarders_mut().finished(&head);
                 } else {
-                    break;
+                    bodies.discard(&identity);
+                    intake.refuse(&head, out);
                 }
-                bodies.discard(&identity);
-                intake.refuse(&head, out);
             }
             self.pending.pop();
             self.by_hint.remove(&identity);
@@ -181,8 +191,7 @@ impl Orderer {
         {
             // A request that cannot be ordered is dropped when it comes to the front of the queue.
             let Some(waiting) = bodies.unordered().get(&identity).filter(|waiting| waiting.stay == stay) else { break };
-            let is_old = now.since(waiting.at) >= self.config.timing.order_age_max || self.is_late(now, waiting);
-            if is_old || raft.settings().revokes(waiting.head.key) {
+            if self.unorderable(now, waiting, raft).is_some() {
                 break;
             }
             let mut entry = intake.entry_for(&waiting.head, &waiting.body, NodeId::NONE, time);
@@ -206,16 +215,21 @@ impl Orderer {
         (entries, false)
     }
 
-    /// Whether the client of a request has given up, or will do so before the service reaches the
-    /// request.
+    /// Returns why a request must not be ordered any more, if there is a reason.
     ///
-    /// The request needs at most four times as long as it has waited. So a wrong estimate never
-    /// drops a request that has just arrived, or whose client is patient.
+    /// A request needs at most four times as long as it has waited. So a wrong estimate of the
+    /// service never drops a request that has just arrived, or whose client is patient.
     #[inline]
-    fn is_late(&self, now: Instant, waiting: &Waiting) -> bool {
-        let needed =
-            if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(now.since(waiting.at) * 4) };
-        now + needed >= waiting.arrival.deadline && !mutated!(GivenUpOrdered)
+    fn unorderable(&self, now: Instant, waiting: &Waiting, raft: &Consensus) -> Option<Unorderable> {
+        let waited = now.since(waiting.at);
+        let needed = if self.time_needed.is_zero() { Duration::ZERO } else { self.time_needed.min(waited * 4) };
+        if now + needed >= waiting.arrival.deadline && !mutated!(GivenUpOrdered) {
+            Some(Unorderable::Late)
+        } else if raft.settings().revokes(waiting.head.key) {
+            Some(Unorderable::Revoked)
+        } else {
+            (waited >= self.config.timing.order_age_max).then_some(Unorderable::Old)
+        }
     }
 
     /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the
