@@ -100,6 +100,8 @@ mutations! {
         "A node sends all packets of a long reply at once";
     LongRequestsRepeated "long-requests-repeated" "§3.2"
         "A client repeats all packets of a long request after each timeout";
+    BodiesStateBatch "bodies-state-batch" "§7.1"
+        "The answers of a busy durable node to a Fetch never complete each other";
     FetchedPacketsWasted "fetched-packets-wasted" "§7.1"
         "The packets of two answers to a Fetch never complete each other";
     GivenUpOrdered "given-up-ordered" "§9"
@@ -662,6 +664,7 @@ impl Mutation {
                 | Self::TimeoutsPause
                 | Self::UpdatesWait
                 | Self::RepliesUnpaced
+                | Self::BodiesStateBatch
                 | Self::FetchedPacketsWasted
                 | Self::LongRequestsRepeated
                 | Self::GivenUpOrdered

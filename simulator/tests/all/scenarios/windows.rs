@@ -175,6 +175,23 @@ pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
     assert_eq!(experiment.elections(), 0);
 }
 
+/// §7.1 [a durable node stores a batch between two answers, so their bytes and hashes differ]
+///
+/// A follower misses a long request, and each answer to its Fetches loses a packet.
+#[test]
+pub(crate) fn answers_of_busy_durable_nodes_complete_each_other() {
+    let (mut s, [leader, _, lossy]) = cluster(0, |_| {});
+    s.lose("fragment").to(lossy).every(31);
+    let request = s.lose("request").to(lossy);
+    s.client(0).begin((Kind::Write, body(60_000)));
+    s.run_for(MS);
+    s.stop(&request);
+    let index = s.last(leader);
+    assert!(s.last(lossy) < index);
+    load(&mut s, (1, 0), 500, |s| s.last(lossy) >= index);
+    assert!(s.last(lossy) >= index);
+}
+
 /// §7.4: a snapshot leaves room for clients too.
 #[test]
 pub(crate) fn a_snapshot_leaves_room_for_clients() {

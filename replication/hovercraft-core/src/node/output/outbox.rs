@@ -197,13 +197,15 @@ impl Outbox {
     }
 
     fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
+        // Two answers to a Fetch must have equal bytes, although a busy node stores batches between.
+        let is_bodies = matches!(message, Message::Bodies(_));
         let envelope = Envelope {
             group: self.group,
             from: self.me,
             cluster: self.cluster,
             boot_id: self.boot_id,
             term,
-            stored: self.stored,
+            stored: if is_bodies && !mutated!(BodiesStateBatch) { 0 } else { self.stored },
             process: self.process,
         };
         let body = message.emit(&envelope);
@@ -212,7 +214,7 @@ impl Outbox {
         let digest = key.map(|key| r2p2::digest(&key, None, &body));
         // Equal answers have equal names, so their packets complete each other. [At 5 % loss, one of
         // ten answers with a body of 60 kB arrives whole.]
-        let is_named = matches!(message, Message::Bodies(_)) && r2p2::wire::HEADER_LEN + body.len() > packet_max;
+        let is_named = is_bodies && r2p2::wire::HEADER_LEN + body.len() > packet_max;
         let name = (is_named && !mutated!(FetchedPacketsWasted))
             .then(|| r2p2::digest_of(&self.digest_key.unwrap_or_default(), [packet_max as u64, 0, 0], &body).0 as u64);
         let head = MessageHead {
