@@ -102,6 +102,8 @@ mutations! {
         "A client repeats all packets of a long request after each timeout";
     BodiesStateBatch "bodies-state-batch" "§7.1"
         "The answers of a busy durable node to a Fetch never complete each other";
+    AbsentBodyAwaited "absent-body-awaited" "§7.1"
+        "A node waits for a long answer from a peer that has said that it lacks the body";
     FetchedPacketsWasted "fetched-packets-wasted" "§7.1"
         "The packets of two answers to a Fetch never complete each other";
     GivenUpOrdered "given-up-ordered" "§9"
@@ -665,6 +667,7 @@ impl Mutation {
                 | Self::UpdatesWait
                 | Self::RepliesUnpaced
                 | Self::BodiesStateBatch
+                | Self::AbsentBodyAwaited
                 | Self::FetchedPacketsWasted
                 | Self::LongRequestsRepeated
                 | Self::GivenUpOrdered

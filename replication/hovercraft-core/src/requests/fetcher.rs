@@ -32,8 +32,15 @@ pub struct FetchLimits {
     pub patience: Duration,
     /// Minimum time before another node is asked. It doubles with each request, up to `retry_max`.
     pub retry_min: Duration,
-    /// Maximum time between two requests for one body, unless two round trips take longer.
+    /// Maximum time between two requests for a short body, unless two round trips take longer.
     pub retry_max: Duration,
+}
+
+impl FetchLimits {
+    /// Time between two requests for a short body, after so many `earlier` ones.
+    fn retry(&self, earlier: usize) -> Duration {
+        (self.retry_min * (1 << earlier)).min(self.retry_max)
+    }
 }
 
 impl Default for FetchLimits {
@@ -216,13 +223,18 @@ impl Fetcher {
         let Some(wanted) = self.wanted.get_mut(identity) else { return };
         wanted.timeout = None;
         // Only in the first three rounds. If no node seems to have the body, the retry timeout
-        // applies again.
-        if (1..4).contains(&wanted.asked.len()) {
-            self.again.remove(&wanted.due);
-            self.ticket += 1;
-            wanted.due = (now, self.ticket);
-            self.again.insert(wanted.due, *identity);
-        }
+        // applies again. No long answer is under way, so it is the timeout of a short body.
+        let due = match wanted.asked.len() {
+            1..4 => now,
+            rounds @ 4.. if slowness(wanted.len) > 1 && !mutated!(AbsentBodyAwaited) => {
+                wanted.due.0.min(now + self.limits.retry(rounds - 1))
+            }
+            _ => return,
+        };
+        self.again.remove(&wanted.due);
+        self.ticket += 1;
+        wanted.due = (due, self.ticket);
+        self.again.insert(wanted.due, *identity);
     }
 
     /// Handles the answer that `by` lacks a body. Stops fetching it if the Hint came from `by`. A
@@ -295,12 +307,8 @@ impl Fetcher {
             if last.is_none() {
                 self.flow.sent(now, wanted.len);
             }
-            let FetchLimits { retry_min, retry_max, .. } = self.limits;
-            let timeout = self.sources.get(&peer).map_or(retry_min, |source| source.round_trip.timeout());
-            let retry = (retry_min * (1 << wanted.asked.len()))
-                .min(retry_max)
-                .saturating_mul(slowness(wanted.len))
-                .max(timeout);
+            let timeout = self.sources.get(&peer).map_or(self.limits.retry_min, |source| source.round_trip.timeout());
+            let retry = self.limits.retry(wanted.asked.len()).saturating_mul(slowness(wanted.len)).max(timeout);
             wanted.asked.push((peer, now));
             wanted.timeout = Some(timeout);
             requests.entry(peer).or_default().push(FetchItem { index: wanted.index, identity });

@@ -107,6 +107,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::RepliesUnpaced, super::long_messages::a_long_reply_does_not_fill_the_queue_of_a_link),
     (Mutation::LongRequestsRepeated, super::long_messages::long_requests_that_wait_on_a_link_are_not_repeated),
     (Mutation::BodiesStateBatch, super::windows::answers_of_busy_durable_nodes_complete_each_other),
+    (Mutation::AbsentBodyAwaited, super::windows::a_long_body_that_only_the_leader_has_soon_reaches_eight_followers),
     (Mutation::FetchedPacketsWasted, super::long_messages::a_long_body_is_fetched_although_each_answer_loses_a_packet),
     (Mutation::UpdatesWait, congestion::a_client_that_pauses_keeps_its_session),
     (Mutation::FollowersNotExcused, overload::a_leader_stays_in_office_while_its_followers_do_not_run),

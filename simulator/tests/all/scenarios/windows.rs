@@ -192,6 +192,22 @@ pub(crate) fn answers_of_busy_durable_nodes_complete_each_other() {
     assert!(s.last(lossy) >= index);
 }
 
+/// §7.1 [the followers pause for 256 ms after they have asked each other]
+#[test]
+pub(crate) fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
+    let mut s =
+        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let [leader, followers @ ..] = s.cast::<9>();
+    write(&mut s, 1, 0);
+    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    for _ in 0..10 {
+        let index = s.last(leader) + 1;
+        s.client(0).begin((Kind::Write, body(60_000)));
+        s.run_for(200 * MS);
+        assert_eq!(followers.map(|id| s.last(id) >= index), [true; 8]);
+    }
+}
+
 /// §7.4: a snapshot leaves room for clients too.
 #[test]
 pub(crate) fn a_snapshot_leaves_room_for_clients() {
