@@ -448,6 +448,8 @@ mutations! {
         "A node takes requests whose clients give up before the service reaches them";
     WaitingReadRepeated "waiting-read-repeated" "§7.8"
         "An unreplicated node executes each copy of a read that waits";
+    HelpNeverWidens "help-never-widens" "§7.2"
+        "Clients that were nearly idle when a follower needed help must stay so";
     LaggingFollowerIgnored "lagging-follower-ignored" "§7.2"
         "Clients leave no room for a follower that falls further behind";
     StallsRoundedUp "stalls-rounded-up" "§7.3"
@@ -780,6 +782,7 @@ impl Mutation {
                 | Self::BacklogUnlimited
                 | Self::LateRequestsExecuted
                 | Self::WaitingReadRepeated
+                | Self::HelpNeverWidens
                 | Self::LaggingFollowerIgnored
                 | Self::StallsRoundedUp
                 | Self::DeposedLeaderForgets

@@ -136,6 +136,7 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::BacklogUnlimited, congestion::a_slow_service_answers_hundreds_of_clients_in_time),
     (Mutation::LateRequestsExecuted, congestion::a_slow_service_answers_hundreds_of_clients_in_time),
     (Mutation::WaitingReadRepeated, congestion::an_unreplicated_node_executes_a_waiting_read_once),
+    (Mutation::HelpNeverWidens, super::windows::a_help_that_begins_in_a_lull_leaves_clients_a_share),
     (Mutation::LaggingFollowerIgnored, super::windows::a_node_catches_up_behind_a_link_that_clients_keep_full),
     (Mutation::StallsRoundedUp, super::silence::stalls_of_11_ms_do_not_delay_the_failover),
     (Mutation::DeposedLeaderForgets, super::silence::long_operations_move_the_leader_only_once),

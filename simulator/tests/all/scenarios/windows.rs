@@ -175,6 +175,38 @@ pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
     assert_eq!(experiment.elections(), 0);
 }
 
+/// §7.2 [the help begins while clients are nearly idle, and keeps them so]
+///
+/// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to a
+/// quarter of the link.
+#[test]
+pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
+    let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
+    (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
+    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    let mut experiment = Experiment::new(&setup);
+    let leader = experiment.world().leader().expect("an experiment begins with a leader");
+    let away = leader % 3 + 1;
+    experiment.world_mut().kill(away);
+    experiment.offer(&[setup.flow(Pace::Rate(500.0))], 8000 * MS);
+    experiment.world_mut().start(away);
+    let (until, mut packets) = (experiment.world().now() + 1500 * MS, 0);
+    experiment.world_mut().lose_when(move |flight| {
+        let is_lossy = flight.at < until && flight.to == Party::Node(away) && flight.what == "fragment";
+        packets += u32::from(is_lossy);
+        is_lossy && packets % 4 == 0
+    });
+    experiment.offer(&[setup.flow(Pace::Rate(60.0))], 1500 * MS);
+    let second = |_| {
+        let span = experiment.offer(&[setup.flow(Pace::Rate(150.0))], 1000 * MS);
+        let last = |id| experiment.world().node(id).expect("the node runs").consensus().log().last();
+        (experiment.measure(&span, 0).answered(), last(leader) - last(away))
+    };
+    let seconds: Vec<_> = (0..5).map(second).collect();
+    println!("answers, and entries behind: {seconds:?}");
+    assert!(seconds[3..].iter().all(|(answered, behind)| *answered > 75 && *behind > 100));
+}
+
 /// §7.1 [a durable node stores a batch between two answers, so their bytes and hashes differ]
 ///
 /// A follower misses a long request, and each answer to its Fetches loses a packet.

@@ -6,7 +6,8 @@
 //!
 //! The leader therefore *helps* the follower. It passes the requests that it orders through an
 //! imaginary link with a third of their former rate, like the phantom queue of HULL (NSDI 2012). No
-//! request waits there, but the imaginary wait counts for its mark.
+//! request waits there, but the imaginary wait counts for its mark. The clients may have been
+//! nearly idle when the help began, so that link grows to a quarter of the follower's rate.
 //!
 //! The help ends when the follower has caught up. It also ends if the follower still gains too
 //! little, so that a member with a narrow link of its own does not slow the group down for long.
@@ -22,6 +23,9 @@ const PERIOD: Duration = Duration::from_millis(500);
 /// Factor by which the rate of the clients falls. The follower then gains a third of a second in
 /// each second, if the clients had filled its link.
 const SLOWDOWN: u32 = 3;
+/// Factor between the rate of a helped follower and the least rate of the clients. It is twice the
+/// factor that [`SLOWDOWN`] yields, so that one good period does not widen the link.
+const LEAD_MAX: u32 = 4;
 /// Number of successive periods with too little gain that end a help.
 const FAILURES_MAX: u32 = 4;
 /// Time without help after the first one that has failed. It doubles with each further one.
@@ -98,6 +102,13 @@ impl Leeway {
         };
         let mut stuck = self.lagging.iter().filter(gains_little).filter_map(|before| find(before.member));
         if let Some(help) = &mut self.help {
+            let before = self.lagging.iter().find(|before| before.member == help.member);
+            if let Some((before, after)) = before.zip(find(help.member)).filter(|_| !mutated!(HelpNeverWidens)) {
+                let entry_len = self.bytes as f64 / (last - last_before).max(1) as f64;
+                let gained = after.received.saturating_sub(before.received) as f64 * entry_len;
+                let least = gained / (now.since(began) * LEAD_MAX).as_secs_f64();
+                help.bytes_per_second = help.bytes_per_second.max(least as u64);
+            }
             help.failures = if stuck.any(|follower| follower.member == help.member) { help.failures + 1 } else { 0 };
             if help.failures == FAILURES_MAX {
                 let rest = (self.rest.1 * 2).clamp(REST_MIN, REST_MAX);
