@@ -177,8 +177,8 @@ pub(crate) fn a_node_catches_up_behind_a_link_that_clients_keep_full() {
 
 /// §7.2 [the help begins while clients are nearly idle, and keeps them so]
 ///
-/// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to a
-/// quarter of the link.
+/// A follower returns with a long backlog, and loses most Appends at first. Then the load rises to
+/// a quarter of the link.
 #[test]
 pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
     let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };

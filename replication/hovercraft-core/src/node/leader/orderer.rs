@@ -133,8 +133,8 @@ impl Orderer {
     /// Drops requests from the front of the queue that have left the unordered set, or that are
     /// [`Unorderable`].
     ///
-    /// A client that still waits gets a refusal. A late request gets none, and stays in the unordered
-    /// set. [A Hint that was under way brings the request back, without its deadline.]
+    /// A client that still waits gets a refusal. A late request gets none, and stays in the
+    /// unordered set. [A Hint that was under way brings the request back, without its deadline.]
     pub(crate) fn drop_unorderable(
         &mut self,
         now: Instant,

@@ -197,7 +197,7 @@ impl Outbox {
     }
 
     fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
-        // Two answers to a Fetch must have equal bytes, although a busy node stores batches between.
+        // Two answers to a Fetch must have equal bytes, even if a batch was stored between them.
         let is_bodies = matches!(message, Message::Bodies(_));
         let envelope = Envelope {
             group: self.group,

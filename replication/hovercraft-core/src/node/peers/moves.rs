@@ -28,7 +28,7 @@ use crate::node::output::{Destination, Outbox};
 /// Bit of the number in a Locate that marks it as the reaction to a Located with a wrong number.
 const SECOND_ATTEMPT: u64 = 1;
 
-/// Maximum number of its earlier addresses that a node remembers. The oldest one is forgotten first.
+/// Maximum number of its earlier addresses that a node remembers. It forgets the oldest first.
 const LEFT_MAX: usize = 16;
 
 /// A node's state for tracking the addresses and host names of members.
