@@ -135,6 +135,22 @@ impl Experiment {
         span
     }
 
+    /// Offers `flow` until all nodes have the entries that any has now. Returns whether that happens
+    /// within `limit`.
+    pub fn catch_up(&mut self, flow: &Flow, limit: Duration) -> bool {
+        let ends = |world: &World| {
+            Vec::from_iter((1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())))
+        };
+        let (last, end) = (ends(&self.world).into_iter().max(), self.world.now() + limit);
+        while ends(&self.world).into_iter().min() < last {
+            if self.world.now() >= end || self.world.violation().is_some() {
+                return false;
+            }
+            self.offer(std::slice::from_ref(flow), Duration::from_millis(10));
+        }
+        true
+    }
+
     /// Offers `flow` until the cluster is back to normal. Returns how long that took, or `None` if
     /// it takes longer than `limit`.
     ///

@@ -8,7 +8,7 @@
 //! | a lone client sends one operation after the other | never pause |
 //! | that client submits a burst | send no more than a new client would |
 //! | all clients offer a multiple of the peak | bring goodput, latency and shares within bounds |
-//! | they offer a third of the peak | be back to normal soon |
+//! | they offer a third of the peak | bring all followers up to date, and then be back to normal soon |
 //! | all steps | keep the leader and all sessions, and send no operation that ends as not executed |
 
 use std::fmt;
@@ -42,7 +42,7 @@ const OWN_EXPIRY: Duration = Duration::from_secs(1);
 const GOODPUT_MIN: f64 = 0.5;
 /// Minimum of Jain's index. One of two clients that starves makes it 0.5.
 const FAIRNESS_MIN: f64 = 0.55;
-/// Maximum time until the cluster is back to normal.
+/// Maximum time until the cluster is back to normal, once all followers have caught up.
 const RECOVERY_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of a burst's operations in flight: one and a half times the initial window.
 const BURST_MAX: usize = 48;
@@ -224,8 +224,13 @@ impl Overload {
                 Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {}", experiment.measure(&span, 0))),
             }
         }
-        let prompt = setup.prompt() + self.operation_time() * 4;
-        let recovery = experiment.recover(&setup.flow(Pace::Rate(peak / 3.0)), prompt, RECOVERY_MAX);
+        let (light, prompt) = (setup.flow(Pace::Rate(peak / 3.0)), setup.prompt() + self.operation_time() * 4);
+        // Clients stay slow while a follower fetches what a full link has dropped (protocol.md §7.2).
+        // That may be most of the overload's requests.
+        require(experiment.catch_up(&light, ADAPTATION_MAX), || {
+            format!("a follower has not caught up {ADAPTATION_MAX:?} after the overload")
+        })?;
+        let recovery = experiment.recover(&light, prompt, RECOVERY_MAX);
         require(recovery.is_some(), || format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}"))
     }
 
