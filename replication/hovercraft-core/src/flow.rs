@@ -115,8 +115,6 @@ pub(crate) struct RoundTrip {
     estimator: RttEstimator,
     /// Longest wait for a node whose round trip is less than half as long.
     near_wait_max: Duration,
-    /// The latest round trip of a message that was sent once.
-    measured: Duration,
     /// A time that the round trip probably does not exceed.
     bound: Duration,
 }
@@ -126,13 +124,12 @@ impl RoundTrip {
     /// `min`. Waits double up to `near_wait_max`, or up to two round trips if that is longer.
     pub(crate) fn new(initial: Duration, min: Duration, near_wait_max: Duration) -> Self {
         let estimator = RttEstimator::new(initial, min, WAIT_MAX.max(near_wait_max));
-        Self { estimator, near_wait_max, measured: Duration::ZERO, bound: Duration::ZERO }
+        Self { estimator, near_wait_max, bound: Duration::ZERO }
     }
 
     /// Time to wait for the answer to a message that is sent now.
     pub(crate) fn timeout(&self) -> Duration {
-        // On a steady path the estimator leaves no margin.
-        self.estimator.timeout().max(self.measured + self.measured / 4).min(self.wait_max())
+        self.estimator.timeout().min(self.wait_max())
     }
 
     /// Records an answer that came `elapsed` after the first copy of its message.
@@ -146,7 +143,7 @@ impl RoundTrip {
             self.bound = elapsed.min(before + before / 4);
         } else {
             self.estimator.sample(elapsed);
-            (self.measured, self.bound) = (elapsed, elapsed);
+            self.bound = elapsed;
         }
     }
 

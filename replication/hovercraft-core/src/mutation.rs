@@ -90,6 +90,8 @@ mutations! {
         "A window grows although its sender does not fill it";
     UpdatesWait "updates-wait" "§9"
         "A keep-alive waits for the pause of its client";
+    SilentSessionDropped "silent-session-dropped" "§9"
+        "A client replaces its session when its keep-alives have had no answer for the expiry time";
     SentNotExecuted "sent-not-executed" "§9"
         "An operation that was sent and given up ends as not executed";
     MarkHashed "mark-hashed" "§9"
@@ -213,6 +215,8 @@ mutations! {
         "The leader repeats an Append after 50 ms at the latest, however long the round trip is";
     BodiesStayBehind "bodies-stay-behind" "§7.2" "A follower that was away must fetch the bodies that it has missed";
     GapRepeatsAll "gap-repeats-all" "§7.2" "The leader repeats all entries behind a gap";
+    BodiesSearchedOnce "bodies-searched-once" "§7.1"
+        "A follower does not look ahead again for missing bodies after it has given some up";
     FetchesOneAppend "fetches-one-append" "§7.1" "A follower fetches only the bodies of its first pending Append";
     // The aggregator.
     AggregatorCountsAnyArm "aggregator-counts-any-arm" "§6.7"
@@ -667,6 +671,8 @@ impl Mutation {
                 | Self::CommittedQueueIgnored
                 | Self::TimeoutsPause
                 | Self::UpdatesWait
+                | Self::SilentSessionDropped
+                | Self::BodiesSearchedOnce
                 | Self::RepliesUnpaced
                 | Self::BodiesStateBatch
                 | Self::AbsentBodyAwaited

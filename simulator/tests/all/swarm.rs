@@ -33,6 +33,15 @@ fn kept_seeds_are_clean() {
 const KEPT: &[u64] = &[
     // A voter had moved before it knew its cluster, and so believed none of the new members.
     591882783917,
+    // While its window grew, a distant client sent old operations, gave them up, and slowed down.
+    852632808480,
+    640500862951,
+    // A client took a distant replier for a queue, long after the last real one.
+    98134040459,
+    // A client replaced its session, whose keep-alives had taken effect.
+    1003819,
+    // Followers gave bodies up, and then fetched one in each round trip.
+    5003059,
     // A snapshot that waited for a slow service counted as all the entries that it covers.
     520801177198,
     // The answer to a first copy counted for the latest one, so all waiting operations were repeated.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 /// Estimator of the retransmission timeout.
 ///
-/// The timeout is the smoothed round trip plus four times its variation, between `min` and `max`.
+/// The timeout is the smoothed round trip plus a margin, between `min` and `max`. The margin is four
+/// times the variation, and at least a quarter of the round trip, because a steady path has none.
 /// Only exchanges with a single copy give a sample, because an answer does not tell which copy it
 /// belongs to (Karn's algorithm). A round trip longer than the timeout would therefore never be
 /// measured. To prevent that, each timeout doubles the lower bound for later requests until the
@@ -50,7 +51,8 @@ impl RttEstimator {
 
     /// Returns how long to wait for the answer to the first copy of a request sent now.
     pub fn timeout(&self) -> Duration {
-        let estimate = self.measured.map_or(self.initial, |m| m.smoothed.saturating_add(m.variation.saturating_mul(4)));
+        let margin = |m: Measured| m.variation.saturating_mul(4).max(m.smoothed / 4);
+        let estimate = self.measured.map_or(self.initial, |m| m.smoothed.saturating_add(margin(m)));
         estimate.max(self.floor).clamp(self.min, self.max)
     }
 
@@ -89,7 +91,7 @@ mod tests {
         for _ in 0..200 {
             rtt.sample(ms(30));
         }
-        assert!(rtt.timeout() >= ms(29) && rtt.timeout() < ms(32), "{:?}", rtt.timeout());
+        assert!(rtt.timeout() >= ms(37) && rtt.timeout() < ms(38), "{:?}", rtt.timeout());
         for _ in 0..200 {
             rtt.sample(Duration::from_micros(10));
         }

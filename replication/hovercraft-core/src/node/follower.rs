@@ -32,7 +32,7 @@ use crate::membership::Membership;
 use crate::message::{
     AggCommit, Append, AppendAck, AppendEntries, AppendEntry, Heartbeat, Hint, Installed, Message, Reject,
 };
-use crate::requests::fetcher::Missing;
+use crate::requests::fetcher::{Missing, slowness};
 use crate::requests::repliers::QUEUE_MIN;
 
 /// Maximum number of entries by which a follower may be behind its leader when it hints at
@@ -140,6 +140,11 @@ impl Follower {
     /// Drops the pending Appends, because this node leads or a snapshot has replaced its log.
     pub(super) fn drop_pending(&mut self) {
         self.pending.clear();
+        self.forget_search();
+    }
+
+    /// Lets the next search for missing bodies begin at the end of the log.
+    fn forget_search(&mut self) {
         (self.term.searched, self.term.searched_len) = (0, 0);
         self.term.searched_lens.clear();
     }
@@ -275,6 +280,12 @@ impl Follower {
             .collect();
         let is_complete = taken == entries.len();
         if !is_complete {
+            // Since the search, bodies have expired here or were given up, and probably not only
+            // this one. [After an overload the follower fetches one body in each round trip.]
+            let is_unforeseen = missing.first().is_some_and(|first| !bodies.is_fetching(&first.identity()));
+            if is_unforeseen && append.prev + (taken as u64) < self.term.searched && !mutated!(BodiesSearchedOnce) {
+                self.forget_search();
+            }
             missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, out));
             self.hold(now, term, rest_of(&append, taken), out);
             self.term.searched = self.term.searched.max(append.last());
@@ -757,7 +768,7 @@ impl Follower {
             .unordered()
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
-            .filter(|waiting| !waiting.is_ordered)
+            .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= after * slowness(waiting.body.len()))
             .filter(|waiting| now < waiting.arrival.deadline || mutated!(GivenUpHinted))
             .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))
@@ -931,6 +942,17 @@ mod tests {
             }
             follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
             assert_eq!(parts.sent().len(), hints, "{millis} {is_late}");
+        }
+    }
+
+    #[test]
+    fn a_hint_about_a_long_request_waits_for_the_repairs_of_its_client() {
+        for (millis, hints) in [(74, 0), (75, 1)] {
+            let (mut parts, mut follower) = following(|_| {});
+            let head = crate::log::entry::RequestHead { body_len: 12_000, ..request(1).0 };
+            parts.bodies.insert(START, crate::requests::unordered::Arrival::at(START), &head, vec![0; 12_000].into());
+            follower.send_hint(at(millis), parts.replica.raft(), &parts.bodies, &mut parts.out);
+            assert_eq!(parts.sent().len(), hints, "{millis}");
         }
     }
 

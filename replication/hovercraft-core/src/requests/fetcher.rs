@@ -68,7 +68,7 @@ const HINTED_LEN: usize = 1024;
 
 /// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
 /// repeating a few packets, and a needless copy would occupy a narrow link for long.
-fn slowness(len: usize) -> u32 {
+pub fn slowness(len: usize) -> u32 {
     len.div_ceil(4096).clamp(1, 16) as u32
 }
 

@@ -109,6 +109,8 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::BodiesStateBatch, super::windows::answers_of_busy_durable_nodes_complete_each_other),
     (Mutation::AbsentBodyAwaited, super::windows::a_long_body_that_only_the_leader_has_soon_reaches_eight_followers),
     (Mutation::FetchedPacketsWasted, super::long_messages::a_long_body_is_fetched_although_each_answer_loses_a_packet),
+    (Mutation::SilentSessionDropped, congestion::a_client_keeps_a_session_whose_keep_alives_get_no_answers),
+    (Mutation::BodiesSearchedOnce, super::windows::a_node_that_has_given_up_many_bodies_fetches_them_together),
     (Mutation::UpdatesWait, congestion::a_client_that_pauses_keeps_its_session),
     (Mutation::FollowersNotExcused, overload::a_leader_stays_in_office_while_its_followers_do_not_run),
     (Mutation::ReadPlaceOfThePast, reads::no_read_uses_a_log_position_from_a_deposed_leader),

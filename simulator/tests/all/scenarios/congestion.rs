@@ -83,6 +83,22 @@ pub(crate) fn a_client_that_pauses_keeps_its_session() {
     assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
 }
 
+/// §9 [keep-alives take effect and their answers are lost, and the client drops its locks]
+#[test]
+pub(crate) fn a_client_keeps_a_session_whose_keep_alives_get_no_answers() {
+    let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
+    let [leader, ..] = s.cast::<3>();
+    assert_eq!(s.client(0).value(Add(1, 1)), 1);
+    let lost = s.lose("response");
+    s.run_for(300 * MS);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(300 * MS);
+    s.stop(&lost);
+    assert_eq!(s.client(0).values(1), [2]);
+    assert!(s.clients().all(|client| client.core().counters().sessions_opened == 1));
+    assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
+}
+
 /// Lets clients keep 200 operations ready, and checks that they wait there and not in the cluster.
 fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
     // Timeouts would shrink the windows too, and hide a missing signal.

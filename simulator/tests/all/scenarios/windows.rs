@@ -280,6 +280,27 @@ pub(crate) fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     assert!(behind < 250 && sent < 700, "{behind} entries behind; {sent} bodies were sent for 600 writes");
 }
 
+/// §7.1 [after an overload the follower fetches one body in each round trip]
+///
+/// A distant node gets 300 Appends of one entry each, and no body until it has given all of them up.
+#[test]
+pub(crate) fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
+    let (mut s, [leader, _, far]) = cluster(0, |_| {});
+    s.set_distance(Party::Node(far), 5 * MS);
+    s.lose("request").to(far);
+    let lost = s.lose("bodies").to(far);
+    load(&mut s, (1, 500), 300, |_| false);
+    s.run_for(600 * MS);
+    s.stop(&lost);
+    let (last, begun) = (s.last(leader), s.now());
+    s.until("the node has caught up", |world| {
+        world.node(far).is_some_and(|node| node.consensus().log().last() >= last)
+    });
+    let took = s.now().since(begun);
+    println!("{took:?}");
+    assert!(took < 400 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
+}
+
 /// §5.4: a follower 100 ms away acknowledges every Append, so the leader soon repeats none.
 #[test]
 pub(crate) fn appends_to_a_distant_follower_are_not_repeated() {

@@ -111,7 +111,8 @@ pub struct ClientConfig {
     /// Length limit of a sent UDP payload in bytes (at least 128).
     pub packet_max: usize,
     /// Idle time after which a session is replaced before the next operation. It must be well below
-    /// the time after which the servers expire a session.
+    /// the time after which the servers expire a session. A client with a
+    /// [`session_expiry`](Self::session_expiry) asks the servers about its session instead.
     pub session_idle: Duration,
     /// Time without any request after which the servers end the session, if it is to be shorter
     /// than their own (100 ms to 120 s). The client then keeps its session alive while the caller

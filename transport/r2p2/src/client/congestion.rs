@@ -37,6 +37,8 @@ const LONG_QUEUE: Duration = Duration::from_millis(50);
 const OVERFLOW_PACKETS: usize = 4;
 /// Time after a signal for which its queue is taken to exist.
 const MEMORY: Duration = Duration::from_secs(1);
+/// Time for which a queue on a measured path makes the delay on a new one count as a queue too.
+const CONFIRMED_FOR: Duration = Duration::from_millis(250);
 /// Excess that a client with a small window takes for jitter.
 const JITTER: Duration = Duration::from_millis(8);
 /// Limit on the nodes whose paths are known. Beyond it, the node that answered first is forgotten.
@@ -108,6 +110,8 @@ pub(super) struct Congestion {
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
+    /// Time of the latest round trip on a measured path, if it has met a queue.
+    waited: Option<Instant>,
     operations: usize,
     /// Bytes in flight, by [`Length`].
     bytes: [usize; 2],
@@ -138,6 +142,7 @@ impl Congestion {
             nodes: window(OPERATION, config.outstanding_max * OPERATION),
             network: window(PACKET, usize::MAX),
             paths: Vec::new(),
+            waited: None,
             operations: 0,
             bytes: [0; 2],
             resume: [Instant::ZERO; 2],
@@ -405,12 +410,13 @@ impl Congestion {
         let path = &mut self.paths[at];
         let excess = path.delay.observe(now, delay);
         path.is_measured |= !path.delay.has_waited();
+        if path.is_measured {
+            self.waited = path.delay.has_waited().then_some(now);
+        }
         let (excess, base) = (excess?, path.delay.base()?);
         let has_lost = self.lost.is_some_and(|at| now.since(at) < MEMORY);
         // A replier at another site shows a delay that the others do not.
-        if !path.is_measured && !self.paths.iter().any(|other| other.is_measured && other.delay.has_waited()) {
-            return None;
-        }
+        self.waited.filter(|at| now.since(*at) < CONFIRMED_FOR)?;
         // Jitter looks like the queue of other clients. Without loss, only a long queue makes a slow
         // client slower still. [A lone client on a radio link sends a fiftieth of what it could.]
         let is_slow = self.network.size() <= PACKET.max(bytes / 4) && !has_lost;

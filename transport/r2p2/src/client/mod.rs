@@ -172,8 +172,8 @@ pub struct Client {
     /// Start of the current silence. This is the time of the latest answer, or the time when the
     /// client sent an operation while none was in flight, whichever is later.
     heard: Instant,
-    /// Time of the latest answer to a request of a session.
-    answered: Instant,
+    /// Time of the latest answer to an operation.
+    answered: Option<Instant>,
     counters: ClientCounters,
 }
 
@@ -219,7 +219,7 @@ impl Client {
             objection: Bytes::new(),
             is_changing_key: false,
             heard: Instant::ZERO,
-            answered: Instant::ZERO,
+            answered: None,
             counters: ClientCounters::default(),
             config,
         }
@@ -273,8 +273,7 @@ impl Client {
             self.operations.hold(ticket, length);
         }
         if is_old {
-            let reason =
-                if self.congestion.saw_overload(since) { NotExecuted::Overloaded } else { NotExecuted::NeverSent };
+            let reason = if self.is_overloaded(now, since) { NotExecuted::Overloaded } else { NotExecuted::NeverSent };
             self.counters.shed += 1;
             self.end(ticket, Outcome::NotExecuted(reason), None, None);
         }
@@ -660,12 +659,16 @@ impl Client {
             Current::Closed => {}
             Current::Open(client) => {
                 let Some(session) = self.sessions.get(client) else { return false };
-                // Under overload, keep-alives take effect long before they are answered.
-                let is_heard = || self.config.session_expiry.is_some_and(|expiry| now <= self.answered + expiry);
-                let is_kept =
-                    || self.is_updating() && (is_heard() || self.congestion.saw_overload(now - OVERLOAD_LASTS));
-                if !session.is_idle(now, &self.config) || is_kept() {
+                if !session.is_idle(now, &self.config) {
                     return session.has_room(self.config.seq_window);
+                }
+                // Leases may depend on the session, and only the servers know whether it has ended.
+                // [Keep-alives take effect and their answers are lost, and the client drops its locks.]
+                if self.config.session_expiry.is_some() && !mutated!(SilentSessionDropped) {
+                    if !self.is_updating() {
+                        self.send_update(now, client, Fate::Lives);
+                    }
+                    return false;
                 }
                 self.counters.sessions_idle += 1;
                 self.lose_session(client);
@@ -867,24 +870,32 @@ impl Client {
             }
             Progress::Ended => {}
         }
-        if !operation.is_backing_off() {
-            // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in
-            // a long queue is repeated seven times, and keep-alives expire behind the copies.]
-            let is_overtaken = self.newest_answered > Some((operation.last_sent(), ticket));
-            let session = self.sessions.extension(operation.role(), &self.config);
-            let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
-            if operation.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest
-            {
-                self.counters.retransmissions_deferred += 1;
-                return self.wake_after(now, ticket, self.rtt.timeout());
-            }
+        if operation.is_backing_off() {
+            let wait = operation.wait();
+            self.retransmit(now, ticket, Part::Whole, wait);
+        } else {
+            self.handle_missing_answer(now, ticket);
         }
-        let part = match operation.upload().filter(|_| !operation.is_backing_off() && !mutated!(LongRequestsRepeated)) {
+    }
+
+    /// Repeats a request, asks about it, or sends its next round, if the windows permit.
+    fn handle_missing_answer(&mut self, now: Instant, ticket: Ticket) {
+        let Some(operation) = self.operations.find_mut(ticket) else { return };
+        // As in TCP's RACK, only the answer to a later operation shows a loss. [Each operation in a
+        // long queue is repeated seven times, and keep-alives expire behind the copies.]
+        let is_overtaken = self.newest_answered > Some((operation.last_sent(), ticket));
+        let session = self.sessions.extension(operation.role(), &self.config);
+        let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
+        if operation.claim().is_some_and(|claim| self.congestion.is_overfull(claim)) && !is_overtaken && !is_oldest {
+            self.counters.retransmissions_deferred += 1;
+            return self.wake_after(now, ticket, self.rtt.timeout());
+        }
+        let part = match operation.upload().filter(|_| !mutated!(LongRequestsRepeated)) {
             Some(upload) if upload.is_round_due() => Part::Round(self.congestion.room_for_round(now)),
             Some(_) => Part::Inquiry,
             None => Part::Whole,
         };
-        if !operation.is_backing_off() && !matches!(part, Part::Round(_)) {
+        if !matches!(part, Part::Round(_)) {
             self.counters.timeouts += 1;
             if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == 0) {
                 self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
@@ -899,18 +910,26 @@ impl Client {
         self.retransmit(now, ticket, part, wait);
     }
 
-    /// Ends an operation that has been held for half of its time, if the client is slowing down.
-    /// During an election or while a session opens, it waits until its deadline.
+    /// Ends an operation that has been held for half of its time. During an outage it waits until
+    /// its deadline, unless the client has given up others.
     fn shed(&mut self, now: Instant, ticket: Ticket) {
         let Some(operation) = self.operations.find(ticket) else { return };
         let (since, deadline) = (operation.submitted() - self.config.give_up, operation.deadline());
-        let reason = match self.is_held_back && !mutated!(OldOperationsSent) {
-            true if self.congestion.saw_overload(since.min(now - OVERLOAD_LASTS)) => NotExecuted::Overloaded,
+        let reason = match self.congestion.is_enabled() && !mutated!(OldOperationsSent) {
+            true if self.is_overloaded(now, since) => NotExecuted::Overloaded,
             true if self.congestion.has_given_up(since) => NotExecuted::NeverSent,
             _ => return self.operations.arm(ticket, deadline),
         };
         self.counters.shed += 1;
         self.end(ticket, Outcome::NotExecuted(reason), None, None);
+    }
+
+    /// Returns whether operations wait because they are too many: the client has seen a queue
+    /// `since` that time, or its operations are answered. [No queue forms while the window grows.
+    /// Old operations are sent and given up, and that keeps the window small.]
+    fn is_overloaded(&self, now: Instant, since: Instant) -> bool {
+        self.congestion.saw_overload(since.min(now - OVERLOAD_LASTS))
+            || self.answered.is_some_and(|at| now.since(at) < self.config.give_up / 4)
     }
 
     fn next_timeout(&self, now: Instant) -> (Instant, &'static str) {
@@ -1036,7 +1055,7 @@ impl Client {
             self.newest_answered = self.newest_answered.max(Some((copy, ticket)));
         }
         if !role.is_admin() {
-            (self.heard, self.answered, self.refusal) = (now, now, None);
+            (self.heard, self.refusal) = (now, None);
             self.updates.heard();
             self.routing.answered(now, from, operation.kind(), &self.config);
             self.paths.heard(from);
@@ -1063,6 +1082,7 @@ impl Client {
                 self.sessions.ordered(client, 0, sent);
             }
             Role::Session { client, seq } => {
+                self.answered = Some(now);
                 // The answer to a direct read may arrive after its retransmission to all nodes.
                 if !operation.was_direct() && status != Some(ReplyStatus::TooLarge) {
                     self.sessions.ordered(client, seq, sent);

@@ -277,8 +277,12 @@ impl Operation {
 
     /// Returns the round-trip time that an answer at `now` shows. There is none if the answer may
     /// belong to another copy (Karn's algorithm), or if the request is no ordinary one.
+    ///
+    /// Packets that an ACK has asked for are no other copy. [Each long request loses a packet, so the
+    /// timeout only ever doubles.]
     pub(super) fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_sample = self.attempts == 1 && !self.is_backing_off && !self.role.is_admin() && !self.role.is_update();
+        let is_one_copy = self.attempts == 1 || self.upload.is_some() && self.timeouts == 0;
+        let is_sample = is_one_copy && !self.is_backing_off && !self.role.is_admin() && !self.role.is_update();
         is_sample.then(|| now.since(self.first_sent))
     }
 
@@ -470,6 +474,16 @@ mod tests {
         operation.dropped(&RttEstimator::new(WAIT, WAIT, 10 * WAIT));
         assert_eq!((operation.round_trip(now), operation.wait()), (None, 2 * WAIT));
         operation.sent(Path::Full, false);
+        assert_eq!(operation.round_trip(now), None);
+    }
+
+    #[test]
+    fn packets_that_an_ack_has_asked_for_leave_the_round_trip_measurable() {
+        let (mut operation, now) = (started(IN_SESSION, 4000), Instant::ZERO + WAIT);
+        operation.upload = Some(Box::new(Upload::new(Instant::ZERO, 3)));
+        (0..2).for_each(|_| operation.sent(Path::Full, false));
+        assert_eq!(operation.round_trip(now), Some(WAIT));
+        operation.timed_out(&mut RttEstimator::new(WAIT, WAIT, 10 * WAIT));
         assert_eq!(operation.round_trip(now), None);
     }
 

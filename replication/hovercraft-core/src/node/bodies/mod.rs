@@ -278,12 +278,17 @@ impl Bodies {
 impl Bodies {
     /// Notes that a body is missing.
     pub(super) fn note_missing(&mut self, now: Instant, missing: Missing, out: &mut Outbox) {
-        if !self.fetcher.wants(&missing.identity()) {
+        if !self.is_fetching(&missing.identity()) {
             out.counters_mut().bodies_missing += 1;
         }
         if !self.fetcher.want(now, missing) {
             out.counters_mut().fetches_skipped += 1;
         }
+    }
+
+    /// Whether a body is noted as missing, and not given up.
+    pub(super) fn is_fetching(&self, identity: &Digest) -> bool {
+        self.fetcher.wants(identity)
     }
 
     /// Notes that the member `from` has sent a body. Returns whether it was missing.
