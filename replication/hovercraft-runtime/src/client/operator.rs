@@ -35,6 +35,34 @@ const GRACE: Duration = Duration::from_millis(20);
 const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 /// Pause before the next attempt after a temporary refusal.
 const PAUSE: Duration = Duration::from_millis(10);
+/// Longest pause before a question is repeated.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Time that each byte of an answer adds to the pauses, which keeps polling near 400 kbit/s. A
+/// status has about 10 kB, and operators wait for a node just while it needs its link to catch up.
+const PAUSE_PER_BYTE: Duration = Duration::from_micros(20);
+/// Unused time for answers that an operator saves up, so that a short wait ends promptly.
+const SAVED_MAX: Duration = Duration::from_secs(2);
+
+/// Spaces repeated questions by the length of their answers.
+#[derive(Debug, Default)]
+struct Pace {
+    /// The time by which the answers so far exceed the permitted rate, at the time `at`.
+    used: Duration,
+    at: Instant,
+}
+
+impl Pace {
+    /// Notes an answer of `len` bytes.
+    fn note(&mut self, now: Instant, len: usize) {
+        let cost = PAUSE_PER_BYTE.saturating_mul(u32::try_from(len).unwrap_or(u32::MAX));
+        (self.used, self.at) = ((self.used.saturating_sub(now.since(self.at)) + cost).min(SAVED_MAX + PAUSE_MAX), now);
+    }
+
+    /// Returns the pause before the next question.
+    fn pause(&self, now: Instant) -> Duration {
+        self.used.saturating_sub(now.since(self.at) + SAVED_MAX).max(PAUSE)
+    }
+}
 
 /// Sends administrative commands to a group and reads the status of its nodes.
 ///
@@ -45,6 +73,7 @@ pub struct Operator {
     client: Connection,
     /// Addresses of the members in the last report. A command may remove all nodes of the options.
     learnt: Vec<Address>,
+    pace: Pace,
 }
 
 /// State of the repeated attempts to get one command accepted.
@@ -78,7 +107,7 @@ impl Operator {
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         // The limit on the replies of the service must not keep an operator from reading reports.
         let options = ClientOptions { reply_max: options.reply_max.max(SETTINGS_LEN_MAX), ..options.clone() };
-        Ok(Self { client: Connection::open(&options)?, learnt: Vec::new() })
+        Ok(Self { client: Connection::open(&options)?, learnt: Vec::new(), pace: Pace::default() })
     }
 
     /// Returns the status of the node whose `requests` address is `address`.
@@ -437,6 +466,8 @@ impl Operator {
                 end = end.min(self.client.now() + GRACE);
             }
         }
+        let longest = answers.iter().filter_map(|(_, answer)| answer.as_ref().map(Bytes::len)).max();
+        self.pace.note(self.client.now(), longest.unwrap_or(0));
         // A node sends this refusal in place of any answer. It counts only if no node accepts the key,
         // because a node that lags behind may not know that a revocation was undone.
         let mut forbidden = None;
@@ -453,12 +484,12 @@ impl Operator {
         }
     }
 
-    /// Waits for a moment before a question is repeated.
+    /// Waits for a moment before a question is repeated. Long answers make the pause longer.
     ///
     /// # Errors
     /// If the socket can no longer be used.
     pub fn pause(&mut self) -> Result<(), OperatorError> {
-        let end: Instant = self.client.now() + PAUSE;
+        let end: Instant = self.client.now() + self.pace.pause(self.client.now());
         while self.client.now() < end {
             self.client.wait(end.since(self.client.now())).map_err(OperatorError::Socket)?;
         }
@@ -906,4 +937,22 @@ fn source(overview: &Overview, from: Option<NodeId>) -> Result<(NodeId, Address,
     let (_, member) = overview.members().membership.of_node(node).ok_or(BackupError::NoSuchNode)?;
     let address = member.addresses.requests;
     Ok((node, address, overview.status(node).ok_or(OperatorError::NoAnswer { asked: vec![address] })?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn polling_is_prompt_at_first_and_then_draws_little() {
+        let (mut pace, mut now, mut pauses) = (Pace::default(), Instant::ZERO, Vec::new());
+        for _ in 0..20 {
+            pace.note(now, 10_000);
+            pauses.push(pace.pause(now).as_millis());
+            now += pace.pause(now);
+        }
+        assert_eq!((&pauses[..10], &pauses[12..]), (&[10; 10][..], &[200; 8][..]));
+        pace.note(now, usize::MAX);
+        assert_eq!([now, now + SAVED_MAX].map(|now| pace.pause(now)), [PAUSE_MAX, PAUSE]);
+    }
 }
