@@ -248,13 +248,19 @@ fn peers(reports: &[StatusReport]) -> Option<String> {
             None => "not heard in this term".to_owned(),
         };
         let copies = if peer.without_multicast { ", gets copies because multicast does not reach it" } else { "" };
+        let own = reports.iter().find(|report| report.node == peer.node);
+        let is_heard = peer.heard_us_ago.is_some_and(|us| us < 1_000_000);
+        let lost = if own.is_none() && is_heard { "; its own report did not arrive in time" } else { "" };
         let step = match (peer.needs_snapshot, peer.in_step) {
             (true, _) => "needs a snapshot",
+            (false, true) if own.is_some_and(|report| report.unready().is_some()) => {
+                "gets new entries but is not ready"
+            }
             (false, true) => "keeps up",
             (false, false) => "lags behind",
         };
         format!(
-            "  n{}: matched {}, applied {}, {} replies pending, {step}, {heard}{copies}",
+            "  n{}: matched {}, applied {}, {} replies pending, {step}, {heard}{copies}{lost}",
             peer.node, peer.matched, peer.applied, peer.owed
         )
     };

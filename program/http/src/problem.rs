@@ -77,6 +77,11 @@ impl Problem {
     pub(crate) fn not_accepted(obstacle: Obstacle) -> Self {
         match obstacle {
             Obstacle::Key(refusal) => Self::forbidden("the cluster refuses the client key", refusal.to_string()),
+            Obstacle::NoReply => Self::unavailable(
+                "earlier requests got no reply in time",
+                "this request was not sent; repeat it later. `hovercraft doctor` checks the cluster, but not the link \
+                 between this server and the nodes",
+            ),
             other => Self::unavailable("the cluster does not accept requests", other.to_string()),
         }
     }

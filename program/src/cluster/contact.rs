@@ -73,9 +73,9 @@ impl From<OperatorError> for Failure {
                     .todo("Check `hovercraft cluster status`, and repeat the command later."),
                 _ => failure,
             },
-            OperatorError::Unready { .. } => {
-                failure.todo("Wait longer with --timeout SECONDS, or look at the logs of these nodes.")
-            }
+            OperatorError::Unready { .. } => failure.todo(
+                "If `applied` of these nodes grows in `hovercraft status`, raise --timeout. If not, read their logs.",
+            ),
             OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
                 failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")
             }
