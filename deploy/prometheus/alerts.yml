@@ -120,7 +120,7 @@ groups:
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: 'The cluster is overloaded. {{ with $labels.bottleneck }}The {{ . }} limits it.{{ else }}Its gateway or router refuses requests.{{ end }}'
+          summary: 'The cluster is overloaded. {{ with $labels.bottleneck }}Its bottleneck: {{ . }}.{{ else }}Its gateway or router refuses requests.{{ end }}'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/runbook.md#overloaded'
 
       - alert: HovercraftOperationsSlow

@@ -240,8 +240,13 @@ pub(crate) fn overload_of(report: &StatusReport) -> Option<Finding> {
         Bottleneck::Processor => "Reduce the load, make the service faster, or give the nodes faster processors.",
         Bottleneck::Link => "Send fewer or shorter messages, or use faster or shorter links to and between the nodes.",
         Bottleneck::Disk => "Reduce the load, or move `data_dir` to faster disks.",
+        Bottleneck::Unknown => "Reduce the load. Compare `CPU` and `disk sync` in `top`, and the traffic of each link.",
     };
-    let what = format!("n{} is overloaded, and the {} limits it; clients wait", report.node, bottleneck.name());
+    let limit = match bottleneck {
+        Bottleneck::Unknown => "its measurements do not show what limits it".to_owned(),
+        resource => format!("the {} limits it", resource.name()),
+    };
+    let what = format!("n{} is overloaded, and {limit}; clients wait", report.node);
     Some(Advice.of(OVERLOADED, what).todo(todo))
 }
 

@@ -481,6 +481,8 @@ mutations! {
         "Followers never answer retransmissions, although the leader may not hear the clients";
     StuckLeaderStays "stuck-leader-stays" "§7.7" "A leader whose disk hangs goes on leading";
     SlowLeaderStays "slow-leader-stays" "§7.7" "A leader whose disk is always late goes on leading";
+    SlowDisksTakenForHang "slow-disks-taken-for-hang" "§7.7"
+        "A leader hands over because its disk stalls as long as those of its followers";
     FollowersWaitsIgnored "followers-waits-ignored" "§9"
         "The leader blames the link for acknowledgements that have waited for a disk";
     VerifiedOutlivesTerm "verified-outlives-term" "§6.6"
@@ -814,6 +816,7 @@ impl Mutation {
                 | Self::DeafLeaderStays
                 | Self::StuckLeaderStays
                 | Self::SlowLeaderStays
+                | Self::SlowDisksTakenForHang
                 | Self::FollowersWaitsIgnored
                 | Self::ChangeWithoutQuorum
                 | Self::LogTimeStops

@@ -4,19 +4,24 @@
 //! overloaded node is as ready as any other.
 //!
 //! Time is cut into periods of 250 ms. A period counts if the leader has executed entries, and has
-//! marked or refused requests. It counts half if only clients have reported a full link. The group
-//! is overloaded when three periods of the last two seconds count, so one burst or pause is no
-//! overload. Half as many keep that verdict, because clients drain the queues from time to time.
+//! marked or refused requests, or if clients have reported that they hold operations back. It
+//! counts half if clients have only reported a full link. The group is overloaded when three of the
+//! last eight periods count, so one burst or pause is no overload. Half as many keep that verdict,
+//! because clients drain the queues from time to time. Slow disks stall for seconds, and the
+//! periods of such a stall are not among the eight.
 //!
-//! | evidence in a period | bottleneck |
+//! | evidence in the periods that count, and in stalls | bottleneck |
 //! |---|---|
-//! | Most requests report a queue in the network, and most have no mark. | link |
+//! | No thread and no disk is late, and requests have no mark or report a queue in the network. | link |
 //! | The leader orders requests at once. They wait in its socket or for its service. | processor |
-//! | Requests wait for room among the entries in flight. | the resource for which those entries wait longest |
-//! | The nodes have no queue, and clients see one in the network. | link |
+//! | The wait of entries for one resource stands out. | that resource |
+//! | anything else | unknown |
 //!
 //! The leader cannot see why an acknowledgement is late. So each follower states its own waits when
-//! it answers a heartbeat, and only the rest of the time until the commit counts for the link.
+//! it answers a heartbeat, and only the rest of the time until the commit counts for the link. No
+//! node measures a link itself. A thread that waits for a processor also sends late, which looks
+//! like time in the network. So the link is named only if the waits for processors are much
+//! shorter.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +39,8 @@ use crate::message::AppendAck;
 const PERIOD: Duration = Duration::from_millis(250);
 /// Number of periods for which a judgement counts.
 const PERIODS_KEPT: u32 = 8;
-/// Weight of a period with marks or refusals. A short burst touches two periods at most.
+/// Weight of a period with marks, refusals or operations that clients have held back. A short
+/// burst touches two periods at most.
 const WEIGHT_OF_MARKS: u32 = 2;
 /// Weight of a period with reports of a full link. A client repeats its report for a second, so a
 /// short burst touches five periods at most.
@@ -46,13 +52,19 @@ const REQUESTS_MIN: u64 = 4;
 /// Minimum share of marked or refused requests, in percent. Clients drain the queue after the first
 /// marks, so most requests of an overload have none.
 const SLOWED_PERCENT: u64 = 1;
-/// Minimum share of the requests that report a full link, in percent. One client behind a narrow
-/// link of its own does not overload a busy group.
-const FULL_LINK_PERCENT: u64 = 10;
+/// Minimum share of the requests that report a full link or a wait in their client, in percent. One
+/// client behind a narrow link of its own does not overload a busy group.
+const REPORTS_PERCENT: u64 = 10;
 /// Share of the requests whose reports of a full link outweigh a lower share of marks, in percent.
 const MOST_PERCENT: u64 = 50;
+/// Mean wait for a resource below which that resource explains no overload.
+const NOTICEABLE: Duration = TARGET_DELAY.checked_div(2).expect("the divisor is not zero");
+/// Wait for a disk from which that disk has stalled. Usual CPU limits pause for under 100 ms.
+const STALL: Duration = Duration::from_millis(125);
+/// Number of periods that are kept, with those of stalls. A longer stall is a failure.
+const PERIODS_MAX: usize = 32;
 
-/// The waits of requests and entries on this node, and the bottlenecks of the last periods.
+/// The waits of requests and entries on this node, and the evidence of the last periods.
 #[derive(Debug)]
 pub(super) struct Load {
     me: MemberId,
@@ -71,10 +83,10 @@ pub(super) struct Load {
     own: Waits,
     /// The waits that the followers have stated in this period.
     followers: Vec<(MemberId, Waits)>,
-    /// The end, the bottleneck and the weight of the last periods that count, the oldest first.
-    bottlenecks: VecDeque<(Instant, Bottleneck, u32)>,
-    /// Whether the last period has ended with an overload.
-    was_overloaded: bool,
+    /// The last periods, the oldest first.
+    past: VecDeque<Evidence>,
+    /// The bottleneck at the end of the last period, if the group was overloaded.
+    verdict: Option<Bottleneck>,
 }
 
 /// How far a node has come with its entries and requests.
@@ -89,7 +101,7 @@ pub(super) struct Progress {
     pub(super) pending: Option<usize>,
 }
 
-/// The mean waits of one node in a period.
+/// The mean waits of one node in a period. After a stall, `disk` is the length of that stall.
 #[derive(Clone, Copy, Debug, Default)]
 struct Waits {
     socket: Duration,
@@ -104,6 +116,8 @@ struct Period {
     applied: LogIndex,
     counts: Counts,
     socket: Mean,
+    /// Number of datagrams that have waited in the socket for more than the target delay.
+    late: u64,
     /// Number of marked or refused requests that had waited for room among the entries in flight.
     slowed_by_stalls: u64,
 }
@@ -114,6 +128,7 @@ struct Counts {
     received: u64,
     slowed: u64,
     over_full_link: u64,
+    held: u64,
 }
 
 impl Counts {
@@ -125,6 +140,86 @@ impl Counts {
             received: counters.requests_received + counters.direct_reads_received,
             slowed: counters.requests_marked + refused,
             over_full_link: counters.requests_over_full_link,
+            held: counters.requests_held_by_client,
+        }
+    }
+}
+
+/// The numbers of requests and the mean waits of a period, or their sums over several periods.
+#[derive(Clone, Copy, Debug, Default)]
+struct Evidence {
+    weight: u32,
+    /// Number of periods.
+    periods: u32,
+    /// Number of periods in which nothing was executed, because entries waited for disks.
+    stalls: u32,
+    received: u64,
+    /// Number of marked or refused requests, if they are more than chance.
+    slowed: u64,
+    /// See [`Period::slowed_by_stalls`].
+    slowed_by_stalls: u64,
+    /// See [`Period::late`].
+    late: u64,
+    over_full_link: u64,
+    /// Wait in the socket of this node, and for its service.
+    here: Duration,
+    /// Wait in the socket of the follower that completes a quorum.
+    quorum_socket: Duration,
+    /// Longest wait in the socket of any follower. Every follower sends answers to clients.
+    any_socket: Duration,
+    /// Wait for the disk of this node or of the follower that completes a quorum, if that is longer.
+    disk: Duration,
+    /// Time until the commit.
+    commit: Duration,
+    /// The part of that time which nodes have measured in their sockets and for their disks.
+    explained: Duration,
+}
+
+impl Evidence {
+    fn plus(self, other: &Self) -> Self {
+        Self {
+            weight: self.weight + other.weight,
+            periods: self.periods + other.periods,
+            stalls: self.stalls + other.stalls,
+            received: self.received + other.received,
+            slowed: self.slowed + other.slowed,
+            slowed_by_stalls: self.slowed_by_stalls + other.slowed_by_stalls,
+            late: self.late + other.late,
+            over_full_link: self.over_full_link + other.over_full_link,
+            here: self.here + other.here,
+            quorum_socket: self.quorum_socket + other.quorum_socket,
+            any_socket: self.any_socket + other.any_socket,
+            disk: self.disk + other.disk,
+            commit: self.commit + other.commit,
+            explained: self.explained + other.explained,
+        }
+    }
+
+    /// Returns the resource that this evidence tells from the others.
+    fn bottleneck(&self) -> Bottleneck {
+        let noticeable = NOTICEABLE * self.periods;
+        let (processor, disk) = (self.here + self.quorum_socket, self.disk);
+        let link = self.commit.saturating_sub(self.explained);
+        let is_most = |count: u64| count * 100 >= self.received * MOST_PERCENT;
+        let are_prompt = self.here.max(self.any_socket) < noticeable && self.stalls == 0;
+        // A full link releases requests in bursts, so a few of them wait in the node too.
+        let is_outside = is_most(self.over_full_link) && !is_most(self.slowed)
+            || self.slowed == 0 && (self.over_full_link > 0 || disk < noticeable);
+        // A disk may be the longest stage although it keeps up, because it takes whole batches.
+        let has_room = self.slowed_by_stalls * 2 < self.slowed;
+        let waits_here = self.here >= noticeable || self.late * 2 >= self.slowed;
+        if are_prompt && is_outside {
+            Bottleneck::Link
+        } else if has_room && waits_here && self.here * 8 >= disk.max(link) {
+            Bottleneck::Processor
+        } else if link >= noticeable.max(processor * 4).max(disk * 2) {
+            Bottleneck::Link
+        } else if disk >= noticeable.max(processor * 2).max(link) {
+            Bottleneck::Disk
+        } else if processor >= noticeable.max(disk).max(link / 2) {
+            Bottleneck::Processor
+        } else {
+            Bottleneck::Unknown
         }
     }
 }
@@ -142,8 +237,8 @@ impl Load {
             slowed: 0,
             own: Waits::default(),
             followers: Vec::new(),
-            bottlenecks: VecDeque::new(),
-            was_overloaded: false,
+            past: VecDeque::new(),
+            verdict: None,
         }
     }
 
@@ -151,6 +246,7 @@ impl Load {
     #[inline]
     pub(super) fn note_socket_wait(&mut self, wait: Duration) {
         self.period.socket.add(wait);
+        self.period.late += u64::from(wait > TARGET_DELAY);
     }
 
     /// Adds the waits of this node to its answer to a heartbeat.
@@ -183,56 +279,65 @@ impl Load {
         }
     }
 
-    /// Returns the main bottleneck of the last two seconds, or `None` without an overload.
+    /// Returns the bottleneck of the last periods, or `None` without an overload.
     pub(super) fn overload(&self, now: Instant) -> Option<Bottleneck> {
-        let recent = self.bottlenecks.iter().filter(|(end, ..)| now.since(*end) < PERIOD * PERIODS_KEPT);
-        let weight = |of| recent.clone().filter(|(_, found, _)| *found == of).map(|(.., weight)| weight).sum::<u32>();
-        let needed = if self.was_overloaded { WEIGHT_MIN / 2 } else { WEIGHT_MIN };
-        let is_overloaded = Bottleneck::ALL.into_iter().map(weight).sum::<u32>() >= needed;
-        Bottleneck::ALL.into_iter().max_by_key(|of| weight(*of)).filter(|_| is_overloaded)
+        self.verdict.filter(|_| now.since(self.period.end) < PERIOD * PERIODS_KEPT)
     }
 
     #[cold]
     fn end_period(&mut self, now: Instant, at: Progress, counts: Counts, raft: &Consensus) {
+        if at.pending.is_none() || now.since(self.period.end) >= PERIOD * PERIODS_KEPT {
+            self.past.clear();
+        }
         let next = Period { end: now + PERIOD, applied: at.applied, counts, ..Period::default() };
         let period = std::mem::replace(&mut self.period, next);
-        self.own = Waits { socket: period.socket.get(), disk: self.disk.take(now) };
+        // The many short waits after a stall of the disk would hide it in the mean. A stall of the
+        // whole process shows in the socket too.
+        let (longest, mean) = (self.disk.longest(now), self.disk.take(now));
+        let has_stalled = longest >= STALL.max(period.socket.longest * 2);
+        self.own = Waits { socket: period.socket.get(), disk: if has_stalled { longest } else { mean } };
         let (commit, service) = (self.commit.take(now), self.service.take(now));
-        let is_frequent = |count: u64, percent| {
-            count >= REQUESTS_MIN && count * 100 >= (counts.received - period.counts.received) * percent
-        };
-        let slowed = counts.slowed - period.counts.slowed;
-        let reports = counts.over_full_link - period.counts.over_full_link;
-        // A group that executes nothing has failed, however many requests it refuses.
-        let found = if at.pending.is_none() || at.applied == period.applied {
-            None
-        } else if is_frequent(slowed, SLOWED_PERCENT) {
-            // A disk may be the longest stage although it keeps up, because it takes whole batches.
-            let has_room = period.slowed_by_stalls * 2 < slowed;
-            let waits_here = self.own.socket + service >= TARGET_DELAY / 4;
-            // A full link releases requests in bursts, so a few of them wait in the node too.
-            let bottleneck = if is_frequent(reports, MOST_PERCENT) && !is_frequent(slowed, MOST_PERCENT) {
-                Bottleneck::Link
-            } else if has_room && waits_here {
-                Bottleneck::Processor
-            } else {
-                self.longest_wait(commit, service, raft)
-            };
-            Some((bottleneck, WEIGHT_OF_MARKS))
-        } else {
-            is_frequent(reports, FULL_LINK_PERCENT).then_some((Bottleneck::Link, WEIGHT_OF_REPORTS))
-        };
+        let waits = self.waits(commit, service, raft);
         self.followers.clear();
-        self.bottlenecks.extend(found.map(|(bottleneck, weight)| (period.end, bottleneck, weight)));
-        if self.bottlenecks.len() > PERIODS_KEPT as usize {
-            self.bottlenecks.pop_front();
-        }
-        self.was_overloaded = self.overload(now).is_some();
+        let received = counts.received - period.counts.received;
+        let frequent = |count: u64, least, percent| {
+            if count >= least && count * 100 >= received * percent { count } else { 0 }
+        };
+        let slowed = frequent(counts.slowed - period.counts.slowed, REQUESTS_MIN, SLOWED_PERCENT);
+        let over_full_link = counts.over_full_link - period.counts.over_full_link;
+        // A long wait in a client is no chance, and a narrow link passes few long requests.
+        let held = frequent(counts.held - period.counts.held, 1, REPORTS_PERCENT);
+        // A group that executes nothing has failed, however many requests it refuses.
+        let executes = at.applied != period.applied;
+        let weight = if at.pending.is_none() || !executes {
+            0
+        } else if slowed + held > 0 {
+            WEIGHT_OF_MARKS
+        } else {
+            WEIGHT_OF_REPORTS * u32::from(frequent(over_full_link, REQUESTS_MIN, REPORTS_PERCENT) > 0)
+        };
+        let stalls = u32::from(!executes && waits.disk >= STALL);
+        let Period { slowed_by_stalls, late, .. } = period;
+        self.keep(Evidence { weight, stalls, received, slowed, slowed_by_stalls, late, over_full_link, ..waits });
     }
 
-    /// Returns the resource for which entries wait longest. They need the time `commit` until a
-    /// quorum has them, and the time `service` with the applier.
-    fn longest_wait(&self, commit: Duration, service: Duration, raft: &Consensus) -> Bottleneck {
+    /// Adds a period to the last ones, and judges them.
+    fn keep(&mut self, period: Evidence) {
+        self.past.push_back(period);
+        while self.past.len() > PERIODS_MAX
+            || self.past.iter().filter(|period| period.stalls == 0).count() > PERIODS_KEPT as usize
+        {
+            self.past.pop_front();
+        }
+        let telling = self.past.iter().filter(|period| period.weight + period.stalls > 0);
+        let sum = telling.fold(Evidence::default(), Evidence::plus);
+        let needed = if self.verdict.is_some() { WEIGHT_MIN / 2 } else { WEIGHT_MIN };
+        self.verdict = (sum.weight >= needed).then(|| sum.bottleneck());
+    }
+
+    /// Returns the waits of a period. Its entries have needed the time `commit` until a quorum had
+    /// them, and the time `service` with the applier.
+    fn waits(&self, commit: Duration, service: Duration, raft: &Consensus) -> Evidence {
         // The leader's socket delays the acknowledgements. It does not delay the leader's own vote.
         let all = || self.followers.iter().copied().chain([(self.me, Waits { socket: Duration::ZERO, ..self.own })]);
         let sum = |waits: &Waits| waits.socket + waits.disk;
@@ -240,12 +345,17 @@ impl Load {
             raft.membership().is_quorum(|id| all().any(|(member, other)| member == id && sum(&other) <= sum(waits)))
         };
         let quorum = all().map(|(_, waits)| waits).filter(completes_quorum).min_by_key(sum).unwrap_or_default();
-        let link = commit.saturating_sub(sum(&quorum) + self.own.socket);
-        // The leader executes only entries that its own disk has.
-        let disk = quorum.disk.max(self.own.disk);
-        let processor = self.own.socket + quorum.socket + service;
-        let waits = [(link, Bottleneck::Link), (disk, Bottleneck::Disk), (processor, Bottleneck::Processor)];
-        waits.into_iter().max_by_key(|(wait, _)| *wait).map_or(Bottleneck::Processor, |(_, bottleneck)| bottleneck)
+        Evidence {
+            periods: 1,
+            here: self.own.socket + service,
+            quorum_socket: quorum.socket,
+            any_socket: all().map(|(_, waits)| waits.socket).max().unwrap_or_default(),
+            // The leader executes only entries that its own disk has.
+            disk: quorum.disk.max(self.own.disk),
+            commit,
+            explained: sum(&quorum) + self.own.socket,
+            ..Evidence::default()
+        }
     }
 }
 
@@ -271,6 +381,11 @@ impl Stage {
         }
     }
 
+    /// Returns the longest wait since the last [`take`](Self::take), also if it has not ended.
+    fn longest(&self, now: Instant) -> Duration {
+        self.timed.map_or(Duration::ZERO, |(_, since)| now.since(since)).max(self.waits.longest)
+    }
+
     /// Returns the mean wait since the last call. If no entry has left the stage, that is the time
     /// for which the timed one has waited so far.
     fn take(&mut self, now: Instant) -> Duration {
@@ -281,11 +396,12 @@ impl Stage {
     }
 }
 
-/// The mean of some times.
+/// The mean and the longest of some times.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mean {
     sum_ns: u64,
     count: u64,
+    longest: Duration,
 }
 
 impl Mean {
@@ -293,6 +409,7 @@ impl Mean {
     fn add(&mut self, time: Duration) {
         self.sum_ns = self.sum_ns.saturating_add(time.as_nanos() as u64);
         self.count += 1;
+        self.longest = self.longest.max(time);
     }
 
     /// Returns the mean, or zero if there are no times.
@@ -309,13 +426,23 @@ mod tests {
     /// Lets a leader receive 1000 requests in each of some periods, of which `count` counts some.
     /// Returns the verdict after each period.
     fn verdicts(periods: u64, executes: bool, count: impl Fn(u64, &mut Counters)) -> Vec<Option<Bottleneck>> {
+        verdicts_with(TARGET_DELAY, periods, executes, count)
+    }
+
+    /// Like [`verdicts`], with this wait in the leader's socket.
+    fn verdicts_with(
+        socket: Duration,
+        periods: u64,
+        executes: bool,
+        count: impl Fn(u64, &mut Counters),
+    ) -> Vec<Option<Bottleneck>> {
         let ((parts, _), mut counters) = (Parts::leading(|_| {}), Counters::default());
         let mut load = Load::new(START, member(1));
         let verdict = |period| {
             let (now, applied) = (at(250 * period), if executes { period } else { 0 });
             counters.requests_received += 1000;
             count(period, &mut counters);
-            load.note_socket_wait(TARGET_DELAY);
+            load.note_socket_wait(socket);
             let progress = Progress { dispatched: applied, applied, pending: Some(0) };
             load.observe(now, progress, parts.replica.raft(), &counters);
             load.overload(now)
@@ -338,7 +465,8 @@ mod tests {
     fn rare_marks_and_a_few_full_links_are_no_overload() {
         let marked = |count| verdicts(3, true, |_, counters| counters.requests_marked += count)[2];
         assert_eq!([9, 10].map(marked), [None, Some(Bottleneck::Processor)]);
-        let reported = |count| verdicts(6, true, |_, counters| counters.requests_over_full_link += count);
+        let reported =
+            |count| verdicts_with(Duration::ZERO, 6, true, |_, counters| counters.requests_over_full_link += count);
         assert_eq!(reported(99), [None; 6]);
         assert_eq!(reported(100)[4..], [None, Some(Bottleneck::Link)]);
     }
@@ -346,13 +474,52 @@ mod tests {
     #[test]
     fn reports_of_most_requests_outweigh_a_few_marks() {
         let verdict = |(reports, marks)| {
-            verdicts(3, true, |_, counters| {
+            verdicts_with(NOTICEABLE / 2, 3, true, |_, counters| {
                 counters.requests_over_full_link += reports;
                 counters.requests_marked += marks;
             })[2]
         };
-        let expected = [Bottleneck::Link, Bottleneck::Processor, Bottleneck::Processor].map(Some);
+        let expected = [Bottleneck::Link, Bottleneck::Unknown, Bottleneck::Unknown].map(Some);
         assert_eq!([(500, 499), (499, 10), (1000, 500)].map(verdict), expected);
+    }
+
+    #[test]
+    fn clients_that_hold_operations_back_show_an_overload_without_any_queue() {
+        let held = |count| verdicts_with(Duration::ZERO, 3, true, |_, all| all.requests_held_by_client += count)[2];
+        assert_eq!([99, 100].map(held), [None, Some(Bottleneck::Link)]);
+    }
+
+    #[test]
+    fn reports_of_a_full_link_prove_nothing_while_the_leader_waits_for_a_processor() {
+        let all = verdicts(6, true, |_, counters| counters.requests_over_full_link += 1000);
+        assert_eq!(all[5], Some(Bottleneck::Processor));
+    }
+
+    #[test]
+    fn a_resource_is_named_only_if_its_wait_stands_out() {
+        let named = |micros: [u64; 3]| {
+            let [here, disk, commit] = micros.map(Duration::from_micros);
+            let stalled = Evidence { periods: 1, received: 1, slowed: 1, slowed_by_stalls: 1, ..Evidence::default() };
+            Evidence { here, disk, commit, ..stalled }.bottleneck().name()
+        };
+        assert_eq!(
+            [[5000, 0, 10_000], [5000, 0, 15_000], [5000, 0, 20_000]].map(named),
+            ["processor", "unknown", "link"]
+        );
+        assert_eq!([[5000, 7000, 0], [5000, 10_000, 0], [900, 100, 100]].map(named), ["unknown", "disk", "unknown"]);
+    }
+
+    #[test]
+    fn short_waits_do_not_hide_a_stall_of_the_disk_unless_the_whole_process_has_stalled() {
+        let stated = |socket| {
+            let ((parts, _), mut load) = (Parts::leading(|_| {}), Load::new(START, member(1)));
+            [200, 1, 1, 2].into_iter().for_each(|millis| load.disk.waits.add(Duration::from_millis(millis)));
+            load.note_socket_wait(Duration::from_millis(socket));
+            let progress = Progress { dispatched: 0, applied: 0, pending: None };
+            load.end_period(at(250), progress, Counts::default(), parts.replica.raft());
+            load.own.disk.as_millis()
+        };
+        assert_eq!([100, 101].map(stated), [200, 51]);
     }
 
     #[test]
@@ -369,7 +536,8 @@ mod tests {
             for (id, (socket_wait_us, disk_wait_us)) in [2, 3].into_iter().zip(waits) {
                 load.note_waits(member(id), &AppendAck { socket_wait_us, disk_wait_us, ..AppendAck::default() });
             }
-            load.longest_wait(Duration::from_millis(10), Duration::ZERO, parts.replica.raft())
+            let waits = load.waits(Duration::from_millis(10), Duration::ZERO, parts.replica.raft());
+            Evidence { received: 1, slowed: 1, slowed_by_stalls: 1, ..waits }.bottleneck()
         };
         assert_eq!(longest([(0, 9000), (50_000, 0)]), Bottleneck::Disk);
         assert_eq!(longest([(9000, 0), (0, 50_000)]), Bottleneck::Processor);

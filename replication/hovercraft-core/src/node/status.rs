@@ -205,7 +205,7 @@ impl StatusReport {
             // During an upgrade, nodes with an earlier program report no obstacle.
             _ if self.diverged_at.is_some() => Some(Obstacle::Diverged.to_string()),
             (0, _) => Some(Obstacle::NoLeader.to_string()),
-            (_, None) => Some(format!("it has executed its log up to entry {} and continues", self.applied)),
+            (_, None) => Some(format!("it has not caught up since its start, and is at entry {}", self.applied)),
             (_, Some(behind)) if Duration::from_micros(behind) > LAG_MAX => {
                 Some(format!("it is {:.1} s behind the leader", behind as f64 / 1e6))
             }
@@ -223,11 +223,13 @@ pub enum Bottleneck {
     Link,
     /// Requests wait for the disks of the leader or of a quorum.
     Disk,
+    /// The measured waits do not tell the resources apart.
+    Unknown,
 }
 
 impl Bottleneck {
-    /// All resources.
-    pub const ALL: [Self; 3] = [Self::Processor, Self::Link, Self::Disk];
+    /// All values.
+    pub const ALL: [Self; 4] = [Self::Processor, Self::Link, Self::Disk, Self::Unknown];
 
     /// Returns the word for the resource in reports and metrics.
     pub const fn name(self) -> &'static str {
@@ -235,6 +237,7 @@ impl Bottleneck {
             Self::Processor => "processor",
             Self::Link => "link",
             Self::Disk => "disk",
+            Self::Unknown => "unknown",
         }
     }
 }

@@ -184,8 +184,8 @@ r2p2::counters! {
     /// The verdict of a leader about one resource.
     pub(super) struct OverloadGauges;
 
-    /// 1 on the leader while the cluster is overloaded and this resource limits it: processor, link
-    /// or disk. Otherwise 0.
+    /// 1 on the leader while the cluster is overloaded and this resource limits it: processor,
+    /// link, disk or unknown. Otherwise 0.
     overloaded,
 }
 

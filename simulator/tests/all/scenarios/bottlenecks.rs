@@ -141,3 +141,63 @@ fn an_unreplicated_node_tells_its_processor_from_its_link() {
     let narrow = alone().with(|config| config.network.bandwidth = Some(20_000_000));
     is_limited_by(narrow.registers(), 4000, Bottleneck::Link);
 }
+
+/// A thread that waits for a processor also acknowledges and answers late.
+#[test]
+fn followers_that_wait_for_a_processor_are_no_limit_of_the_link() {
+    let mut s = cluster(3).registers();
+    let [_, followers @ ..] = s.cast::<3>();
+    for id in followers {
+        s.host_mut(id).settings_mut().processing = Some(MS / 2);
+    }
+    let verdicts = offer(&mut s, (CLIENTS, 16), SHORT, 25);
+    assert_eq!(verdicts[15..], [Some(Bottleneck::Processor); 10], "{verdicts:?}");
+}
+
+/// The client holds most requests back, and the leader sees only a few in each period.
+#[test]
+fn a_client_that_holds_long_requests_back_for_a_narrow_link_shows_the_overload() {
+    let mut s = cluster(3).with(|config| config.network.bandwidth = Some(5_000_000)).registers();
+    s.elect();
+    let verdicts = offer(&mut s, (1, 16), 50_000, 40);
+    assert_eq!(verdicts[25..], [Some(Bottleneck::Link); 15], "{verdicts:?}");
+}
+
+fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
+    s.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+}
+
+/// §7.7 [equally slow disks pass the leadership around]
+#[test]
+pub(crate) fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    let [first, a, b] = s.cast();
+    for id in [a, b, first] {
+        set_disk(&mut s, id, 1300 * MS);
+        s.client(0).begin(Add(1, 1));
+        s.run_for(100 * MS);
+        set_disk(&mut s, id, MS);
+        s.run_for(1500 * MS);
+    }
+    assert_eq!((leader(&s), s.counters(first).leadership_transferred_hang), (first, 0));
+    set_disk(&mut s, first, 60_000 * MS);
+    s.client(0).begin(Add(1, 1));
+    s.run_for(3000 * MS);
+    assert_ne!(leader(&s), first);
+    assert_eq!(s.counters(first).leadership_transferred_hang, 1);
+}
+
+/// The disks work for 300 ms between their stalls, as when a journal grows on a throttled device.
+#[test]
+fn disks_that_stall_for_seconds_are_a_limit_of_the_disk() {
+    let mut s = cluster(3).with(|config| config.node.durable = true).registers();
+    s.elect();
+    let mut verdicts = Vec::new();
+    for _ in 0..4 {
+        for (latency, tenths) in [(10 * MS, 3), (1500 * MS, 1), (10 * MS, 14)] {
+            (1..=3).for_each(|id| set_disk(&mut s, id, latency));
+            verdicts.extend(offer(&mut s, (4, 16), SHORT, tenths));
+        }
+    }
+    assert_eq!(verdicts[42..], [Some(Bottleneck::Disk); 30], "{verdicts:?}");
+}

@@ -168,6 +168,10 @@ pub(crate) const BROKEN: &[(Mutation, fn())] = &[
     (Mutation::RouterKeepsReplacedRequests, plain::a_new_request_replaces_one_with_its_id_that_waits_in_the_router),
     (Mutation::DeafLeaderStays, leaders::a_leader_deaf_to_client_multicast_transfers_leadership),
     (Mutation::StuckLeaderStays, changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter),
+    (
+        Mutation::SlowDisksTakenForHang,
+        super::bottlenecks::disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does,
+    ),
     (Mutation::SlowLeaderStays, durability::a_leader_whose_disk_alone_is_slow_transfers_leadership),
     (Mutation::ChangeWithoutQuorum, members::a_removal_that_would_leave_no_majority_is_refused),
     (Mutation::PlainHintIgnored, plain::the_same_bytes_are_a_new_request_later_at_every_node),

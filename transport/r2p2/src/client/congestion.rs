@@ -17,7 +17,7 @@ use rand::Rng;
 use super::config::ClientConfig;
 use super::downloads::Flight;
 use crate::congestion::{InFlight, PAUSE_MAX, PathDelay, Window, WindowLimits};
-use crate::wire::{Mark, Pull, Timing, UNASKED_PACKETS};
+use crate::wire::{Pressure, Pull, Timing, UNASKED_PACKETS};
 use crate::{Address, Instant};
 
 /// The cost of an operation in the window for the nodes, which can fall to 1/1024 of it.
@@ -37,6 +37,8 @@ const LONG_QUEUE: Duration = Duration::from_millis(50);
 const OVERFLOW_PACKETS: usize = 4;
 /// Time after a signal for which its queue is taken to exist.
 const MEMORY: Duration = Duration::from_secs(1);
+/// Wait of an operation in its client from which the client reports that it holds work back.
+const HELD_LONG: Duration = Duration::from_millis(100);
 /// Time for which a queue on a measured path makes the delay on a new one count as a queue too.
 const CONFIRMED_FOR: Duration = Duration::from_millis(250);
 /// Excess that a client with a small window takes for jitter.
@@ -126,8 +128,10 @@ pub(super) struct Congestion {
     round_trip: Duration,
     /// Time of the latest timeout.
     lost: Option<Instant>,
-    /// Latest queue in the network, and when it was seen.
-    link_queue: Option<(Instant, Mark)>,
+    /// Latest time at which a queue in the network was seen.
+    link_queue: Option<Instant>,
+    /// Whether the latest operation that was sent had waited long in this client.
+    has_held_long: bool,
     /// Latest time of a mark, a DROP, or a queue in the network that a single copy has met.
     overloaded: Option<Instant>,
     /// Latest time at which an operation in flight was given up.
@@ -151,6 +155,7 @@ impl Congestion {
             round_trip: Duration::ZERO,
             lost: None,
             link_queue: None,
+            has_held_long: false,
             overloaded: None,
             gave_up: None,
         }
@@ -218,7 +223,7 @@ impl Congestion {
             .and_then(|timing| self.observe(now, from, arrived.since(sent).saturating_sub(timing.duration()), bytes))
             .filter(|_| !mutated!(NetworkDelayIgnored));
         if in_network.is_some() {
-            self.link_queue = Some((now, Mark::of(in_network)));
+            self.link_queue = Some(now);
         }
         if in_nodes.is_some() || in_network.is_some() && !was_repeated {
             self.overloaded = Some(now);
@@ -256,7 +261,7 @@ impl Congestion {
         let message = self.of_flight(flight, pulled);
         let queue = arrived.and_then(|arrived| self.observe(now, from, arrived.since(flight.sent), PACKET));
         if queue.is_some() {
-            (self.link_queue, self.overloaded) = (Some((now, Mark::of(queue))), Some(now));
+            (self.link_queue, self.overloaded) = (Some(now), Some(now));
         }
         self.network.acknowledged(now, message, queue);
     }
@@ -352,10 +357,17 @@ impl Congestion {
         }
     }
 
-    /// Returns the queue that this client has lately seen in the network.
+    /// Notes that an operation is sent which has `left` of its `timeout`.
     #[inline]
-    pub(super) fn link_queue(&self, now: Instant) -> Mark {
-        self.link_queue.filter(|(at, _)| now.since(*at) < MEMORY).map_or(Mark::NONE, |(_, mark)| mark)
+    pub(super) fn note_wait(&mut self, left: Duration, timeout: Duration) {
+        self.has_held_long = timeout.saturating_sub(left) >= HELD_LONG.min(timeout / 4);
+    }
+
+    /// Returns the signs of an overload that this client reports to the servers. Windows that work
+    /// well leave no queue anywhere else, so only the wait in the client shows the overload then.
+    #[inline]
+    pub(super) fn pressure(&self, now: Instant) -> Pressure {
+        Pressure { in_network: self.link_queue.is_some_and(|at| now.since(at) < MEMORY), in_client: self.has_held_long }
     }
 
     /// Returns whether the servers or the network have lately shown a queue. A missing answer is

@@ -719,6 +719,7 @@ impl Client {
         });
         if let Some(operation) = self.operations.find_mut(ticket) {
             let (len, left) = (operation.len(), operation.deadline().since(now));
+            self.congestion.note_wait(left, self.config.give_up);
             operation.set_claim(self.congestion.claim(Length::of(len, &self.config), len, left));
         }
         self.send_first(now, ticket, role);
@@ -751,7 +752,7 @@ impl Client {
         let session = self.sessions.extension(operation.role(), &self.config);
         let (left, earlier) = (operation.deadline().since(now), self.output.packets());
         let timing = matches!(operation.role(), Role::Session { .. })
-            .then(|| Timing::of_request(left, self.congestion.link_queue(now)));
+            .then(|| Timing::of_request(left, self.congestion.pressure(now)));
         let mut emit = |packet| self.output.send_to_all(&to, packet);
         operation.write_copy((now, part, to.path), (session, timing), self.cluster, &self.config, &mut emit);
         let claim = operation.claim().filter(|_| part == Part::Whole);

@@ -34,7 +34,7 @@ pub use nodes::{NODES_MAX, NodeAddresses, Nodes, write_nodes};
 pub use packet::Packet;
 pub use pull::{Pull, UNASKED_PACKETS};
 pub use receipt::{INBOX_BYTES, MESSAGE_COST, Receipt};
-pub use timing::{Mark, Timing, stamp};
+pub use timing::{Mark, Pressure, Timing, stamp};
 
 /// First byte of every packet.
 pub const MAGIC: u8 = 0xCC;

@@ -45,14 +45,36 @@ impl Mark {
     }
 }
 
+/// The signs of an overload that a client reports in the [`Mark`] of a request. They only inform
+/// the operators of the servers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Pressure {
+    /// The client has lately seen a standing queue in the network. Bit 0 of the mark.
+    pub in_network: bool,
+    /// The latest operation has waited long in the client before it was sent. Bit 1 of the mark.
+    pub in_client: bool,
+}
+
+impl From<Pressure> for Mark {
+    fn from(pressure: Pressure) -> Self {
+        Self(u8::from(pressure.in_network) | u8::from(pressure.in_client) << 1)
+    }
+}
+
+impl From<Mark> for Pressure {
+    fn from(mark: Mark) -> Self {
+        Self { in_network: mark.0 & 1 != 0, in_client: mark.0 & 2 != 0 }
+    }
+}
+
 /// The timing of an operation, in the first packet of its request and of its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// In a request: the time until the client gives up, in µs. In a response: the time for which
     /// the server has held the request, from its first packet on, in µs.
     pub micros: u32,
-    /// In a request: the queue that the client sees in the network. In a response: the queue that
-    /// the request has met in the servers.
+    /// In a request: the [`Pressure`] on the client. In a response: the queue that the request has
+    /// met in the servers.
     pub mark: Mark,
 }
 
@@ -60,8 +82,8 @@ impl Timing {
     /// Returns the timing of a request whose client waits for `left`. More than 71 minutes count as
     /// 71 minutes.
     #[inline]
-    pub fn of_request(left: Duration, mark: Mark) -> Self {
-        Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark }
+    pub fn of_request(left: Duration, pressure: Pressure) -> Self {
+        Self { micros: u32::try_from(left.as_micros()).unwrap_or(u32::MAX), mark: pressure.into() }
     }
 
     /// Returns the timing of the response to a request that has `arrived`. The response is complete

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use r2p2::message::Message;
 use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::{
-    ClientKey, Extensions, Mark, MessageType, Packet, Policy, Pull, ReplyStatus, Session, write_drop_for,
+    ClientKey, Extensions, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session, write_drop_for,
 };
 use r2p2::{Address, Instant};
 
@@ -184,7 +184,9 @@ impl Intake {
         }
         head.body_len = message.body.len() as u32;
         let timing = message.extensions.timing;
-        out.counters_mut().requests_over_full_link += u64::from(timing.is_some_and(|timing| timing.mark != Mark::NONE));
+        let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
+        out.counters_mut().requests_over_full_link += u64::from(pressure.in_network);
+        out.counters_mut().requests_held_by_client += u64::from(pressure.in_client);
         // A copy for this node alone passes the queue in the shared socket. Its short wait must not
         // suggest that this queue has drained.
         let queued = if mutated!(SocketTimeIgnored) { self.shared.0 } else { self.arrived.min(self.shared.1) };

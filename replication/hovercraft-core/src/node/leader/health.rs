@@ -19,6 +19,9 @@ use crate::node::output::Outbox;
 /// Minimum number of requests ordered by hint that makes a leader deaf. A few lost datagrams must
 /// not cause a leader transfer.
 const DEAF_MIN: u64 = 16;
+/// Time for which the longest wait of a follower for its disk counts at least. It counts twice as
+/// long at most.
+const DISK_WAITS_KEPT: Duration = Duration::from_secs(10);
 
 /// Signs that a leader should hand over leadership.
 #[derive(Debug, Default)]
@@ -47,6 +50,22 @@ pub(super) struct Health {
     in_time: Option<LogIndex>,
     /// The last commit index, and the time that its entry needed to commit.
     committed: (LogIndex, Duration),
+    /// The longest waits for their disks that the followers have stated, in the present interval
+    /// and in the one before it.
+    disk_waits: [BTreeMap<MemberId, Duration>; 2],
+    /// End of the present interval of `disk_waits`.
+    disk_waits_end: Instant,
+    /// Transfers that have begun because of a standstill.
+    stood_still: Recurring,
+}
+
+/// The reason why a leader executes less than its followers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Standstill {
+    /// Committed entries wait for the disk or the service, and none is executed.
+    Hang,
+    /// The disk makes progress, but much more slowly than those of a quorum.
+    SlowDisk,
 }
 
 /// Tells an overloaded leader from a deaf one. Both miss requests, but the overloaded one keeps
@@ -146,38 +165,57 @@ impl Health {
         Some(hinter)
     }
 
-    /// Whether the disk or the service of this leader hangs. The whole group would stop, because
-    /// the heartbeats go on while the window fills. A disk that hangs briefly at each sync limits
-    /// the group in the same way. `time` is the log time.
+    /// Notes the wait for its disk that a follower has stated.
+    pub(super) fn note_disk_wait(&mut self, now: Instant, follower: MemberId, wait: Duration) {
+        if now >= self.disk_waits_end {
+            self.disk_waits = [BTreeMap::new(), std::mem::take(&mut self.disk_waits[0])];
+            self.disk_waits_end = now + DISK_WAITS_KEPT;
+        }
+        let longest = self.disk_waits[0].entry(follower).or_default();
+        *longest = wait.max(*longest);
+    }
+
+    /// Returns whether the disk or the service of this leader hangs. The whole group would stop,
+    /// because the heartbeats go on while the window fills. A disk that hangs briefly at each sync
+    /// limits the group in the same way. `time` is the log time.
     ///
     /// This node has executed the log up to `applied`, and the fastest follower up to `ahead`. Only
     /// entries that the follower has executed count as waiting. A service that is merely busy needs
     /// as long on every node.
-    pub(super) fn hangs(
+    ///
+    /// Equally slow disks stall at different times. So a wait counts only if it lasts twice as long
+    /// as any recent wait of the `successor` for its own disk.
+    pub(super) fn standstill(
         &mut self,
         now: Instant,
         time: Instant,
         timing: &Timing,
         raft: &Consensus,
-        applied: LogIndex,
-        ahead: LogIndex,
-    ) -> bool {
+        (applied, ahead): (LogIndex, LogIndex),
+        successor: Option<MemberId>,
+    ) -> Option<Standstill> {
+        let stated = self.disk_waits.iter().filter_map(|waits| waits.get(&successor?)).max();
+        let usual = stated.filter(|_| !mutated!(SlowDisksTakenForHang)).map_or(Duration::ZERO, |wait| *wait * 2);
         let (commit, patience) = (raft.commit(), timing.stuck_after);
         if self.committed.0 != commit {
             self.committed = (commit, time.since(raft.log().time_at(commit)));
         }
         // Among equally slow disks, this one may be late only because its syncs begin at other
         // times.
-        let long = timing.election_min().max(self.committed.1 * 2);
+        let long = timing.election_min().max(self.committed.1 * 2).max(usual);
         let lag = self.lag(now, raft.persisted(), commit, long);
-        let is_slow = lag >= patience && !raft.is_transferring() && !mutated!(SlowLeaderStays);
+        let is_slow = lag >= patience && !mutated!(SlowLeaderStays);
         let due = if mutated!(BusyTakenForStuck) { commit } else { commit.min(ahead) };
-        (self.is_stuck(now, applied, due, patience) || is_slow) && !mutated!(StuckLeaderStays)
+        let is_stuck = self.is_stuck(now, applied, due, patience.max(usual));
+        let found = if is_stuck { Some(Standstill::Hang) } else { is_slow.then_some(Standstill::SlowDisk) };
+        found.filter(|_| !raft.is_transferring() && !mutated!(StuckLeaderStays))
     }
 
-    /// Begins anew to count the waits for the disk, because a transfer has begun.
-    pub(super) fn forget_lag(&mut self) {
+    /// Begins anew to count the waits for the disk, because a transfer has begun. Returns whether
+    /// to log this transfer. A leader repeats a failed one after each election timeout.
+    pub(super) fn begin_transfer(&mut self, now: Instant) -> bool {
         self.lagged = Duration::ZERO;
+        self.stood_still.occurs(now)
     }
 
     /// Ends a window, and decides whether this leader is deaf. Returns the follower that shall lead

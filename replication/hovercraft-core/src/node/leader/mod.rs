@@ -30,7 +30,7 @@ use r2p2::wire::Mark;
 use r2p2::{Digest, Instant};
 
 use self::aggregation::Aggregation;
-use self::health::Health;
+use self::health::{Health, Standstill};
 use self::orderer::{Orderer, Position};
 use self::replicator::Replicator;
 use self::upgrade::{Offer, Upgrade};
@@ -416,6 +416,9 @@ impl Leader {
         }
         let counted = self.replicator.note_ack(now, self.time(now), from, ack, raft)?;
         self.orderer.repliers_mut().applied(from.node(), ack.applied);
+        if ack.heartbeat {
+            self.health.note_disk_wait(now, from, Duration::from_micros(ack.disk_wait_us.into()));
+        }
         Some(counted)
     }
 
@@ -534,18 +537,23 @@ impl Leader {
     ) -> Option<MemberId> {
         let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
         let ahead = followers.map(|follower| follower.applied()).max().unwrap_or(0);
-        if !self.health.hangs(now, self.time(now), &self.config.timing, raft, applied, ahead) {
-            return None;
+        let (time, best) = (self.time(now), self.replicator.most_applied(now, raft));
+        let successor = best.map(|(member, _)| member);
+        let standstill = self.health.standstill(now, time, &self.config.timing, raft, (applied, ahead), successor)?;
+        let (to, _) = best.filter(|(_, theirs)| *theirs > applied)?;
+        if self.health.begin_transfer(now) {
+            let what = match standstill {
+                Standstill::Hang => "the disk or the service of this leader hangs",
+                Standstill::SlowDisk => "the disk of this leader is much slower than those of its followers",
+            };
+            tracing::warn!(
+                node = %self.config.me.node(),
+                to = %to.node(),
+                applied,
+                commit = raft.commit(),
+                "{what}; transferring leadership"
+            );
         }
-        let (to, _) = self.replicator.most_applied(now, raft).filter(|(_, theirs)| *theirs > applied)?;
-        tracing::warn!(
-            node = %self.config.me.node(),
-            to = %to.node(),
-            applied,
-            commit = raft.commit(),
-            "the disk or the service of this leader hangs; transferring leadership"
-        );
-        self.health.forget_lag();
         out.counters_mut().leadership_transferred_hang += 1;
         Some(to)
     }

@@ -54,6 +54,8 @@ r2p2::counters! {
     requests_marked,
     /// Requests whose client sees a standing queue in the network, and slows down.
     requests_over_full_link,
+    /// Requests whose client holds operations back for long, because its windows are full.
+    requests_held_by_client,
     /// Requests ignored in mode `raft`, because only the leader takes them.
     requests_ignored_not_leader,
     /// First packets of sessionless requests to the group that this node did not acknowledge,

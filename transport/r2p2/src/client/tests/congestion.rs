@@ -91,6 +91,16 @@ fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
 }
 
 #[test]
+fn a_client_reports_that_an_operation_has_waited_long_for_its_window() {
+    let mut world = slowed(config(), 8);
+    world.round_trip(1, Duration::ZERO, None);
+    assert!(world.client.congestion.pressure(world.now).in_client, "after a pause of 500 ms or more");
+    world.run_to(world.now + ms(200));
+    world.round_trip(1, Duration::ZERO, None);
+    assert!(!world.client.congestion.pressure(world.now).in_client);
+}
+
+#[test]
 fn silence_alone_sheds_nothing_and_causes_no_pause() {
     let mut world = World::open(config());
     (0..40).for_each(|_| _ = world.submit("a"));
@@ -194,7 +204,7 @@ fn time_in_the_socket_of_the_client_is_no_queue_in_the_network() {
         world.pass(ms(10 * turn));
         world.client.handle_waiting_datagram(world.now, arrived, NODES[0], &packets_of(&head, b"")[0]);
     }
-    assert_eq!(world.client.congestion.link_queue(world.now), Mark::NONE);
+    assert!(!world.client.congestion.pressure(world.now).in_network);
 }
 
 #[test]
