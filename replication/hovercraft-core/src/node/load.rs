@@ -208,15 +208,18 @@ impl Evidence {
         // A disk may be the longest stage although it keeps up, because it takes whole batches.
         let has_room = self.slowed_by_stalls * 2 < self.slowed;
         let waits_here = self.here >= noticeable || self.late * 2 >= self.slowed;
+        // Long requests take a while in a node although they wait for a full link.
+        let is_link_reported = self.over_full_link * 100 >= self.received * REPORTS_PERCENT;
+        let may_be_processor = self.slowed > 0 && (!is_link_reported || processor >= TARGET_DELAY * 2 * self.periods);
         if are_prompt && is_outside {
             Bottleneck::Link
-        } else if has_room && waits_here && self.here * 8 >= disk.max(link) {
+        } else if may_be_processor && has_room && waits_here && self.here * 8 >= disk.max(link) {
             Bottleneck::Processor
         } else if link >= noticeable.max(processor * 4).max(disk * 2) {
             Bottleneck::Link
         } else if disk >= noticeable.max(processor * 2).max(link) {
             Bottleneck::Disk
-        } else if processor >= noticeable.max(disk).max(link / 2) {
+        } else if may_be_processor && processor >= noticeable.max(disk).max(link / 2) {
             Bottleneck::Processor
         } else {
             Bottleneck::Unknown
@@ -492,7 +495,15 @@ mod tests {
     #[test]
     fn reports_of_a_full_link_prove_nothing_while_the_leader_waits_for_a_processor() {
         let all = verdicts(6, true, |_, counters| counters.requests_over_full_link += 1000);
-        assert_eq!(all[5], Some(Bottleneck::Processor));
+        assert_eq!(all[5], Some(Bottleneck::Unknown));
+        let with_marks = |socket| {
+            verdicts_with(socket, 3, true, |_, counters| {
+                counters.requests_over_full_link += 100;
+                counters.requests_marked += 100;
+            })[2]
+        };
+        let expected = [Bottleneck::Unknown, Bottleneck::Processor].map(Some);
+        assert_eq!([TARGET_DELAY, TARGET_DELAY * 2].map(with_marks), expected);
     }
 
     #[test]
