@@ -102,12 +102,10 @@ mutations! {
         "A node sends all packets of a long reply at once";
     LongRequestsRepeated "long-requests-repeated" "§3.2"
         "A client repeats all packets of a long request after each timeout";
-    BodiesStateBatch "bodies-state-batch" "§7.1"
-        "The answers of a busy durable node to a Fetch never complete each other";
+    LackingPeerAsked "lacking-peer-asked" "§7.1" "A node keeps asking peers first that have just lacked a body";
     AbsentBodyAwaited "absent-body-awaited" "§7.1"
         "A node waits for a long answer from a peer that has said that it lacks the body";
-    FetchedPacketsWasted "fetched-packets-wasted" "§7.1"
-        "The packets of two answers to a Fetch never complete each other";
+    LongBodiesPushed "long-bodies-pushed" "§7.2" "The leader repeats a long body as one burst of packets";
     GivenUpOrdered "given-up-ordered" "§9"
         "The leader orders requests whose client has given up";
     GivenUpHinted "given-up-hinted" "§9"
@@ -676,9 +674,9 @@ impl Mutation {
                 | Self::SilentSessionDropped
                 | Self::BodiesSearchedOnce
                 | Self::RepliesUnpaced
-                | Self::BodiesStateBatch
+                | Self::LackingPeerAsked
                 | Self::AbsentBodyAwaited
-                | Self::FetchedPacketsWasted
+                | Self::LongBodiesPushed
                 | Self::LongRequestsRepeated
                 | Self::GivenUpOrdered
                 | Self::GivenUpHinted

@@ -135,20 +135,21 @@ impl Experiment {
         span
     }
 
-    /// Offers `flow` until all nodes have the entries that any has now. Returns whether that happens
-    /// within `limit`.
+    /// Offers `flow` until all nodes have the entries that any had 100 ms before. Returns whether
+    /// that happens within `limit`.
     pub fn catch_up(&mut self, flow: &Flow, limit: Duration) -> bool {
         let ends = |world: &World| {
             Vec::from_iter((1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())))
         };
-        let (last, end) = (ends(&self.world).into_iter().max(), self.world.now() + limit);
-        while ends(&self.world).into_iter().min() < last {
-            if self.world.now() >= end || self.world.violation().is_some() {
-                return false;
+        let end = self.world.now() + limit;
+        while self.world.now() < end && self.world.violation().is_none() {
+            let last = ends(&self.world).into_iter().max();
+            self.offer(std::slice::from_ref(flow), Duration::from_millis(100));
+            if ends(&self.world).into_iter().min() >= last {
+                return true;
             }
-            self.offer(std::slice::from_ref(flow), Duration::from_millis(10));
         }
-        true
+        false
     }
 
     /// Offers `flow` until the cluster is back to normal. Returns how long that took, or `None` if

@@ -8,7 +8,7 @@
 //! | a lone client sends one operation after the other | never pause |
 //! | that client submits a burst | send no more than a new client would |
 //! | all clients offer a multiple of the peak | bring goodput, latency and shares within bounds |
-//! | they offer a third of the peak | bring all followers up to date, and then be back to normal soon |
+//! | they offer at most a third of the peak | bring all followers up to date, and then be back to normal soon |
 //! | all steps | keep the leader and all sessions, and send no operation that ends as not executed |
 
 use std::fmt;
@@ -224,7 +224,7 @@ impl Overload {
                 Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {}", experiment.measure(&span, 0))),
             }
         }
-        let (light, prompt) = (setup.flow(Pace::Rate(peak / 3.0)), setup.prompt() + self.operation_time() * 4);
+        let (light, prompt) = (setup.flow(Pace::Rate(self.light(peak))), setup.prompt() + self.operation_time() * 4);
         // Clients stay slow while a follower fetches what a full link has dropped (protocol.md §7.2).
         // That may be most of the overload's requests.
         require(experiment.catch_up(&light, ADAPTATION_MAX), || {
@@ -232,6 +232,15 @@ impl Overload {
         })?;
         let recovery = experiment.recover(&light, prompt, RECOVERY_MAX);
         require(recovery.is_some(), || format!("a light load is not answered within {prompt:?} after {RECOVERY_MAX:?}"))
+    }
+
+    /// Returns a rate that leaves the cluster room, if it has this `peak`. Operations share their
+    /// datagrams at the peak. At a low rate each costs the leader up to six of them.
+    fn light(&self, peak: f64) -> f64 {
+        match self.bottleneck {
+            Bottleneck::Processor(time) => (peak / 3.0).min(1.0 / (time * 9).as_secs_f64()),
+            Bottleneck::Service(_) | Bottleneck::Link { .. } => peak / 3.0,
+        }
     }
 
     /// Returns the bound for the 90th percentile of the latency.

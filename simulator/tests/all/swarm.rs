@@ -31,6 +31,14 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT: &[u64] = &[
+    // The client's copies replaced a long request before a follower told a deaf leader of it.
+    649375366689,
+    // A deaf leader answered each copy of a request itself, and never heard the client pull the reply.
+    18442244629227200497,
+    // A client with a list of the nodes sent every request twice after an overload.
+    7002765,
+    // Each late answer of a distant replier counted as the loss of a long request.
+    530975436,
     // A voter had moved before it knew its cluster, and so believed none of the new members.
     591882783917,
     // While its window grew, a distant client sent old operations, gave them up, and slowed down.

@@ -11,8 +11,8 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Event, KeyRefusal, Kind, Probing, SubmitError,
-    Target, Ticket,
+    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event, KeyRefusal, Kind, Probing,
+    SubmitError, Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
@@ -83,8 +83,12 @@ impl Endpoint {
         let directory = Directory::new(epoch, nodes, group, group_stays);
         // A gateway must see all requests, so direct reads are disabled behind one.
         let direct_reads = config.direct_reads && !group_stays;
-        let multicast = matches!(directory.group(), Receivers::Multicast(_));
-        let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), multicast });
+        let delivery = match directory.group() {
+            Receivers::Multicast(_) => Delivery::Multicast,
+            Receivers::Unicast(_) if group_stays => Delivery::Forwarder,
+            Receivers::Unicast(_) => Delivery::List,
+        };
+        let probing = config.sessions.then(|| Probing { request: AdminCommand::Members.encode(), delivery });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, ..config };
         let search = Search::new(config.sessions);
         Self { core: Client::new(config, seed), directory, search, seen: Observations::default() }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use r2p2::Instant;
 
 use crate::id::{LogIndex, Term};
-use crate::message::{Append, Reject};
+use crate::message::{Append, AppendEntry, PIECE_LEN, Reject};
 
 /// Limits of [`PendingAppends`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,10 +83,13 @@ impl PendingAppends {
         has_room
     }
 
-    /// Drops the Appends that have waited since before `oldest`, and do not bring all their bodies.
+    /// Drops the Appends that have waited since before `oldest`, and do not bring all their short
+    /// bodies.
     pub fn drop_without_bodies(&mut self, oldest: Instant) {
-        let lacks_body =
-            |append: &Append| append.entries.0.iter().any(|item| item.body.is_none() && item.entry.needs_body());
+        let is_left_out = |item: &AppendEntry| {
+            item.body.is_none() && item.entry.needs_body() && item.entry.request.body_len as usize <= PIECE_LEN
+        };
+        let lacks_body = |append: &Append| append.entries.0.iter().any(is_left_out);
         let stale = self.held.iter().filter(|(_, (at, append))| *at < oldest && lacks_body(append));
         for prev in stale.map(|(prev, _)| *prev).collect::<Vec<_>>() {
             self.take(prev);
@@ -220,7 +223,7 @@ impl PendingAppends {
 mod tests {
     use super::*;
     use crate::log::entry::Entry;
-    use crate::message::{AppendEntries, AppendEntry};
+    use crate::message::AppendEntries;
 
     #[test]
     fn releases_in_order_once_the_gap_is_closed() {

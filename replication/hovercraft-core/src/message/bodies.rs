@@ -1,5 +1,7 @@
 //! Fetch, Bodies and Hint: recovery of request bodies that multicast has lost (protocol.md §7.1).
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use network_roles::message::{Reader, Writer};
 use r2p2::Digest;
@@ -9,49 +11,77 @@ use crate::id::LogIndex;
 use crate::log::entry::{HEAD_LEN, RequestHead, head_bytes, parse_head};
 use crate::session::mix_bytes;
 
-/// Maximum number of items in one Fetch or Hint: 50 items of 24 bytes fit a datagram.
-pub const ITEMS_MAX: usize = 50;
+/// Maximum number of items in one Fetch or Hint: 48 items of 28 bytes fit a datagram.
+pub const ITEMS_MAX: usize = 48;
+
+/// Length in bytes of the pieces in which a body travels between nodes. The packets of a message
+/// leave together, and one lost packet loses them all. A whole body of 50 kB would never pass a
+/// link whose queue holds 30 kB.
+pub const PIECE_LEN: usize = 4096;
 
 /// Request for missing bodies. The receiver always answers, also if it has none of them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fetch {
-    /// The missing bodies.
+    /// The missing pieces.
     pub items: Vec<FetchItem>,
 }
 
-/// One missing body.
+/// One piece of a missing body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchItem {
     /// Index of its log entry; 0 if unknown. The receiver looks there first.
     pub index: LogIndex,
     /// Identity of the request.
     pub identity: Digest,
+    /// Number of the piece, from 0.
+    pub piece: u32,
 }
 
 /// Answer to a [`Fetch`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bodies {
-    /// The bodies that the sender has.
-    pub found: Vec<Body>,
+    /// The pieces of the bodies that the sender has.
+    pub found: Vec<Piece>,
     /// The identities of which the sender has no body.
     pub missing: Vec<Digest>,
 }
 
-/// A request with its body.
+/// A request with one piece of its body. A body of at most [`PIECE_LEN`] bytes has one piece.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Body {
+pub struct Piece {
     /// The request without its body.
     pub head: RequestHead,
-    /// The body.
-    pub body: Bytes,
+    /// Number of the piece, from 0.
+    pub number: u32,
+    /// The bytes of the body from `number * PIECE_LEN` on.
+    pub bytes: Bytes,
 }
 
-impl Body {
+impl Piece {
+    /// Cuts a piece out of a body. It is empty if the body ends before it.
+    pub fn of(head: RequestHead, body: &Bytes, number: u32) -> Self {
+        Self { head, number, bytes: body.slice(Self::range(body.len(), number)) }
+    }
+
+    /// The place of a piece in a body of `len` bytes.
+    pub fn range(len: usize, number: u32) -> Range<usize> {
+        let start = (number as usize).saturating_mul(PIECE_LEN).min(len);
+        start..len.min(start + PIECE_LEN)
+    }
+
+    /// Whether the piece is the whole body.
+    pub fn is_whole(&self) -> bool {
+        self.number == 0 && self.head.body_len as usize <= PIECE_LEN
+    }
+
     /// Length in bytes within [`Bodies`].
     pub fn encoded_len(&self) -> usize {
-        1 + HEAD_LEN + CHECKSUM_LEN + self.body.len()
+        PIECE_HEAD_LEN + self.bytes.len()
     }
 }
+
+/// Length of the fields before the bytes of a piece.
+const PIECE_HEAD_LEN: usize = 1 + HEAD_LEN + CHECKSUM_LEN + 4;
 
 /// Length of the checksum of a request's head, in bytes. The identity covers the body, the client
 /// and the seq. It does not cover the first unacknowledged seq, and a damaged one would fence off
@@ -72,14 +102,15 @@ impl Fetch {
         for item in &self.items {
             to.u64(item.index);
             to.u128(item.identity.0);
+            to.u32(item.piece);
         }
     }
 
     pub(super) fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let count = count(from, 24)?;
+        let count = count(from, 28)?;
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
-            items.push(FetchItem { index: from.number()?, identity: Digest(from.u128()?) });
+            items.push(FetchItem { index: from.number()?, identity: Digest(from.u128()?), piece: from.u32()? });
         }
         Ok(Self { items })
     }
@@ -89,19 +120,20 @@ impl Bodies {
     pub(super) fn emit(&self, to: &mut Writer) {
         emit_identities(&self.missing, to);
         to.u32(self.found.len() as u32);
-        for Body { head, body } in &self.found {
+        for Piece { head, number, bytes } in &self.found {
             to.u8(u8::from(head.session.is_some()));
             let head = head_bytes(head);
             to.bytes(&head);
             to.u64(mix_bytes(&head));
-            to.bytes(body);
+            to.u32(*number);
+            to.bytes(bytes);
         }
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
     pub(super) fn parse(message: &Bytes, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let missing = parse_identities(from)?;
-        let found_count = count(from, 1 + HEAD_LEN + CHECKSUM_LEN)?;
+        let found_count = count(from, PIECE_HEAD_LEN)?;
         let mut found = Vec::with_capacity(found_count);
         for _ in 0..found_count {
             let has_session = from.bool()?;
@@ -110,7 +142,9 @@ impl Bodies {
             if from.u64()? != mix_bytes(&bytes) && !mutated!(FetchedHeadUnchecked) {
                 return Err(MessageError::BadValue("checksum of a request"));
             }
-            found.push(Body { head, body: message.slice_ref(from.slice(head.body_len as usize)?) });
+            let number = from.u32()?;
+            let len = Piece::range(head.body_len as usize, number).len();
+            found.push(Piece { head, number, bytes: message.slice_ref(from.slice(len)?) });
         }
         Ok(Self { found, missing })
     }

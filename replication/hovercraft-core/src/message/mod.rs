@@ -19,7 +19,7 @@ use r2p2::Instant;
 use r2p2::wire::Packet;
 
 pub use append::{Append, AppendEntries, AppendEntry};
-pub use bodies::{Bodies, Body, Fetch, FetchItem, Hint, ITEMS_MAX};
+pub use bodies::{Bodies, Fetch, FetchItem, Hint, ITEMS_MAX, PIECE_LEN, Piece};
 pub use located::Located;
 use network_roles::message::Reader;
 pub use network_roles::message::{

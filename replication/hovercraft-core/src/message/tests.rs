@@ -20,7 +20,7 @@ fn a_commit_notice_byte_by_byte() {
     };
     let bytes = Message::CommitNotice(CommitNotice { commit: 0x99 }).emit(&envelope);
     let expected: [u8; ENVELOPE_LEN + 8] = [
-        6, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
+        7, 4, 0, 5, 0, 0, 0, 6, 0x55, 0x55, 0x66, 0x66, 0x77, 0x77, 0x88, 0x88, 0x11, 0x11, 0x22, 0x22, 0x33, 0x33,
         0x44, 0x44, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, 1, 2, 3, 4, 0, 0, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0x99,
     ];
     assert_eq!(bytes, expected);
@@ -229,11 +229,12 @@ fn any_message() -> impl Strategy<Value = Message> {
         Message::VoteReply(VoteReply { pre, reject, commit, commit_term, boot_id: !commit, process: commit as u32 })
     });
     let items = prop::collection::vec((number(), any::<u128>()), 0..ITEMS_MAX).prop_map(|items| {
-        let item = |(index, identity)| FetchItem { index, identity: Digest(identity) };
+        let item = |(index, identity)| FetchItem { index, identity: Digest(identity), piece: identity as u32 };
         Message::Fetch(Fetch { items: items.into_iter().map(item).collect() })
     });
-    let body = (any_head(), any_body())
-        .prop_map(|(head, body)| Body { head: RequestHead { body_len: body.len() as u32, ..head }, body });
+    let body = (any_head(), 0..3 * PIECE_LEN, 0..4u32).prop_map(|(head, len, number)| {
+        Piece::of(RequestHead { body_len: len as u32, ..head }, &vec![7; len].into(), number)
+    });
     let bodies =
         (prop::collection::vec(body, 0..5), prop::collection::vec(any::<u128>(), 0..5)).prop_map(|(found, missing)| {
             Message::Bodies(Bodies { found, missing: missing.into_iter().map(Digest).collect() })

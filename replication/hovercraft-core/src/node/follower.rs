@@ -764,11 +764,13 @@ impl Follower {
         {
             return;
         }
+        // A client's copy replaces a request that is too old to be ordered, and its wait begins again.
+        let wait = |len| (after * slowness(len)).min(self.config.timing.order_age_max / 2);
         let identities: Vec<_> = bodies
             .unordered()
             .in_arrival_order()
             .take_while(|waiting| now.since(waiting.at) >= after)
-            .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= after * slowness(waiting.body.len()))
+            .filter(|waiting| !waiting.is_ordered && now.since(waiting.at) >= wait(waiting.body.len()))
             .filter(|waiting| now < waiting.arrival.deadline || mutated!(GivenUpHinted))
             .filter(|waiting| !waiting.is_delivered(raft.term()) || mutated!(HintsNeverEnd))
             .filter(|waiting| behind.is_none_or(|behind| waiting.at > behind + after) || mutated!(HintsOfOld))

@@ -756,21 +756,23 @@ impl Node {
     fn handle_bodies(&mut self, now: Instant, from: MemberId, bodies: message::Bodies) {
         self.bodies.note_unavailable(now, from, &bodies.missing);
         let mut is_any_new = false;
-        for body in bodies.found {
-            match self.bodies.verify(body) {
-                Some((head, body)) if head.updates_session() && self.leader.is_some() => {
-                    self.time.take_update(now, Via::Group, head, body, self.replica.raft(), &mut self.out);
-                }
-                // A node that no longer leads must not pass the update on again.
-                Some((head, _)) if head.updates_session() => {
-                    self.out.counters_mut().session_updates_ignored_not_leader += 1
-                }
-                Some((head, body)) if self.bodies.note_fetched(now, from, &head.identity) => {
-                    self.out.counters_mut().bodies_fetched += 1;
+        for mut piece in bodies.found {
+            if let Some(session) = piece.head.session.as_mut().filter(|_| mutated!(FetchedFenceLost)) {
+                session.first_unacked = 0;
+            }
+            let head = piece.head;
+            if !head.updates_session() {
+                if let Some(body) = self.bodies.take_piece(now, from, piece, &mut self.out) {
                     is_any_new = true;
                     self.take_fetched(now, head, body);
                 }
-                _ => self.out.counters_mut().bodies_unexpected += 1,
+            } else if !self.bodies.is_genuine(&head, &piece.bytes) {
+                self.out.counters_mut().bodies_unexpected += 1;
+            } else if self.leader.is_some() {
+                self.time.take_update(now, Via::Group, head, piece.bytes, self.replica.raft(), &mut self.out);
+            } else {
+                // A node that no longer leads must not pass the update on again.
+                self.out.counters_mut().session_updates_ignored_not_leader += 1;
             }
         }
         if is_any_new {

@@ -32,7 +32,7 @@ use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Settings;
 use crate::log::upkeep::{ENDS, SessionUpdate, UPDATES_MAX, Upkeep};
-use crate::message::{AppendEntry, Bodies, Body, Message, NUMBER_MAX};
+use crate::message::{AppendEntry, Bodies, Message, NUMBER_MAX, Piece};
 use crate::requests::unordered::Arrival;
 use crate::service::{AgreedClock, SessionEnd, UnixTime};
 
@@ -454,7 +454,7 @@ impl Timekeeper {
             let is_overdue = via == Via::Unicast || is_repeated;
             match raft.leader().filter(|_| is_overdue && !mutated!(UpdatesNotPassed)) {
                 Some(leader) => {
-                    let bodies = Bodies { found: vec![Body { head, body }], missing: Vec::new() };
+                    let bodies = Bodies { found: vec![Piece::of(head, &body, 0)], missing: Vec::new() };
                     out.send(leader.node(), raft.term(), &Message::Bodies(bodies));
                 }
                 None => out.counters_mut().session_updates_ignored_not_leader += 1,

@@ -1,12 +1,13 @@
 //! Retrieval of missing request bodies from other nodes (protocol.md §7.1): when to ask, and which
 //! node.
 //!
-//! The bodies in flight share one window. Each node has its own timeout, and near nodes are asked
-//! first.
+//! A body is fetched in pieces, each with a question of its own. The pieces in flight share one
+//! window. Each node has its own timeout, and near nodes are asked first.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use r2p2::congestion::PathDelay;
 use r2p2::{Digest, Instant};
 use rand::rngs::SmallRng;
@@ -16,12 +17,13 @@ use crate::collections::digest_map::{DigestMap, digest_map};
 use crate::flow::{FLOW_BYTES_MAX, Flow, Queueing, RoundTrip};
 use crate::id::{LogIndex, MemberId};
 use crate::log::entry::{HEAD_LEN, RequestHead};
-use crate::message::{Fetch, FetchItem};
+use crate::log::settings::MESSAGE_LEN_MAX;
+use crate::message::{Fetch, FetchItem, ITEMS_MAX, PIECE_LEN, Piece};
 
 /// Limits and timeouts of a [`Fetcher`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FetchLimits {
-    /// F: maximum number of bodies requested at a time, however large the window is. Further ones
+    /// F: maximum number of pieces requested at a time, however large the window is. Further ones
     /// wait.
     pub in_flight_max: usize,
     /// Maximum number of missing bodies. Further ones are fetched when the leader retransmits their
@@ -55,21 +57,21 @@ impl Default for FetchLimits {
     }
 }
 
-/// Number of requests for a body before the fetcher gives up, because all nodes that had the body
-/// may have failed. If the body is still needed, the leader retransmits the Append and it is
+/// Number of requests for a piece before the fetcher gives its body up, because all nodes that had
+/// it may have failed. If the body is still needed, the leader retransmits the Append and it is
 /// requested again.
 const ROUNDS_MAX: usize = 8;
 
-/// Maximum number of items per Fetch, so that it fits a datagram.
-const ITEMS_PER_FETCH: usize = 50;
+/// Time for which a node that has lacked a body is not asked first. Often it lacks the next ones too.
+const PASSED_OVER_FOR: Duration = Duration::from_millis(500);
 
 /// Length in bytes that the window assumes for a body that is known only by a Hint.
 const HINTED_LEN: usize = 1024;
 
 /// Returns the factor by which the waits for a body of `len` bytes are longer. Its client may be
-/// repeating a few packets, and a needless copy would occupy a narrow link for long.
+/// repeating a few packets, and its pieces wait behind each other on a narrow link.
 pub fn slowness(len: usize) -> u32 {
-    len.div_ceil(4096).clamp(1, 16) as u32
+    len.div_ceil(PIECE_LEN).clamp(1, 16) as u32
 }
 
 /// A body that this node needs, and what is known about it.
@@ -78,8 +80,8 @@ pub struct Missing {
     identity: Digest,
     /// Index of its entry; 0 if there is none.
     index: LogIndex,
-    /// Number of bytes that it takes in an answer.
-    len: usize,
+    /// Length of the body in bytes, if it is known.
+    len: Option<usize>,
     /// A node that is known to have it.
     ask_first: Option<MemberId>,
 }
@@ -87,18 +89,29 @@ pub struct Missing {
 impl Missing {
     /// The body of the entry at `index`.
     pub fn of_entry(head: &RequestHead, index: LogIndex) -> Self {
-        Self { identity: head.identity, index, len: HEAD_LEN + head.body_len as usize, ask_first: None }
+        Self { identity: head.identity, index, len: Some(head.body_len as usize), ask_first: None }
     }
 
     /// The body of a request at which the follower `by` has hinted.
     pub fn of_hint(identity: Digest, by: MemberId) -> Self {
-        Self { identity, index: 0, len: HINTED_LEN, ask_first: Some(by) }
+        Self { identity, index: 0, len: None, ask_first: Some(by) }
     }
 
     /// Identity of the request.
     pub fn identity(&self) -> Digest {
         self.identity
     }
+}
+
+/// The result of a piece that another node has sent.
+#[derive(PartialEq, Eq, Debug)]
+pub enum Fetched {
+    /// The piece was not asked for, or has arrived before.
+    Unwanted,
+    /// Other pieces of the body are still missing.
+    Part,
+    /// The body is complete. The caller must check it against its identity.
+    Whole(Bytes),
 }
 
 /// The bodies that this node needs and does not have.
@@ -108,13 +121,15 @@ pub struct Fetcher {
     wanted: DigestMap<Wanted>,
     /// Bodies not requested yet, by the time of their first request.
     first: BTreeMap<(Instant, u64), Digest>,
-    /// Bodies whose first request is due but waits for others in flight. The first in the log is
-    /// requested first: no entry after it can be accepted, and other nodes keep bodies only for a
-    /// limited time.
+    /// Bodies with a piece whose first request is due but waits for others in flight. The first in
+    /// the log is requested first: no entry after it can be accepted, and other nodes keep bodies
+    /// only for a limited time.
     waiting: BTreeMap<(LogIndex, u64), Digest>,
-    /// Bodies in flight, by the time of their next request. These never wait for room, otherwise a
+    /// The pieces in flight.
+    questions: BTreeMap<PieceId, Question>,
+    /// The same pieces, by the time of their next request. These never wait for room, otherwise a
     /// lost answer could occupy a place in flight for ever.
-    again: BTreeMap<(Instant, u64), Digest>,
+    again: BTreeMap<(Instant, u64), PieceId>,
     flow: Flow,
     /// The members that were asked.
     sources: BTreeMap<MemberId, Source>,
@@ -122,13 +137,30 @@ pub struct Fetcher {
     rng: SmallRng,
 }
 
+/// Identity of a request, and the number of a piece of its body.
+type PieceId = (Digest, u32);
+
 #[derive(Debug)]
 struct Wanted {
     index: LogIndex,
+    /// Time of the first request, and a number that orders equal times.
+    due: (Instant, u64),
+    /// Length of the body. After a Hint, only the first piece tells it.
+    len: Option<usize>,
+    ask_first: Option<MemberId>,
+    /// Number of the first piece that was never requested.
+    next: u32,
+    /// The pieces that have arrived, by their numbers.
+    arrived: BTreeMap<u32, Bytes>,
+}
+
+/// The requests for one piece.
+#[derive(Debug)]
+struct Question {
     /// Time of the next request, and a number that orders equal times.
     due: (Instant, u64),
+    /// Number of bytes that the piece takes in the window.
     len: usize,
-    ask_first: Option<MemberId>,
     /// The node that each request went to, and its time.
     asked: Vec<(MemberId, Instant)>,
     /// Timeout of the node that was asked last; `None` if it has answered that it lacks the body.
@@ -140,6 +172,8 @@ struct Wanted {
 struct Source {
     round_trip: RoundTrip,
     delay: PathDelay,
+    /// Time until which other members are asked first, because this one has lacked a body.
+    passed_over_until: Instant,
 }
 
 impl Fetcher {
@@ -150,6 +184,7 @@ impl Fetcher {
             wanted: digest_map(),
             first: BTreeMap::new(),
             waiting: BTreeMap::new(),
+            questions: BTreeMap::new(),
             again: BTreeMap::new(),
             flow: Flow::new(FLOW_BYTES_MAX),
             sources: BTreeMap::new(),
@@ -171,11 +206,11 @@ impl Fetcher {
         if self.wanted.len() >= self.limits.wanted_max {
             return false;
         }
-        let patience = if ask_first.is_some() { Duration::ZERO } else { self.limits.patience * slowness(len) };
+        let patience = len.map_or(Duration::ZERO, |len| self.limits.patience * slowness(len));
         self.ticket += 1;
         let due = (now + patience, self.ticket);
         self.first.insert(due, identity);
-        self.wanted.insert(identity, Wanted { index, due, len, ask_first, asked: Vec::new(), timeout: None });
+        self.wanted.insert(identity, Wanted { index, due, len, ask_first, next: 0, arrived: BTreeMap::new() });
         true
     }
 
@@ -187,61 +222,91 @@ impl Fetcher {
         if self.wanted.is_empty() {
             return false;
         }
-        let Some(wanted) = self.remove(identity) else { return false };
-        self.flow.forget(wanted.len_in_flight());
+        let Some(wanted) = self.wanted.remove(identity) else { return false };
+        self.first.remove(&wanted.due);
+        self.waiting.remove(&wanted.place());
+        for question in (0..wanted.next).filter_map(|number| self.questions.remove(&(*identity, number))) {
+            self.again.remove(&question.due);
+            self.flow.forget(question.len);
+        }
         true
     }
 
-    /// Stops fetching a body that the node `from` has sent, and adapts the window and that node's
-    /// timeout. Returns whether the body was wanted.
-    pub fn received(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
-        let Some(wanted) = self.remove(identity) else { return false };
-        let mut times = wanted.asked.iter().filter(|(peer, _)| *peer == from).map(|(_, at)| *at);
+    /// Takes a piece that the node `from` has sent, and adapts the window and that node's timeout.
+    /// A body that is complete is no longer wanted.
+    pub fn received(&mut self, now: Instant, from: MemberId, piece: Piece) -> Fetched {
+        let (identity, len) = (piece.head.identity, piece.head.body_len as usize);
+        let Some(wanted) = self.wanted.get(&identity) else { return Fetched::Unwanted };
+        if piece.is_whole() {
+            self.answered(now, from, (identity, 0));
+            self.done(&identity);
+            return Fetched::Whole(piece.bytes);
+        }
+        let fits = wanted.len.map_or(len <= MESSAGE_LEN_MAX, |wanted| wanted == len);
+        if !(fits && self.answered(now, from, (identity, piece.number))) {
+            return Fetched::Unwanted;
+        }
+        let Some(wanted) = self.wanted.get_mut(&identity) else { return Fetched::Unwanted };
+        if wanted.len.replace(len).is_none() {
+            self.waiting.insert(wanted.place(), identity);
+        }
+        wanted.arrived.insert(piece.number, piece.bytes);
+        if wanted.arrived.len() < wanted.pieces() {
+            return Fetched::Part;
+        }
+        let pieces: Vec<&[u8]> = wanted.arrived.values().map(AsRef::as_ref).collect();
+        let body = pieces.concat().into();
+        self.done(&identity);
+        Fetched::Whole(body)
+    }
+
+    /// Ends the flight of a piece that the node `from` has sent. Returns whether it was in flight.
+    fn answered(&mut self, now: Instant, from: MemberId, piece: PieceId) -> bool {
+        let Some(question) = self.questions.remove(&piece) else { return false };
+        self.again.remove(&question.due);
+        let mut times = question.asked.iter().filter(|(peer, _)| *peer == from).map(|(_, at)| *at);
         let Some((sent, source)) = times.next().zip(self.sources.get_mut(&from)) else {
-            self.flow.forget(wanted.len_in_flight());
+            self.flow.forget(question.len);
             return true;
         };
         let was_repeated = times.next().is_some();
         source.round_trip.answered(now.since(sent), was_repeated);
         let queue =
             if was_repeated { Queueing::Begun } else { Queueing::observe(&mut source.delay, now, now.since(sent)) };
-        self.flow.arrived(now, sent, wanted.len, queue);
+        self.flow.arrived(now, sent, question.len, queue);
         true
     }
 
-    fn remove(&mut self, identity: &Digest) -> Option<Wanted> {
-        let wanted = self.wanted.remove(identity)?;
-        self.first.remove(&wanted.due);
-        self.waiting.remove(&wanted.place());
-        self.again.remove(&wanted.due);
-        Some(wanted)
-    }
-
-    /// Handles the answer that a node does not have the body: the next node is asked without
+    /// Handles the answer that the node `from` does not have a body: the next node is asked without
     /// waiting for the timeout.
-    pub fn not_there(&mut self, now: Instant, identity: &Digest) {
-        let Some(wanted) = self.wanted.get_mut(identity) else { return };
-        wanted.timeout = None;
-        // Only in the first three rounds. If no node seems to have the body, the retry timeout
-        // applies again. No long answer is under way, so it is the timeout of a short body.
-        let due = match wanted.asked.len() {
-            1..4 => now,
-            rounds @ 4.. if slowness(wanted.len) > 1 && !mutated!(AbsentBodyAwaited) => {
-                wanted.due.0.min(now + self.limits.retry(rounds - 1))
-            }
-            _ => return,
-        };
-        self.again.remove(&wanted.due);
-        self.ticket += 1;
-        wanted.due = (due, self.ticket);
-        self.again.insert(wanted.due, *identity);
-    }
-
-    /// Handles the answer that `by` lacks a body. Stops fetching it if the Hint came from `by`. A
-    /// follower that still has the request sends another Hint.
-    pub fn withdraw(&mut self, by: MemberId, identity: &Digest) {
-        if self.wanted.get(identity).is_some_and(|wanted| wanted.ask_first == Some(by)) {
+    ///
+    /// If the Hint came from that node, the body is given up. A follower that still has the request
+    /// sends another Hint.
+    pub fn not_there(&mut self, now: Instant, from: MemberId, identity: &Digest) {
+        let Some(wanted) = self.wanted.get(identity) else { return };
+        if wanted.ask_first == Some(from) {
             self.done(identity);
+            return;
+        }
+        if let Some(source) = self.sources.get_mut(&from).filter(|_| !mutated!(LackingPeerAsked)) {
+            source.passed_over_until = now + PASSED_OVER_FOR;
+        }
+        let is_long = wanted.slowness() > 1 && !mutated!(AbsentBodyAwaited);
+        for (piece, question) in self.questions.range_mut((*identity, 0)..=(*identity, u32::MAX)) {
+            if question.asked.last().is_none_or(|(peer, _)| *peer != from) || question.timeout.take().is_none() {
+                continue;
+            }
+            // Only in the first three rounds. If no node seems to have the body, the retry timeout
+            // applies again. No long answer is under way, so it is the timeout of a short body.
+            let due = match question.asked.len() {
+                1..4 => now,
+                rounds if is_long => question.due.0.min(now + self.limits.retry(rounds - 1)),
+                _ => continue,
+            };
+            self.again.remove(&question.due);
+            self.ticket += 1;
+            question.due = (due, self.ticket);
+            self.again.insert(question.due, *piece);
         }
     }
 
@@ -251,12 +316,12 @@ impl Fetcher {
     }
 
     /// Stops fetching all bodies.
-    #[expect(clippy::disallowed_methods, reason = "a sum does not depend on the order")]
     pub fn clear(&mut self) {
-        self.flow.forget(self.wanted.values().map(Wanted::len_in_flight).sum());
+        self.flow.forget(self.questions.values().map(|question| question.len).sum());
         self.wanted.clear();
         self.first.clear();
         self.waiting.clear();
+        self.questions.clear();
         self.again.clear();
     }
 
@@ -282,21 +347,29 @@ impl Fetcher {
         }
         // All first requests of a round go to the same peer, which makes one Fetch and one answer
         // instead of many.
-        let offset = self.draw_near(peers);
+        let offset = self.draw_near(now, peers);
         while let Some(first) = self.first.first_entry().filter(|first| first.key().0 <= now) {
             let identity = first.remove();
             if let Some(wanted) = self.wanted.get(&identity) {
                 self.waiting.insert(wanted.place(), identity);
             }
         }
-        while let Some(identity) = self.pop_due(now) {
-            let Some(wanted) = self.wanted.get_mut(&identity) else { continue };
-            let last = wanted.asked.last().copied();
-            if let Some(((peer, sent), timeout)) = last.zip(wanted.timeout) {
-                self.flow.lost(now, sent, wanted.len);
-                self.sources.entry(peer).and_modify(|source| _ = source.round_trip.timed_out(timeout));
+        while let Some(id @ (identity, piece)) = self.pop_due(now) {
+            let Some((wanted, question)) = self.wanted.get(&identity).zip(self.questions.get_mut(&id)) else {
+                continue;
+            };
+            let last = question.asked.last().copied();
+            if let Some(((peer, sent), timeout)) = last.zip(question.timeout)
+                && let Some(source) = self.sources.get_mut(&peer)
+            {
+                source.round_trip.timed_out(timeout);
+                // A timeout from before the first answer may be shorter than the round trip. Taken
+                // for a loss, it would end the doubling of the window.
+                if source.delay.base().is_some_and(|base| now.since(sent) > base) {
+                    self.flow.lost(now, sent, question.len);
+                }
             }
-            if wanted.asked.len() == ROUNDS_MAX {
+            if question.asked.len() == ROUNDS_MAX {
                 self.done(&identity);
                 continue;
             }
@@ -304,37 +377,40 @@ impl Fetcher {
                 Some(peer) if peers.contains(&peer) => peer,
                 _ => next_peer(peers, offset, last.map(|(peer, _)| peer)),
             };
-            if last.is_none() {
-                self.flow.sent(now, wanted.len);
-            }
             let timeout = self.sources.get(&peer).map_or(self.limits.retry_min, |source| source.round_trip.timeout());
-            let retry = self.limits.retry(wanted.asked.len()).saturating_mul(slowness(wanted.len)).max(timeout);
-            wanted.asked.push((peer, now));
-            wanted.timeout = Some(timeout);
-            requests.entry(peer).or_default().push(FetchItem { index: wanted.index, identity });
+            let retry = self.limits.retry(question.asked.len()).saturating_mul(wanted.slowness()).max(timeout);
+            question.asked.push((peer, now));
+            question.timeout = Some(timeout);
+            requests.entry(peer).or_default().push(FetchItem { index: wanted.index, identity, piece });
             let jitter = retry.mul_f64(self.rng.random_range(0.0..0.5));
             self.ticket += 1;
-            wanted.due = (now + retry + jitter, self.ticket);
-            self.again.insert(wanted.due, identity);
+            question.due = (now + retry + jitter, self.ticket);
+            self.again.insert(question.due, id);
         }
         let fetches = requests.into_iter().flat_map(|(peer, items)| {
-            let chunks: Vec<Vec<FetchItem>> = items.chunks(ITEMS_PER_FETCH).map(<[FetchItem]>::to_vec).collect();
+            let chunks: Vec<Vec<FetchItem>> = items.chunks(ITEMS_MAX).map(<[FetchItem]>::to_vec).collect();
             chunks.into_iter().map(move |items| (peer, Fetch { items }))
         });
         fetches.collect()
     }
 
-    /// Returns the position of a random peer among those that answer about as soon as the nearest.
-    /// Forgets the paths to all nodes but `peers`.
-    fn draw_near(&mut self, peers: &[MemberId]) -> usize {
+    /// Returns the position of a random peer among those that answer about as soon as the nearest,
+    /// and have not just lacked a body. Forgets the paths to all nodes but `peers`.
+    fn draw_near(&mut self, now: Instant, peers: &[MemberId]) -> usize {
         let FetchLimits { retry_min, retry_max, .. } = self.limits;
         self.sources.retain(|member, _| peers.contains(member));
-        let new =
-            || Source { round_trip: RoundTrip::new(retry_min, retry_min, retry_max), delay: PathDelay::default() };
-        let timeouts: Vec<Duration> =
-            peers.iter().map(|peer| self.sources.entry(*peer).or_insert_with(new).round_trip.timeout()).collect();
-        let least = timeouts.iter().copied().min().unwrap_or_default();
-        let near: Vec<usize> = (0..peers.len()).filter(|at| timeouts[*at] <= least + least / 2).collect();
+        let new = || Source {
+            round_trip: RoundTrip::new(retry_min, retry_min, retry_max),
+            delay: PathDelay::default(),
+            passed_over_until: Instant::ZERO,
+        };
+        let rank = |peer: &MemberId| {
+            let source = self.sources.entry(*peer).or_insert_with(new);
+            (now < source.passed_over_until, source.round_trip.timeout())
+        };
+        let ranks: Vec<(bool, Duration)> = peers.iter().map(rank).collect();
+        let (lacks, least) = ranks.iter().copied().min().unwrap_or_default();
+        let near: Vec<usize> = (0..peers.len()).filter(|at| ranks[*at] <= (lacks, least + least / 2)).collect();
         near[self.rng.random_range(0..near.len())]
     }
 
@@ -343,9 +419,9 @@ impl Fetcher {
         self.wanted.len()
     }
 
-    /// Number of bodies requested and not yet received.
+    /// Number of pieces requested and not yet received.
     pub fn in_flight(&self) -> usize {
-        self.again.len()
+        self.questions.len()
     }
 
     /// Whether no body is missing.
@@ -353,23 +429,49 @@ impl Fetcher {
         self.wanted.is_empty()
     }
 
-    /// Whether one more body may be requested.
-    fn has_room(&self) -> bool {
-        self.again.len() < self.limits.in_flight_max && self.flow.room() > 0
+    /// Checks that each piece in flight belongs to a missing body, and has a timeout.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let is_sound = |(id, question): (&PieceId, &Question)| {
+            self.wanted.contains_key(&id.0) && self.again.get(&question.due) == Some(id)
+        };
+        invariant!(self.questions.iter().all(is_sound), "a piece in flight is not missing, or has no timeout");
+        Ok(())
     }
 
-    fn pop_due(&mut self, now: Instant) -> Option<Digest> {
+    /// Whether one more piece may be requested.
+    fn has_room(&self) -> bool {
+        self.questions.len() < self.limits.in_flight_max && self.flow.room() > 0
+    }
+
+    /// Returns the next piece to request: one whose timeout has passed, or else a new one.
+    fn pop_due(&mut self, now: Instant) -> Option<PieceId> {
         if let Some(again) = self.again.first_entry().filter(|again| again.key().0 <= now) {
             return Some(again.remove());
         }
-        if self.has_room() { self.waiting.pop_first().map(|(_, identity)| identity) } else { None }
+        let has_room = self.has_room();
+        let first = self.waiting.first_entry().filter(|_| has_room)?;
+        let identity = *first.get();
+        let wanted = self.wanted.get_mut(&identity)?;
+        let (id, len) = ((identity, wanted.next), Piece::range(wanted.len.unwrap_or(HINTED_LEN), wanted.next).len());
+        wanted.next += 1;
+        if wanted.next as usize >= wanted.pieces() {
+            first.remove();
+        }
+        let question = Question { due: (now, 0), len: HEAD_LEN + len, asked: Vec::new(), timeout: None };
+        self.flow.sent(now, question.len);
+        self.questions.insert(id, question);
+        Some(id)
     }
 }
 
 impl Wanted {
-    /// Number of bytes that the body takes in the window now.
-    fn len_in_flight(&self) -> usize {
-        if self.asked.is_empty() { 0 } else { self.len }
+    /// Number of the pieces that the body is known to have.
+    fn pieces(&self) -> usize {
+        self.len.unwrap_or(0).div_ceil(PIECE_LEN).max(1)
+    }
+
+    fn slowness(&self) -> u32 {
+        slowness(self.len.unwrap_or(0))
     }
 
     /// Position among the waiting bodies: by log index, and after all others if the index is
@@ -411,7 +513,7 @@ mod tests {
         assert_eq!(due, Instant::ZERO + FetchLimits::default().patience);
         let first = fetcher.ask(due, &peers());
         assert_eq!(first.len(), 1);
-        assert_eq!(first[0].1.items, [FetchItem { index: 9, identity: Digest(1) }]);
+        assert_eq!(first[0].1.items, [FetchItem { index: 9, identity: Digest(1), piece: 0 }]);
         let due = fetcher.next_due().unwrap();
         let second = fetcher.ask(due, &peers());
         assert_ne!(first[0].0, second[0].0);
@@ -423,12 +525,28 @@ mod tests {
     #[test]
     fn a_negative_answer_makes_it_ask_the_next_peer_at_once() {
         let mut fetcher = Fetcher::new(FetchLimits::default(), 1);
-        fetcher.want(Instant::ZERO, Missing::of_hint(Digest(1), peers()[1]));
-        let first = fetcher.ask(Instant::ZERO, &peers());
-        assert_eq!(first[0].0, peers()[1]);
-        fetcher.not_there(Instant::ZERO, &Digest(1));
-        let second = fetcher.ask(Instant::ZERO, &peers());
-        assert_eq!(second[0].0, peers()[0]);
+        fetcher.want(Instant::ZERO, missing(1, 9));
+        let now = fetcher.next_due().unwrap();
+        let first = fetcher.ask(now, &peers())[0].0;
+        fetcher.not_there(now, first, &Digest(1));
+        assert_ne!(fetcher.ask(now, &peers())[0].0, first);
+    }
+
+    #[test]
+    fn a_hinted_body_is_put_together_from_pieces_in_any_order() {
+        let (mut fetcher, now, peer) = (Fetcher::new(FetchLimits::default(), 1), Instant::ZERO, peers()[1]);
+        let body: Bytes = (0..2 * PIECE_LEN + 1).map(|at| (at % 251) as u8).collect();
+        let head = RequestHead { identity: Digest(1), body_len: body.len() as u32, ..RequestHead::NONE };
+        fetcher.want(now, Missing::of_hint(Digest(1), peer));
+        let mut exchange = |numbers: &[u32]| {
+            let asked = fetcher.ask(now, &peers()).into_iter().flat_map(|(_, fetch)| fetch.items);
+            let results = numbers.iter().map(|number| fetcher.received(now, peer, Piece::of(head, &body, *number)));
+            (asked.map(|item| item.piece).collect::<Vec<_>>(), results.collect::<Vec<_>>())
+        };
+        assert_eq!(exchange(&[1, 0]), (vec![0], vec![Fetched::Unwanted, Fetched::Part]));
+        let results = vec![Fetched::Part, Fetched::Unwanted, Fetched::Unwanted, Fetched::Whole(body.clone())];
+        assert_eq!(exchange(&[2, 2, 3, 1]), (vec![1, 2], results));
+        assert_eq!((fetcher.len(), fetcher.in_flight()), (0, 0));
     }
 
     #[test]
@@ -498,16 +616,19 @@ mod tests {
     #[test]
     fn the_window_counts_bytes_and_grows_and_the_timeout_follows_the_round_trip() {
         let mut fetcher = Fetcher::new(FetchLimits { patience: Duration::ZERO, ..FetchLimits::default() }, 1);
-        (1..100).for_each(|id| _ = fetcher.want(Instant::ZERO, Missing { len: 16 << 10, ..missing(id, id as u64) }));
+        (1..200).for_each(|id| {
+            _ = fetcher.want(Instant::ZERO, Missing { len: Some(PIECE_LEN - HEAD_LEN), ..missing(id, id as u64) })
+        });
         let (round_trip, peer) = (Duration::from_millis(60), peers()[0]);
         let flights = [0, 1, 2].map(|round| {
             let now = Instant::ZERO + round_trip * round;
             let items: Vec<FetchItem> =
                 fetcher.ask(now, &[peer]).into_iter().flat_map(|(_, fetch)| fetch.items).collect();
             assert_eq!(fetcher.next_due() > Some(now + round_trip), round > 0);
-            items.iter().filter(|item| fetcher.received(now + round_trip, peer, &item.identity)).count()
+            items.iter().for_each(|item| _ = fetcher.received(now + round_trip, peer, whole(item.identity)));
+            items.len()
         });
-        assert_eq!(flights, [4, 8, 16]);
+        assert_eq!(flights, [16, 32, 64]);
     }
 
     #[test]
@@ -517,7 +638,7 @@ mod tests {
         fetcher.want(Instant::ZERO, Missing::of_hint(Digest(0), far));
         fetcher.ask(Instant::ZERO, &peers());
         let now = Instant::ZERO + Duration::from_millis(60);
-        fetcher.received(now, far, &Digest(0));
+        fetcher.received(now, far, whole(Digest(0)));
         for id in 1..20 {
             fetcher.want(now, missing(id, 0));
             assert_eq!(fetcher.ask(now, &peers())[0].0, near);
@@ -526,6 +647,10 @@ mod tests {
 
     fn missing(id: u128, index: LogIndex) -> Missing {
         Missing::of_entry(&RequestHead { identity: Digest(id), ..RequestHead::NONE }, index)
+    }
+
+    fn whole(identity: Digest) -> Piece {
+        Piece::of(RequestHead { identity, ..RequestHead::NONE }, &Bytes::new(), 0)
     }
 
     fn peers() -> [MemberId; 2] {

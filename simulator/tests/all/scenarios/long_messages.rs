@@ -98,7 +98,7 @@ fn only_the_lost_packets_of_a_request_are_sent_again() {
 ///
 /// No follower hears the client, and every 31st packet between the nodes is lost.
 #[test]
-pub(crate) fn a_long_body_is_fetched_although_each_answer_loses_a_packet() {
+fn a_long_body_is_fetched_although_one_of_its_packets_is_always_lost() {
     let setup = Setup { len: 60_000, ..Setup::new(1, 1, Duration::ZERO) };
     let mut experiment = Experiment::new(&setup);
     let (leader, mut packets) = (Party::Node(experiment.world_mut().elect()), [0; 4]);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use r2p2::client::{Kind, Outcome};
 use simulator::overload::{self, Experiment, Pace};
 use simulator::{NetworkConfig, Party, Scenario, WorldConfig};
@@ -110,7 +111,8 @@ pub(crate) fn a_distant_node_catches_up_under_load() {
         let (took, _) = load(&mut s, (1, 500), 2 * one_way * round_trips, is_near);
         println!("{len} bytes, {one_way} ms: {took:?}, {} fetched", s.counters(far).bodies_fetched);
         assert!(is_near(&s), "{len} bytes, {one_way} ms: at {} of {}", s.last(far), s.last(leader));
-        assert!(s.counters(far).bodies_fetched < count as u64 / 10, "{}", s.counters(far).bodies_fetched);
+        let fetched = s.counters(far).bodies_fetched;
+        assert!(len > PIECE_LEN || fetched < count as u64 / 10, "{fetched} short bodies were fetched");
     }
 }
 
@@ -207,21 +209,49 @@ pub(crate) fn a_help_that_begins_in_a_lull_leaves_clients_a_share() {
     assert!(seconds[3..].iter().all(|(answered, behind)| *answered > 75 && *behind > 100));
 }
 
-/// §7.1 [a durable node stores a batch between two answers, so their bytes and hashes differ]
-///
-/// A follower misses a long request, and each answer to its Fetches loses a packet.
+/// §7.2 [one write of 50 kB stops a follower for ever, whose link queues 30 kB]
 #[test]
-pub(crate) fn answers_of_busy_durable_nodes_complete_each_other() {
-    let (mut s, [leader, _, lossy]) = cluster(0, |_| {});
-    s.lose("fragment").to(lossy).every(31);
-    let request = s.lose("request").to(lossy);
-    s.client(0).begin((Kind::Write, body(60_000)));
-    s.run_for(MS);
-    s.stop(&request);
-    let index = s.last(leader);
-    assert!(s.last(lossy) < index);
-    load(&mut s, (1, 0), 500, |s| s.last(lossy) >= index);
-    assert!(s.last(lossy) >= index);
+pub(crate) fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
+    for (mode, mbit) in [(Mode::Hovercraft, 5), (Mode::Hovercraft, 100), (Mode::Raft, 20)] {
+        let (mut s, [leader, _, away]) = cluster(0, |config| config.node.mode = mode);
+        miss(&mut s, away, 20, 50_000, Duration::ZERO);
+        let bandwidth = Some(mbit * 1_000_000);
+        s.set_network(NetworkConfig { bandwidth, queue_max: 30_000, in_order: true, ..NetworkConfig::default() });
+        let (goal, term) = (s.last(leader), s.term(leader));
+        let (took, _) = load(&mut s, (0, 0), 5000, |s| s.last(away) >= goal);
+        println!("{mode:?}, {mbit} Mbit/s: {took:?} for 8 Mbit");
+        assert_eq!((s.last(away), s.term(leader)), (goal, term), "{mode:?}, {mbit} Mbit/s");
+    }
+}
+
+/// §7.2 [a queue makes a follower look silent, and the leader fills it with bodies that it has]
+#[test]
+fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
+    let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
+    let (appends, acks) = (s.lose("append").to(unheard), s.lose("*").from(unheard));
+    s.client(0).begin_many(20, (Kind::Write, body(50_000)));
+    s.run_for(100 * MS);
+    let fragments = s.watch("fragment").from(leader);
+    [appends, acks].iter().for_each(|rule| s.stop(rule));
+    s.client(0).end(20);
+    s.converge();
+    assert_eq!(fragments.hits(), 0);
+}
+
+/// §7.1 [each window of pieces goes round all followers]
+#[test]
+pub(crate) fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
+    let mut s =
+        Scenario::cluster(9).patient_clients().with(|config| config.node.timing.tick = 5 * MS).of(|| Ballast(0));
+    let [leader, followers @ ..] = s.cast::<9>();
+    write(&mut s, 1, 0);
+    followers.iter().for_each(|id| _ = s.lose("request").to(*id));
+    for _ in 0..30 {
+        write(&mut s, 1, 100);
+    }
+    let in_vain: u64 = followers.iter().map(|id| s.counters(*id).bodies_unavailable).sum();
+    println!("{in_vain} questions in vain");
+    assert!(in_vain < 100 && s.counters(leader).bodies_sent > 100, "{in_vain} questions in vain");
 }
 
 /// §7.1 [the followers pause for 256 ms after they have asked each other]
@@ -298,7 +328,7 @@ pub(crate) fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     });
     let took = s.now().since(begun);
     println!("{took:?}");
-    assert!(took < 400 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
+    assert!(took < 110 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
 }
 
 /// §5.4: a follower 100 ms away acknowledges every Append, so the leader soon repeats none.

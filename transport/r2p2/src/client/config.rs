@@ -42,8 +42,19 @@ pub enum ActsFor {
 pub struct Probing {
     /// Body of an admin request that every node answers.
     pub request: Bytes,
-    /// Whether [`Target::Group`](super::Target::Group) is a multicast address.
-    pub multicast: bool,
+    /// The way in which [`Target::Group`](super::Target::Group) reaches the nodes.
+    pub delivery: Delivery,
+}
+
+/// The way in which a packet for the group reaches all nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Delivery {
+    /// The network makes the copies. Probes show which nodes they reach.
+    Multicast,
+    /// The driver sends a copy to each node, so further copies would take the same paths.
+    List,
+    /// A gateway or router passes the packet on.
+    Forwarder,
 }
 
 /// Configuration of a [`Client`](super::Client). `Client::new` replaces each out-of-range value by
@@ -187,7 +198,12 @@ impl Default for ClientConfig {
 impl ClientConfig {
     /// Returns whether the group is a multicast address that the client can probe.
     pub(super) fn has_multicast(&self) -> bool {
-        self.probing.as_ref().is_some_and(|probing| probing.multicast)
+        self.probing.as_ref().is_some_and(|probing| probing.delivery == Delivery::Multicast)
+    }
+
+    /// Returns whether the group may be a forwarder, whose failure only late answers show.
+    pub(super) fn may_have_forwarder(&self) -> bool {
+        self.probing.as_ref().is_none_or(|probing| probing.delivery == Delivery::Forwarder)
     }
 
     /// Returns the configuration with every value in its documented range.

@@ -112,6 +112,8 @@ pub(super) struct Congestion {
     nodes: Window,
     network: Window,
     paths: Vec<Path>,
+    /// Difference between the longest and the shortest base of the paths.
+    spread: Duration,
     /// Time of the latest round trip on a measured path, if it has met a queue.
     waited: Option<Instant>,
     operations: usize,
@@ -146,6 +148,7 @@ impl Congestion {
             nodes: window(OPERATION, config.outstanding_max * OPERATION),
             network: window(PACKET, usize::MAX),
             paths: Vec::new(),
+            spread: Duration::ZERO,
             waited: None,
             operations: 0,
             bytes: [0; 2],
@@ -169,6 +172,12 @@ impl Congestion {
     /// Returns the window for the nodes, in operations.
     pub(super) fn window(&self) -> f64 {
         self.nodes.size() as f64 / OPERATION as f64
+    }
+
+    /// Returns how much longer the path to the most distant replier is than that to the nearest. The
+    /// estimate of the round trip forgets a distant replier while near ones answer.
+    pub(super) const fn spread(&self) -> Duration {
+        self.spread
     }
 
     /// Returns whether a request with a body of `len` bytes may be sent now.
@@ -419,8 +428,13 @@ impl Congestion {
     /// should slow a request of this size down.
     fn observe(&mut self, now: Instant, node: Address, delay: Duration, bytes: usize) -> Option<Duration> {
         let at = self.paths.iter().position(|path| path.node == node).unwrap_or_else(|| self.add_path(node));
+        let before = self.paths[at].delay.base();
+        let excess = self.paths[at].delay.observe(now, delay);
+        if self.paths[at].delay.base() != before {
+            let bases = || self.paths.iter().filter_map(|path| path.delay.base());
+            self.spread = bases().max().zip(bases().min()).map_or(Duration::ZERO, |(most, least)| most - least);
+        }
         let path = &mut self.paths[at];
-        let excess = path.delay.observe(now, delay);
         path.is_measured |= !path.delay.has_waited();
         if path.is_measured {
             self.waited = path.delay.has_waited().then_some(now);

@@ -1,9 +1,8 @@
 //! Notices that packets for the group do not arrive, and replaces them for a while.
 //!
-//! This is for a group that is no multicast address and so cannot be probed, such as a gateway that
-//! is down. An operation then ends only after its retransmissions have gone to a single node. So
-//! the next operations go to each node at once, beside the group. Then one operation tries the
-//! group alone again.
+//! This is for a gateway or router, which cannot be probed. If it is down, an operation ends only
+//! after its retransmissions have gone to a single node. So the next operations go to each node at
+//! once, beside the group. Then one operation tries the group alone again.
 
 /// Number of operations that go to each node after the first loss.
 const COPIES_MIN: u32 = 64;

@@ -51,7 +51,7 @@ use crate::rtt::RttEstimator;
 use crate::wire::{self, Extensions, Header, Lacking, Mark, MessageType, Packet, Policy, ReplyStatus, Timing};
 use crate::{Address, Instant};
 
-pub use config::{ActsFor, ClientConfig, Probing, Route};
+pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
 pub use counters::ClientCounters;
 pub use inbox::Event;
 pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
@@ -731,7 +731,7 @@ impl Client {
         if !self.awaits_answers() {
             self.heard = now;
         }
-        let mut wait = self.rtt.timeout();
+        let mut wait = (self.rtt.timeout() + self.congestion.spread()).min(self.config.retransmit_max);
         if role.is_update() {
             wait += COLLECTED_FOR;
         } else if role.is_admin() {
@@ -767,7 +767,10 @@ impl Client {
         let (wait, is_to_group) = (operation.wait() + paced, to.target == Target::Group);
         self.wake_after(now, ticket, wait);
         if is_to_group && self.paths.is_probing(&self.config) {
+            let request = earlier..self.output.packets();
             self.send_due_probes(now);
+            // [The packets of a long request fill a queue, which drops every probe behind them.]
+            self.output.send_last(request);
         }
     }
 
@@ -785,7 +788,7 @@ impl Client {
         }
     }
 
-    /// Sends the probes that are due, after a request has gone to the group.
+    /// Sends the probes that are due, because a request goes to the group.
     fn send_due_probes(&mut self, now: Instant) {
         if self.congestion.sees_overload(now) {
             self.paths.excuse_probe();
@@ -898,7 +901,10 @@ impl Client {
         };
         if !matches!(part, Part::Round(_)) {
             self.counters.timeouts += 1;
-            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == 0) {
+            // An inquiry finds out whether a packet was lost, so only its own timeout counts. [Every
+            // answer of a distant replier takes half of a small window.]
+            let excused = matches!(part, Part::Inquiry).into();
+            if let Some(claim) = operation.claim().filter(|_| operation.timeouts() == excused) {
                 self.congestion.timed_out(now, claim, operation.left(), self.heard <= operation.left());
             }
             operation.timed_out(&mut self.rtt);

@@ -1,6 +1,7 @@
 //! Packets and completions that wait for the caller.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,6 +66,13 @@ impl Output {
         self.paced.extend(
             packets.enumerate().map(|(at, packet)| ((now + over * (at / each) as u32 / gaps, ticket, at), packet)),
         );
+    }
+
+    /// Moves the waiting packets at these positions behind all others.
+    pub(super) fn send_last(&mut self, positions: Range<usize>) {
+        if positions.end < self.transmits.len() {
+            self.transmits.make_contiguous()[positions.start..].rotate_left(positions.len());
+        }
     }
 
     /// Returns the time at which the next paced packet is due.

@@ -109,7 +109,7 @@ impl Routing {
 
     /// Records that `operation` has ended with an answer, which shows whether the group has worked.
     pub(super) fn completed(&mut self, operation: &Operation, config: &ClientConfig) {
-        if !config.has_multicast() && !operation.went_to_each() {
+        if config.may_have_forwarder() && !operation.went_to_each() {
             self.group_loss.answered(operation.timeouts() >= config.unicast_after);
         }
     }

@@ -28,10 +28,9 @@ impl Key {
         Self { from, kind: header.kind, rid: header.rid, session, entry_index, client_key }
     }
 
-    /// Returns whether the sender may soon use the same key for another message. An internal message
-    /// with an entry index is named by its bytes.
+    /// Returns whether the sender may soon use the same key for another message.
     pub(super) const fn is_plain(&self) -> bool {
-        self.session.is_none() && !(matches!(self.kind, MessageType::RaftMessage) && self.entry_index.is_some())
+        self.session.is_none()
     }
 }
 

@@ -20,8 +20,8 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::{RequestHead, identity};
 use crate::log::{Log, LogRecord};
-use crate::message::{self, AppendEntry, Body, Fetch, FetchItem, Message};
-use crate::requests::fetcher::{Fetcher, Missing};
+use crate::message::{self, AppendEntry, Fetch, FetchItem, Message, Piece};
+use crate::requests::fetcher::{Fetched, Fetcher, Missing};
 use crate::requests::sessionless_dedup::SessionlessDedup;
 use crate::requests::unordered::{Arrival, UnorderedSet, Waiting};
 
@@ -291,9 +291,21 @@ impl Bodies {
         self.fetcher.wants(identity)
     }
 
-    /// Notes that the member `from` has sent a body. Returns whether it was missing.
-    pub(super) fn note_fetched(&mut self, now: Instant, from: MemberId, identity: &Digest) -> bool {
-        self.fetcher.received(now, from, identity)
+    /// Takes a piece that the member `from` has sent. Returns the body if it is complete now, and
+    /// was missing.
+    pub(super) fn take_piece(&mut self, now: Instant, from: MemberId, piece: Piece, out: &mut Outbox) -> Option<Bytes> {
+        let (head, is_whole) = (piece.head, piece.is_whole());
+        // A short body is checked first, so that a damaged answer does not end the questions for it.
+        let is_damaged = is_whole && !self.is_genuine(&head, &piece.bytes);
+        match if is_damaged { Fetched::Unwanted } else { self.fetcher.received(now, from, piece) } {
+            Fetched::Part => {}
+            Fetched::Whole(body) if is_whole || self.is_genuine(&head, &body) => {
+                out.counters_mut().bodies_fetched += 1;
+                return Some(body);
+            }
+            Fetched::Whole(_) | Fetched::Unwanted => out.counters_mut().bodies_unexpected += 1,
+        }
+        None
     }
 
     /// Stops asking for a body. Returns whether it was missing.
@@ -325,30 +337,34 @@ impl Bodies {
         }
     }
 
-    /// Answers a Fetch with the bodies that are here, in messages of one datagram if possible, and
-    /// with the identities of the others.
+    /// Answers a Fetch with the pieces of the bodies that are here, in messages of one datagram if
+    /// possible, and with the identities of the others.
     pub(super) fn handle_fetch(&mut self, to: MemberId, fetch: &Fetch, raft: &Consensus, out: &mut Outbox) {
         let budget = out.packet_max().saturating_sub(128);
         let mut answer = message::Bodies { found: Vec::new(), missing: Vec::new() };
         let mut len = 0;
         for item in &fetch.items {
-            let Some(body) = self.find(item, raft.log()) else {
-                out.counters_mut().bodies_unavailable += 1;
-                answer.missing.push(item.identity);
-                len += 16;
+            let Some(piece) = self.find(item, raft.log()) else {
+                if answer.missing.last() != Some(&item.identity) {
+                    out.counters_mut().bodies_unavailable += 1;
+                    answer.missing.push(item.identity);
+                    len += 16;
+                }
                 continue;
             };
-            out.counters_mut().bodies_sent += 1;
-            if raft.leader() == Some(to) {
+            out.counters_mut().bodies_sent += u64::from(piece.number == 0);
+            if raft.leader() == Some(to)
+                && Piece::range(piece.head.body_len as usize, piece.number.saturating_add(1)).is_empty()
+            {
                 self.unordered.note_sent(&item.identity, raft.term());
             }
-            if len > 0 && len + body.encoded_len() > budget {
+            if len > 0 && len + piece.encoded_len() > budget {
                 let full = std::mem::replace(&mut answer, message::Bodies { found: Vec::new(), missing: Vec::new() });
                 out.send(to.node(), raft.term(), &Message::Bodies(full));
                 len = 0;
             }
-            len += body.encoded_len();
-            answer.found.push(body);
+            len += piece.encoded_len();
+            answer.found.push(piece);
         }
         if len > 0 {
             out.send(to.node(), raft.term(), &Message::Bodies(answer));
@@ -358,30 +374,26 @@ impl Bodies {
     /// Notes the bodies that the member `from` does not have, so that another one is asked.
     pub(super) fn note_unavailable(&mut self, now: Instant, from: MemberId, identities: &[Digest]) {
         for identity in identities {
-            self.fetcher.withdraw(from, identity);
-            self.fetcher.not_there(now, identity);
+            self.fetcher.not_there(now, from, identity);
         }
     }
 
-    /// Returns a body from another member, if its bytes match the identity and length in its head.
-    pub(super) fn verify(&self, Body { mut head, body }: Body) -> Option<(RequestHead, Bytes)> {
-        if let Some(session) = head.session.as_mut().filter(|_| mutated!(FetchedFenceLost)) {
-            session.first_unacked = 0;
-        }
-        let is_genuine = head.body_len as usize == body.len() && self.identity_of(&head, &body) == head.identity;
-        (is_genuine || mutated!(FetchedBodyUnchecked)).then_some((head, body))
+    /// Whether a body from another member matches the identity and the length in its head.
+    pub(super) fn is_genuine(&self, head: &RequestHead, body: &[u8]) -> bool {
+        head.body_len as usize == body.len() && self.identity_of(head, body) == head.identity
+            || mutated!(FetchedBodyUnchecked)
     }
 
-    /// Looks for a body that another member asks for, in the log and in the unordered set.
-    fn find(&self, item: &FetchItem, log: &Log) -> Option<Body> {
+    /// Looks for a piece that another member asks for, in the log and in the unordered set.
+    fn find(&self, item: &FetchItem, log: &Log) -> Option<Piece> {
         let in_log = |index| {
             log.get(index).filter(|record| record.entry.request.identity == item.identity && !mutated!(LogNotSearched))
         };
         if let Some(record) = in_log(item.index).or_else(|| in_log(log.find(&item.identity)?)) {
-            return Some(Body { head: record.entry.request, body: record.body.clone() });
+            return Some(Piece::of(record.entry.request, &record.body, item.piece));
         }
         let waiting = self.unordered.get(&item.identity)?;
-        Some(Body { head: waiting.head, body: Bytes::clone(&waiting.body) })
+        Some(Piece::of(waiting.head, &waiting.body, item.piece))
     }
 
     /// The missing bodies and the remembered requests, with their limits.
@@ -389,7 +401,7 @@ impl Bodies {
         let limits = &self.config.limits;
         [
             Queue::new("missing bodies", self.fetcher.len(), limits.fetch.wanted_max),
-            Queue::new("bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
+            Queue::new("pieces of bodies asked for", self.fetcher.in_flight(), limits.fetch.in_flight_max),
             Queue::new("remembered sessionless requests", self.sessionless.len(), limits.plain.count_max),
         ]
     }
@@ -401,8 +413,7 @@ impl Bodies {
         let found = (waiting().count(), waiting().map(|waiting| waiting.body.len()).sum::<usize>());
         let counted = (self.unordered.len(), self.unordered.bytes());
         invariant!(found == counted, "the unordered set has {found:?} requests and bytes, but counts {counted:?}");
-        invariant!(self.fetcher.in_flight() <= self.fetcher.len(), "more bodies are asked for than are missing");
-        Ok(())
+        self.fetcher.check()
     }
 }
 
@@ -453,9 +464,9 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         parts.log_request(1, 2);
         parts.insert_request(2);
-        let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity });
+        let items = [1, 2, 3].map(|seq| FetchItem { index: 0, identity: request(seq).0.identity, piece: 0 });
         parts.bodies.handle_fetch(member(3), &Fetch { items: items.into() }, parts.replica.raft(), &mut parts.out);
-        let found = [1, 2].map(request).map(|(head, body)| Body { head, body }).into();
+        let found = [1, 2].map(request).map(|(head, body)| Piece::of(head, &body, 0)).into();
         let answer = message::Bodies { found, missing: vec![items[2].identity] };
         assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(answer))]);
     }
@@ -464,7 +475,7 @@ mod tests {
     fn a_fetched_body_must_match_its_identity_and_its_length() {
         let (bodies, (head, _)) = (Parts::new(|_| {}).bodies, request(1));
         let is_taken = |(body_len, body): (u32, &'static str)| {
-            bodies.verify(Body { head: RequestHead { body_len, ..head }, body: body.into() }).is_some()
+            bodies.is_genuine(&RequestHead { body_len, ..head }, body.as_bytes())
         };
         assert_eq!([(5, "write"), (5, "wrong"), (6, "write")].map(is_taken), [true, false, false]);
     }

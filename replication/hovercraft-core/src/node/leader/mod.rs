@@ -250,7 +250,7 @@ impl Leader {
     /// has room.
     pub(super) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        self.orderer.announce(now, None, at, &self.replicator)
+        self.orderer.announce(now, None, false, at, &self.replicator)
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its answers.

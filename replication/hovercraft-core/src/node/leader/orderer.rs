@@ -202,7 +202,8 @@ impl Orderer {
                 return (entries, true);
             }
             let writer = (!entry.read_only).then_some(entry.request.client);
-            let Some(replier) = self.announce(now, writer, Position { last, ..at }, replicator) else {
+            let is_unheard = self.by_hint.contains(&identity);
+            let Some(replier) = self.announce(now, writer, is_unheard, Position { last, ..at }, replicator) else {
                 return (entries, true);
             };
             last += 1;
@@ -234,10 +235,14 @@ impl Orderer {
 
     /// Chooses the replier of the next entry, which then owes its answer (§5.3). `writer` is the
     /// client of a write. `None` if no node has room.
+    ///
+    /// If the leader has not heard the request itself, it answers only when no follower can. It
+    /// might not hear the client pull a long reply either.
     pub(super) fn announce(
         &mut self,
         now: Instant,
         writer: Option<Address>,
+        is_unheard: bool,
         at: Position,
         replicator: &Replicator,
     ) -> Option<NodeId> {
@@ -246,7 +251,8 @@ impl Orderer {
         let is_spread = self.config.mode.is_spread();
         let can_reply =
             |node| if node == me { has_room } else { is_spread && replicator.can_reply(now, node, at.last) };
-        let replier = self.repliers.choose(me, writer, can_reply)?;
+        let follower = is_unheard.then(|| self.repliers.choose(me, writer, |node| node != me && can_reply(node)));
+        let replier = follower.flatten().or_else(|| self.repliers.choose(me, writer, can_reply))?;
         self.repliers.announce(replier, at.last + 1);
         Some(replier)
     }

@@ -27,7 +27,7 @@ use crate::log::entry::ENTRY_LEN;
 use crate::log::{Log, LogRecord};
 use crate::message::{
     APPEND_LEN, Append, AppendAck, AppendEntries, AppendEntry, Behind, CommitNotice, ENVELOPE_LEN, Heartbeat, Message,
-    Reject,
+    PIECE_LEN, Reject,
 };
 use crate::node::clocks::Reading;
 use crate::node::election::Election;
@@ -146,7 +146,11 @@ impl Replicator {
             let is_late = log.get(follower.matched + 1).is_some_and(|record| now.since(record.at) >= timeout * 2);
             (!follower.in_step || is_late) && !follower.needs_snapshot && follower.is_fresh(now, timeout * 4)
         };
-        self.followers.iter().filter(is_lagging).map(|follower| {
+        self.followers.iter().filter(is_lagging).map(move |follower| {
+            // The leader does not see the path of fetched bodies, so it takes their link for full.
+            if follower.is_fetching() {
+                return Lagging { member: follower.member, received: follower.matched, congested_at: Some(now) };
+            }
             let arrived = if follower.in_step { 0 } else { follower.catch_up.flying_after().unwrap_or(follower.sent) };
             let (received, congested_at) = (arrived.max(follower.matched), follower.catch_up.congested_at());
             Lagging { member: follower.member, received, congested_at }
@@ -439,7 +443,7 @@ impl Replicator {
                 follower.fall_out_of_step();
             }
         }
-        let from = std::mem::replace(&mut self.next, last + 1);
+        let from = self.next;
         let in_step: Vec<NodeId> =
             self.followers.iter().filter(|follower| follower.in_step).map(|follower| follower.member.node()).collect();
         let mut told = false;
@@ -459,6 +463,7 @@ impl Replicator {
             self.send_entries(&in_step, entries, arm.unwrap_or(0), aggregation, raft, out);
             told = true;
         }
+        self.next = last + 1;
         // Every follower has received what the aggregator has announced.
         self.commit_told = self.commit_told.max(aggregation.announced().min(commit));
         if commit > self.commit_told && !in_step.is_empty() {
@@ -536,7 +541,8 @@ impl Replicator {
             if prev == 0 && self.snapshot_min(raft) > 0 {
                 continue;
             }
-            let appends = self.appends(prev + 1..=raft.log().last(), 1, |_| false, raft, out);
+            let appends =
+                self.appends(prev + 1..=raft.log().last(), 1, |_, record| self.is_repeated_with(record), raft, out);
             let append = appends.into_iter().next().unwrap_or_else(|| append_after(prev, raft));
             let follower = &mut self.followers[at];
             (follower.timed, follower.sent) = (None, append.last());
@@ -564,10 +570,11 @@ impl Replicator {
             follower.sent = follower.sent.max(matched);
             let range = follower.sent + 1..=last.min(matched + limits.catch_up_entries_max);
             let entries = Entries { range, bytes_max: follower.catch_up.room(limits.held.bytes_max) };
-            let appends = self.appends_for(now, &self.followers[at], entries, raft, out);
+            let appends = self.appends_for(now, at, entries, raft, out);
             let follower = &mut self.followers[at];
             let end = appends.last().map(Append::last);
-            if end.unwrap_or(follower.sent) == last && last - matched <= limits.in_step_entries_max {
+            let is_near = last - matched <= self.config.limits.in_step_entries_max && !follower.is_fetching();
+            if end.unwrap_or(follower.sent) == last && is_near {
                 follower.in_step = true;
                 follower.hold = None;
             }
@@ -597,7 +604,7 @@ impl Replicator {
         }
         let range = prev + 1..=end.min(prev + self.config.limits.catch_up_entries_max);
         let entries = Entries { range, bytes_max: follower.catch_up.window() };
-        let appends = self.appends_for(now, &self.followers[at], entries, raft, out);
+        let appends = self.appends_for(now, at, entries, raft, out);
         let follower = &mut self.followers[at];
         if !follower.in_step {
             appends.iter().for_each(|append| follower.catch_up.lost(now, append));
@@ -646,9 +653,8 @@ impl Replicator {
             single.append(&mut shared);
         }
         for (at, entries) in single {
-            let follower = &self.followers[at];
-            for append in self.appends_for(now, follower, entries, raft, out) {
-                send_append_to(follower.member.node(), append, raft, out);
+            for append in self.appends_for(now, at, entries, raft, out) {
+                send_append_to(self.followers[at].member.node(), append, raft, out);
             }
         }
         let nodes: Vec<NodeId> = shared.iter().map(|(at, _)| self.followers[*at].member.node()).collect();
@@ -681,7 +687,8 @@ impl Replicator {
         match self.config.mode {
             Mode::Raft | Mode::Unreplicated => {
                 for node in nodes {
-                    for append in self.appends(range.clone(), bytes_max, |_| false, raft, out) {
+                    let brings_body = |index, record: &LogRecord| index >= self.next || self.is_repeated_with(record);
+                    for append in self.appends(range.clone(), bytes_max, brings_body, raft, out) {
                         send_append_to(*node, append, raft, out);
                     }
                 }
@@ -689,7 +696,7 @@ impl Replicator {
             Mode::Hovercraft | Mode::HovercraftPlusPlus => {
                 // Without multicast an armed aggregator makes the copies.
                 let through_aggregator = arm != 0 && aggregation.makes_copies();
-                for append in self.appends(range, bytes_max, |_| false, raft, out) {
+                for append in self.appends(range, bytes_max, |_, _| false, raft, out) {
                     out.counters_mut().appends_shared += 1;
                     let message = Message::Append(Append { arm, ..append });
                     if through_aggregator {
@@ -702,48 +709,64 @@ impl Replicator {
         }
     }
 
-    /// Makes the Appends for one follower, with the bodies that it probably lacks. Fetching them
-    /// would cost it another round trip.
+    /// Makes the Appends for the follower at this position, with the short bodies that it probably
+    /// lacks. Fetching them would cost it another round trip.
+    ///
+    /// The follower fetches long bodies in pieces. Only it knows which of them it lacks, and a
+    /// wrong guess would fill the link whose queue has made the follower look silent.
     fn appends_for(
-        &self,
+        &mut self,
         now: Instant,
-        follower: &Progress,
+        at: usize,
         Entries { range, bytes_max }: Entries,
         raft: &Consensus,
         out: &Outbox,
     ) -> Vec<Append> {
-        let kept_for = self.config.bodies_kept_for();
-        let is_lacking = |record: &LogRecord| {
+        let (follower, kept_for) = (&self.followers[at], self.config.bodies_kept_for());
+        let mut fetched = follower.fetched;
+        let brings_body = |index, record: &LogRecord| {
             let is_missed = record.at < follower.present_since || now.since(record.at) >= kept_for;
+            if record.body.len() > PIECE_LEN && !mutated!(LongBodiesPushed) {
+                fetched = if is_missed { fetched.max(index) } else { fetched };
+                return false;
+            }
+            // The follower's own copy may expire while it fetches the bodies before this one.
+            let is_waiting = fetched > follower.matched;
             let is_short = !follower.in_step && record.body.len() <= SHORT_BODY_MAX;
             // Other nodes may have dropped the entries that are kept only for a follower with a
-            // snapshot, so the follower could not fetch their bodies.
-            follower.hold.is_some() || (is_missed || is_short) && !mutated!(BodiesStayBehind)
+            // snapshot, so the follower would ask them in vain.
+            self.is_repeated_with(record)
+                || follower.hold.is_some()
+                || (is_missed || is_waiting || is_short) && !mutated!(BodiesStayBehind)
         };
-        self.appends(range, bytes_max, is_lacking, raft, out)
+        let appends = self.appends(range, bytes_max, brings_body, raft, out);
+        self.followers[at].fetched = fetched;
+        appends
+    }
+
+    /// Whether every Append with this entry has its body, and not only the first one.
+    fn is_repeated_with(&self, record: &LogRecord) -> bool {
+        self.config.mode == Mode::Raft && (record.body.len() <= PIECE_LEN || mutated!(LongBodiesPushed))
     }
 
     /// Cuts a range of the log into Appends that fit one datagram each, until they have `bytes_max`
-    /// bytes. The bodies that `is_lacking` accepts travel with their entries, and all of them in mode
-    /// `raft`.
+    /// bytes. The bodies of requests travel with their entries if `brings_body` says so.
     fn appends(
         &self,
         range: RangeInclusive<LogIndex>,
         bytes_max: usize,
-        is_lacking: impl Fn(&LogRecord) -> bool,
+        mut brings_body: impl FnMut(LogIndex, &LogRecord) -> bool,
         raft: &Consensus,
         out: &Outbox,
     ) -> Vec<Append> {
-        let brings_all = self.config.mode == Mode::Raft;
         let budget = entries_budget(&self.config, out.packet_max());
         let log = raft.log();
         let mut appends: Vec<Append> = Vec::new();
         let (mut len, mut total) = (0, 0);
         for index in log.first().max(*range.start())..=*range.end() {
             let Some(record) = log.get(index) else { break };
-            let brings_body =
-                (brings_all || is_lacking(record)) && record.entry.needs_body() || record.entry.brings_body();
-            let body = brings_body.then(|| record.body.clone());
+            let has_body = record.entry.needs_body() && brings_body(index, record) || record.entry.brings_body();
+            let body = has_body.then(|| record.body.clone());
             let item_len = ENTRY_LEN + 1 + body.as_ref().map_or(0, Bytes::len);
             let fits =
                 appends.last().is_some_and(|append| append.entries_term == record.term) && len + item_len <= budget;
@@ -822,6 +845,8 @@ pub(crate) struct Progress {
     applied: LogIndex,
     /// Highest index that was sent to the follower.
     sent: LogIndex,
+    /// Highest index of a long body that the follower has probably missed, and must fetch.
+    fetched: LogIndex,
     /// Whether the follower receives new entries by the shared Append.
     in_step: bool,
     /// When to repeat the entries that the follower has not acknowledged.
@@ -889,6 +914,7 @@ impl Progress {
             matched: 0,
             applied: 0,
             sent: 0,
+            fetched: 0,
             in_step: false,
             repeat_at: None,
             wait: min,
@@ -907,6 +933,11 @@ impl Progress {
     /// Whether the follower has acknowledged anything in this term within the time `fresh`.
     fn is_fresh(&self, now: Instant, fresh: Duration) -> bool {
         self.heard.is_some_and(|heard| now.since(heard) <= fresh)
+    }
+
+    /// Whether the follower has yet to fetch a long body that it has missed.
+    fn is_fetching(&self) -> bool {
+        self.fetched > self.matched
     }
 
     /// Excludes the follower from the shared Append. It catches up from its last acknowledgement,

@@ -197,31 +197,24 @@ impl Outbox {
     }
 
     fn write(&mut self, to: Destination, term: Term, message: &Message, packet_max: usize) {
-        // Two answers to a Fetch must have equal bytes, even if a batch was stored between them.
-        let is_bodies = matches!(message, Message::Bodies(_));
         let envelope = Envelope {
             group: self.group,
             from: self.me,
             cluster: self.cluster,
             boot_id: self.boot_id,
             term,
-            stored: if is_bodies && !mutated!(BodiesStateBatch) { 0 } else { self.stored },
+            stored: self.stored,
             process: self.process,
         };
         let body = message.emit(&envelope);
         self.rid = self.rid.wrapping_add(1);
         let key = self.digest_key.filter(|_| matches!(message, Message::Append(append) if append.arm != 0));
         let digest = key.map(|key| r2p2::digest(&key, None, &body));
-        // Equal answers have equal names, so their packets complete each other. [At 5 % loss, one of
-        // ten answers with a body of 60 kB arrives whole.]
-        let is_named = is_bodies && r2p2::wire::HEADER_LEN + body.len() > packet_max;
-        let name = (is_named && !mutated!(FetchedPacketsWasted))
-            .then(|| r2p2::digest_of(&self.digest_key.unwrap_or_default(), [packet_max as u64, 0, 0], &body).0 as u64);
         let head = MessageHead {
             kind: MessageType::RaftMessage,
             policy: Policy::Fixed,
-            rid: if name.is_some() { 0 } else { self.rid },
-            extensions: Extensions { digest, entry_index: name, ..Extensions::default() },
+            rid: self.rid,
+            extensions: Extensions { digest, ..Extensions::default() },
         };
         let outputs = &mut self.outputs;
         let written = write_packets(&head, &body, packet_max, &mut |packet| {

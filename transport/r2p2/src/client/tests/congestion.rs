@@ -247,7 +247,7 @@ fn each_copy_states_the_time_until_the_client_gives_up() {
 #[test]
 fn a_late_answer_with_a_mark_is_no_evidence_of_lost_multicast() {
     for (queue, unreached) in [(None, 3), (Some(50), 0)] {
-        let probing = Some(Probing { request: "members".into(), multicast: true });
+        let probing = Some(Probing { request: "members".into(), delivery: Delivery::Multicast });
         let mut world = World::open(ClientConfig { probing, ..config() });
         world.submit("a");
         let (request, sent) = (world.only_sent(), world.now);
