@@ -196,7 +196,8 @@ fn for_node(
             tail = Tail::Flag;
             "a flag out of range"
         }
-        10 if matches!(&message, Message::Bodies(bodies) if bodies.found.len() == 1) => {
+        10 if matches!(&message, Message::Bodies(bodies) if matches!(&bodies.found[..], [piece] if piece.is_whole())) =>
+        {
             tail = if rng.random_bool(0.5) { Tail::Head } else { Tail::Body };
 
             "a damaged request"

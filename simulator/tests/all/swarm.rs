@@ -35,6 +35,8 @@ const KEPT: &[u64] = &[
     649375366689,
     // A deaf leader answered each copy of a request itself, and never heard the client pull the reply.
     18442244629227200497,
+    // A follower was as far behind as clients wait, and dropped each body just before its turn.
+    674646699929,
     // A client with a list of the nodes sent every request twice after an overload.
     7002765,
     // Each late answer of a distant replier counted as the loss of a long request.

@@ -220,6 +220,8 @@ impl Follower {
                 len += if is_needed { head.body_len as usize } else { 0 };
                 if is_needed && !bodies.has(&head.identity, raft.log()) {
                     bodies.note_missing(now, Missing::of_entry(head, index), out);
+                } else if is_needed {
+                    bodies.note_named(&head.identity);
                 }
             }
             searched = append.last();
@@ -287,6 +289,7 @@ impl Follower {
                 self.forget_search();
             }
             missing.into_iter().for_each(|missing| bodies.note_missing(now, missing, out));
+            entries[taken..].iter().for_each(|item| bodies.note_named(&item.entry.request.identity));
             self.hold(now, term, rest_of(&append, taken), out);
             self.term.searched = self.term.searched.max(append.last());
             self.search_pending(now, raft, bodies, out);

@@ -72,6 +72,8 @@ pub struct Waiting {
     pub is_ordered: bool,
     /// Whether a later copy has arrived.
     pub is_repeated: bool,
+    /// Whether a pending Append names the request, which is then executed even if it was given up.
+    is_named: bool,
     /// Number of times that this node has sent the body to the leader since the client's last copy.
     sent: u8,
     /// Term of that leader.
@@ -159,7 +161,18 @@ impl UnorderedSet {
         self.counts.add(head.key, 1);
         self.bytes.add(head.key, body.len());
         let stay = self.stays;
-        Waiting { head: *head, body, at, arrival, stay, is_ordered: false, is_repeated: false, sent: 0, sent_in: 0 }
+        Waiting {
+            head: *head,
+            body,
+            at,
+            arrival,
+            stay,
+            is_ordered: false,
+            is_repeated: false,
+            is_named: false,
+            sent: 0,
+            sent_in: 0,
+        }
     }
 
     /// Notes a later copy of a request in the set. Its client may have given up other operations
@@ -173,6 +186,11 @@ impl UnorderedSet {
         if let (Some(known), Some(copy)) = (&mut head.session, copy.session) {
             known.first_unacked = known.first_unacked.max(copy.first_unacked);
         }
+    }
+
+    /// Notes that a pending Append names a request, if it is in the set.
+    pub fn note_named(&mut self, identity: &Digest) {
+        self.get_mut(identity).into_iter().for_each(|waiting| waiting.is_named = true);
     }
 
     /// Notes that this node has sent the body of a request to the leader of `term`.
@@ -217,7 +235,8 @@ impl UnorderedSet {
     pub fn expire_older(&mut self, now: Instant, age_max: Duration) -> usize {
         let mut expired = 0;
         while let Some(oldest) = self.oldest() {
-            if now.since(oldest.at) < age_max && now < oldest.arrival.deadline + GIVEN_UP_KEPT {
+            let is_wanted = now < oldest.arrival.deadline + GIVEN_UP_KEPT || oldest.is_named;
+            if now.since(oldest.at) < age_max && is_wanted {
                 break;
             }
             let identity = oldest.head.identity;

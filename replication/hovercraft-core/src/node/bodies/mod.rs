@@ -149,6 +149,11 @@ impl Bodies {
         out.counters_mut().unordered_requests_expired += expired as u64;
     }
 
+    /// Keeps the body of a request beyond its client's deadline, because a pending Append names it.
+    pub(super) fn note_named(&mut self, identity: &Digest) {
+        self.unordered.note_named(identity);
+    }
+
     /// Whether this node has the body of a request.
     pub(super) fn has(&self, identity: &Digest, log: &Log) -> bool {
         self.unordered.contains(identity) || log.find(identity).is_some()
@@ -469,6 +474,21 @@ mod tests {
         let found = [1, 2].map(request).map(|(head, body)| Piece::of(head, &body, 0)).into();
         let answer = message::Bodies { found, missing: vec![items[2].identity] };
         assert_eq!(parts.sent(), [(To::Member(3), Message::Bodies(answer))]);
+    }
+
+    #[test]
+    fn a_long_body_with_a_damaged_piece_is_dropped_when_it_is_complete() {
+        for (last, is_taken) in [(7, true), (8, false)] {
+            let (mut parts, mut body) = (Parts::new(|_| {}), vec![7; message::PIECE_LEN + 1]);
+            let mut head = RequestHead { body_len: body.len() as u32, ..request(1).0 };
+            head.identity = parts.bodies.identity_of(&head, &body);
+            body[message::PIECE_LEN] = last;
+            parts.bodies.note_missing(START, Missing::of_entry(&head, 1), &mut parts.out);
+            parts.bodies.fetch(at(9), &[member(2)], parts.replica.raft(), &mut parts.out);
+            let pieces = [0, 1].map(|number| Piece::of(head, &body.clone().into(), number));
+            let taken = pieces.map(|piece| parts.bodies.take_piece(at(9), member(2), piece, &mut parts.out).is_some());
+            assert_eq!((taken, parts.bodies.missing()), ([false, is_taken], 0));
+        }
     }
 
     #[test]
