@@ -135,6 +135,12 @@ impl Log {
         self.settings.since().unwrap_or(self.compacted.0)
     }
 
+    /// Whether the first version of the service comes into force only behind `index`. Until then each
+    /// program has its state in its own layout, so no snapshot may stand for these entries.
+    pub fn precedes_version(&self, index: LogIndex) -> bool {
+        self.settings_at(index).service_version() == 0
+    }
+
     /// The versions of the service that a node needs to execute this log, the oldest first.
     pub fn services(&self) -> Vec<Arc<Descriptor>> {
         let all = self.settings.from(0, self.compacted.0).map(|(_, settings)| &settings.service);

@@ -403,7 +403,7 @@ mod tests {
         assert_eq!(report(1, Some(LAG_MAX.as_micros() as u64)).unready(), None);
         for (unready, reason) in [
             (report(0, Some(0)), "knows no leader"),
-            (report(1, None), "continues"),
+            (report(1, None), "not caught up"),
             (report(1, Some(LAG_MAX.as_micros() as u64 + 1)), "1.0 s behind"),
         ] {
             assert!(unready.unready().is_some_and(|text| text.contains(reason)), "{unready:?}");

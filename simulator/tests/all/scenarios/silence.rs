@@ -190,7 +190,8 @@ fn exchange_hints(s: &mut Scenario, leader: u16) {
 /// heartbeats, but other packets. It must neither suspect the leader nor vote.
 #[test]
 pub(crate) fn any_packet_of_the_leader_shows_that_it_lives() {
-    let (mut s, [leader, cut, other]) = cluster(|_| {});
+    // The leader repeats its Fetches so often that they leave no silence between them.
+    let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
     exchange_hints(&mut s, leader);
     load(&mut s, 50);
     s.block(Party::Node(leader), Party::Node(cut));

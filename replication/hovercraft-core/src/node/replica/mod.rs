@@ -294,6 +294,9 @@ impl Replica {
     /// snapshot needs the entries behind `held`, so those have higher limits.
     pub(super) fn compact(&mut self, applied: LogIndex, held: Option<LogIndex>) {
         let (limits, log) = (&self.config.limits, self.raft.log_mut());
+        if log.first() == 1 && log.precedes_version(applied) {
+            return;
+        }
         log.compact(held.map_or(applied, |held| held.min(applied)), &limits.retention);
         if held.is_some() {
             let entries_max = limits.snapshots.hold_entries_max.max(limits.retention.entries_max);

@@ -290,7 +290,7 @@ impl Snapshots {
         let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
         // A snapshot removes the entries from which the previous program could restore the state.
         let is_verified = execution.is_verified() || mutated!(UnverifiedSnapshot);
-        index > self.newest() && has_room && is_sound && is_verified && knows_skips
+        index > self.newest() && has_room && is_sound && is_verified && knows_skips && !log.precedes_version(index)
     }
 
     /// Whether other nodes or operators have read any of the snapshots lately.
